@@ -8,9 +8,6 @@ use std::sync::Arc;
 
 /// Reads in flight.
 const DEPTH: usize = 64;
-/// Reads that the device is told of at a time: it begins with the first while the others are still prepared. 8 at a
-/// time give 1.06 times what 20 give, where 42 of 64 keys are read.
-const START_COUNT: usize = 8;
 
 /// See the head of the file. A search is known by its number.
 #[derive(Debug)]
@@ -51,11 +48,15 @@ impl BlockReads {
                 self.waiters.push(vec![search]);
                 self.queue.push(reader.request(handle, token as u64));
                 self.pushed += 1;
-                if self.pushed == START_COUNT {
-                    self.queue.submit();
-                    self.pushed = 0;
-                }
             }
+        }
+    }
+
+    /// Has the device begin while other searches still look; not for one read alone, which may stay the only one and is then faster without a ring.
+    pub(super) fn start(&mut self) {
+        if self.pushed > 1 {
+            self.queue.submit();
+            self.pushed = 0;
         }
     }
 

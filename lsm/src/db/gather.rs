@@ -68,14 +68,24 @@ impl Gather {
         }
     }
 
-    /// As `take`, of a memtable.
+    /// The newest version that it may still see.
     #[inline]
-    pub(crate) fn take_memtable(
+    pub(crate) fn bound(&self) -> SequenceNumber {
+        self.bound
+    }
+
+    /// As `take`, of a memtable; `found` is its newest version not above the bound.
+    ///
+    /// # Safety
+    /// It was found in this memtable.
+    #[inline]
+    pub(crate) unsafe fn take_memtable(
         &mut self,
         memtable: &Arc<Memtable>,
         key: &[u8],
+        found: Option<(Tag, &[u8])>,
     ) -> Result<Option<Base>> {
-        let Some((tag, value)) = memtable.get(key, self.bound) else { return Ok(None) };
+        let Some((tag, value)) = found else { return Ok(None) };
         // SAFETY: the bytes live in the memtable's arena, where entries never change, until the last Arc goes.
         let pin = || unsafe { PinnedSlice::new(memtable.clone(), value) };
         match self.take_version(tag, pin) {

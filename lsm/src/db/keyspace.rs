@@ -210,6 +210,32 @@ impl Keyspace {
         self.handle.engine.get_cached(self.id, key, self.sequence(options)?)
     }
 
+    /// As [`get_cached`](Keyspace::get_cached) for several keys, all as of one moment, in the order of `keys`.
+    ///
+    /// # Errors
+    /// Each key has its own result; errors as [`Keyspace::get_with`].
+    ///
+    /// # Cost
+    /// Less than that of as many gets: the searches wait for the CPU's caches together.
+    ///
+    /// ```
+    /// use treering_lsm::Cached;
+    /// # let directory = tempfile::tempdir()?;
+    /// # let db = treering_lsm::Db::open(directory.path(), Default::default())?;
+    /// db.put(b"oak", b"600")?;
+    /// db.flush()?;
+    /// db.put(b"yew", b"2000")?;
+    /// let found = db.default_keyspace().multi_get_cached(&[b"yew", b"oak", b"ash"], &Default::default());
+    /// assert!(matches!(found[..], [Ok(Cached::Value(_)), Ok(Cached::Unknown), Ok(Cached::Nothing)]));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn multi_get_cached(&self, keys: &[&[u8]], options: &ReadOptions) -> Vec<Result<Cached>> {
+        match self.sequence(options) {
+            Ok(sequence) => self.handle.engine.multi_get_cached(self.id, keys, sequence),
+            Err(error) => keys.iter().map(|_| Err(error.clone())).collect(),
+        }
+    }
+
     /// Where a get of `key` is decided: in memory or at which level; `None` if nothing was ever written, or nothing is left
     /// of it. For looking into a database; as costly as a get.
     ///

@@ -44,11 +44,13 @@ fn apply(generation: &Generation, keyspace: u32, sequence: SequenceNumber) {
 /// The version of the key that a reader of `view` sees at `sequence`.
 fn find(view: &View, keyspace: u32, sequence: SequenceNumber) -> Option<SequenceNumber> {
     let keyspace = KeyspaceId(keyspace);
-    let mut memtables = view
-        .generations()
-        .filter(|generation| generation.may_hold(keyspace, key_hash(KEY)))
-        .filter_map(|generation| generation.memtable(keyspace));
-    memtables.find_map(|memtable| memtable.get(KEY, sequence)).map(|(tag, value)| {
+    let hash = key_hash(KEY);
+    let mut generations = view.generations().filter(|it| it.may_hold(keyspace, hash));
+    let found = generations.find_map(|generation| {
+        let indexed = generation.get_indexed(keyspace, KEY, hash, sequence);
+        indexed.or_else(|| generation.memtable(keyspace)?.get(KEY, sequence))
+    });
+    found.map(|(tag, value)| {
         assert_eq!(value, tag.sequence().to_le_bytes());
         tag.sequence()
     })
@@ -102,15 +104,16 @@ fn flush(frozen: &Generation, snapshots: Vec<SequenceNumber>) -> Arc<Generation>
     let mut retain = Retain::new(snapshots, false);
     let mut cursor = frozen.memtable(KeyspaceId(0)).expect("made with the generation").cursor();
     cursor.seek_to_first().expect("a memtable cursor does not fail");
-    let mut same_key = false;
+    let (mut same_key, mut sequences) = (false, Vec::new());
     while cursor.valid() {
         let verdict = retain.decide(cursor.key(), same_key, cursor.tag(), || true);
         if matches!(verdict, Verdict::Keep | Verdict::KeepOld) {
-            apply(&kept, 0, cursor.tag().sequence());
+            sequences.push(cursor.tag().sequence());
         }
         same_key = true;
         cursor.next().expect("a memtable cursor does not fail");
     }
+    sequences.into_iter().rev().for_each(|sequence| apply(&kept, 0, sequence));
     kept
 }
 
@@ -144,6 +147,7 @@ fn loom_no_flush_drops_what_a_reader_or_a_snapshot_must_see() {
         writer.join().expect("the writer ends");
         let (view, _) = current.read(None);
         assert_eq!(find(&view, 0, sequence), Some(sequence), "a snapshot, later");
+        assert_eq!(find(&view, 0, 2), Some(2), "a reader, later");
     });
 }
 

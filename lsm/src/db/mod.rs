@@ -32,6 +32,7 @@ mod listener;
 #[cfg(all(test, loom))]
 mod loom_models;
 mod manual;
+mod multi_get;
 mod open;
 mod overlay;
 mod reactor;

@@ -1,16 +1,15 @@
-//! Point reads: one key, and many keys whose blocks are read together.
+//! Point reads of one key.
 //!
 //! A read takes the view (one load, no lock, no shared counter) and then the visible sequence number. Memtables come
 //! first, newest first; then the tables that may hold the key, with the filters of all candidates prefetched before the
 //! first is probed.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::Result;
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::perf;
 use crate::base::slice::PinnedSlice;
-use crate::db::block_reads::{Answer, BlockReads};
 use crate::db::engine::Engine;
 use crate::db::gather::{Base, Gather};
 use crate::file::table_reader::{BlockHandle, TableReader};
@@ -21,8 +20,6 @@ use std::sync::Arc;
 
 /// Tables looked at together: their filters are prefetched in one go.
 const CANDIDATES_MAX: usize = 16;
-/// Searches of one multi_get that go on together: enough for the CPU's outstanding misses.
-const STRIDE: usize = 32;
 
 /// Where a read of a key is decided, by a value or a tombstone.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -112,100 +109,6 @@ impl Engine {
         }
         Ok(None)
     }
-
-    pub(crate) fn multi_get(
-        &self,
-        keyspace: KeyspaceId,
-        keys: &[&[u8]],
-        snapshot: Option<SequenceNumber>,
-        fill_cache: bool,
-    ) -> Vec<Result<Option<PinnedSlice>>> {
-        if let Err(closed) = self.health.check_open() {
-            return keys.iter().map(|_| Err(closed.clone())).collect();
-        }
-        let (view, sequence) = self.current.read(snapshot);
-        let Some(shape) = view.shape(keyspace) else {
-            return keys.iter().map(|_| Err(self.dropped(keyspace))).collect();
-        };
-        let mut results: Vec<Result<Option<PinnedSlice>>> = keys.iter().map(|_| Ok(None)).collect();
-        let hashes: Vec<u64> = keys.iter().map(|key| key_hash(key)).collect();
-        for &hash in &hashes {
-            view.generations().for_each(|generation| generation.prefetch(keyspace, hash));
-        }
-        let mut searches: Vec<Search<'_>> = Vec::with_capacity(keys.len());
-        for (index, (key, &hash)) in keys.iter().zip(&hashes).enumerate() {
-            let mut gather = Gather::new(sequence, view.deleted(keyspace, key, sequence));
-            match look_in_memory(&view, keyspace, key, hash, &mut gather) {
-                Ok(Some(base)) => results[index] = gather.end(shape.operator(), key, base),
-                Ok(None) => {
-                    let candidates = Candidates::new(shape, key, gather.deleted());
-                    searches.push(Search {
-                        index,
-                        key,
-                        hash,
-                        candidates,
-                        gather,
-                        step: Step::Choose,
-                    });
-                }
-                Err(error) => results[index] = Err(error),
-            }
-        }
-        self.search_tables(&mut searches, fill_cache, &mut results);
-        results
-    }
-
-    /// Takes every search to its end. Blocks that are not cached are read through one queue: the first reads are with the
-    /// device while later keys still look, and a search that its block sends on asks for the next one at once.
-    fn search_tables(
-        &self,
-        searches: &mut [Search<'_>],
-        fill_cache: bool,
-        results: &mut [Result<Option<PinnedSlice>>],
-    ) {
-        let mut reads: Option<BlockReads> = None;
-        for first in (0..searches.len()).step_by(STRIDE) {
-            let stride = first..searches.len().min(first + STRIDE);
-            advance_together(&mut searches[stride.clone()], results);
-            for at in stride {
-                let Some((reader, handle)) = searches[at].wanted() else { continue };
-                reads
-                    .get_or_insert_with(|| BlockReads::new(&*self.environment.disk, searches.len()))
-                    .want(reader, handle, at);
-            }
-            // What has come meanwhile, so that a call with very many keys does not hold all their buffers at once.
-            let Some(reads) = &mut reads else { continue };
-            while let Some(answer) = reads.take_ready() {
-                take_answer(answer, searches, reads, fill_cache, results);
-            }
-        }
-        let Some(mut reads) = reads else { return };
-        while let Some(answer) = reads.wait() {
-            take_answer(answer, searches, &mut reads, fill_cache, results);
-        }
-    }
-}
-
-/// Hands a block that was read to the searches that wait for it, and lets them go on.
-fn take_answer(
-    answer: Answer,
-    searches: &mut [Search<'_>],
-    reads: &mut BlockReads,
-    fill_cache: bool,
-    results: &mut [Result<Option<PinnedSlice>>],
-) {
-    let Answer { completion, waiters } = answer;
-    let Some((reader, handle)) = searches[waiters[0]].wanted() else { return };
-    let block = reader.admit(handle, completion, fill_cache);
-    reads.done(reader, handle);
-    for at in waiters {
-        let search = &mut searches[at];
-        search.take(block.as_ref().map_err(Error::clone), results);
-        advance_together(std::slice::from_mut(search), results);
-        if let Some((reader, handle)) = search.wanted() {
-            reads.want(reader, handle, at);
-        }
-    }
 }
 
 /// `Some` if a memtable decides.
@@ -224,7 +127,10 @@ fn look_in_memory(
         }
         perf::count(|counts| counts.memtables_searched += 1);
         let Some(memtable) = generation.memtable(keyspace) else { continue };
-        if let Some(base) = gather.take_memtable(memtable, key)? {
+        let found = generation.get_indexed(keyspace, key, hash, gather.bound());
+        let found = found.or_else(|| memtable.get(key, gather.bound()));
+        // SAFETY: either is of this memtable.
+        if let Some(base) = unsafe { gather.take_memtable(memtable, key, found) }? {
             return Ok(Some(base));
         }
     }
@@ -315,8 +221,8 @@ impl Progress {
 
 /// The tables of a shape that may hold a key, newest first.
 #[derive(Debug)]
-struct Candidates<'a> {
-    shape: &'a Arc<Shape>,
+pub(super) struct Candidates<'a> {
+    pub(super) shape: &'a Arc<Shape>,
     key: &'a [u8],
     level: usize,
     index: usize,
@@ -338,7 +244,11 @@ impl<'a> Readers<'a> {
 }
 
 impl<'a> Candidates<'a> {
-    fn new(shape: &'a Arc<Shape>, key: &'a [u8], deleted: SequenceNumber) -> Candidates<'a> {
+    pub(super) fn new(
+        shape: &'a Arc<Shape>,
+        key: &'a [u8],
+        deleted: SequenceNumber,
+    ) -> Candidates<'a> {
         Candidates { shape, key, level: 0, index: 0, deleted }
     }
 
@@ -349,7 +259,7 @@ impl<'a> Candidates<'a> {
 
     /// The next table that may hold the key by its key range.
     #[inline]
-    fn next(&mut self) -> Result<Option<&'a Arc<TableReader>>> {
+    pub(super) fn next(&mut self) -> Result<Option<&'a Arc<TableReader>>> {
         while self.level == 0 {
             match self.shape.level(0).tables().get(self.index) {
                 Some(table) => {
@@ -385,134 +295,5 @@ impl<'a> Candidates<'a> {
             readers.count += 1;
         }
         Ok(readers)
-    }
-}
-
-/// Takes every search on to its end or to a block that is not cached, all of them one step at a time. Each step asks the CPU for what the
-/// next one looks at, so that the misses of many keys run at once: a lone search waits for one after the other.
-fn advance_together(searches: &mut [Search<'_>], results: &mut [Result<Option<PinnedSlice>>]) {
-    loop {
-        let mut moved = false;
-        for search in searches.iter_mut() {
-            moved |= search.advance(results);
-        }
-        if !moved {
-            return;
-        }
-    }
-}
-
-/// One key of a multi_get on its way through the tables.
-#[derive(Debug)]
-struct Search<'a> {
-    /// Where its result goes.
-    index: usize,
-    key: &'a [u8],
-    hash: u64,
-    candidates: Candidates<'a>,
-    gather: Gather,
-    step: Step<'a>,
-}
-
-/// What a search does next.
-#[derive(Debug)]
-enum Step<'a> {
-    /// Take the next table that may hold the key by its key range.
-    Choose,
-    /// Ask its filter.
-    Filter(&'a Arc<TableReader>),
-    /// Find the block in its index.
-    Locate(&'a Arc<TableReader>),
-    /// Find the block's address in the cache.
-    Approach(&'a Arc<TableReader>, BlockHandle),
-    /// Take the block from the cache.
-    Look(&'a Arc<TableReader>, BlockHandle),
-    /// Search the block.
-    Find(Arc<Block>),
-    /// The block is not cached: somebody has to read it.
-    Wait(&'a Arc<TableReader>, BlockHandle),
-    /// No older table has the key.
-    End,
-    Done,
-}
-
-impl<'a> Search<'a> {
-    /// The block that it needs next and that is not cached.
-    fn wanted(&self) -> Option<(&'a Arc<TableReader>, BlockHandle)> {
-        match self.step {
-            Step::Wait(reader, handle) => Some((reader, handle)),
-            _ => None,
-        }
-    }
-
-    /// Goes on by one step; false if there is none without a block that must be read.
-    #[inline]
-    fn advance(&mut self, results: &mut [Result<Option<PinnedSlice>>]) -> bool {
-        let next = match &self.step {
-            Step::Wait(..) | Step::Done => return false,
-            Step::Find(block) => {
-                let block = Arc::clone(block);
-                self.take(Ok(&block), results);
-                return true;
-            }
-            Step::End => {
-                results[self.index] = self.end(None);
-                Ok(Step::Done)
-            }
-            Step::Choose => self.choose(),
-            Step::Filter(reader) if !reader.may_contain(self.hash) => self.choose(),
-            Step::Filter(reader) => {
-                reader.prefetch_index(self.key);
-                Ok(Step::Locate(reader))
-            }
-            Step::Locate(reader) => match reader.locate(self.key) {
-                Ok(Some(handle)) => {
-                    reader.prefetch_place(handle);
-                    Ok(Step::Approach(reader, handle))
-                }
-                Ok(None) => self.choose(),
-                Err(error) => Err(error),
-            },
-            Step::Approach(reader, handle) => {
-                reader.prefetch_cached(*handle);
-                Ok(Step::Look(reader, *handle))
-            }
-            Step::Look(reader, handle) => match reader.cached(*handle) {
-                Some(block) => {
-                    block.prefetch_columns();
-                    Ok(Step::Find(block))
-                }
-                None => Ok(Step::Wait(reader, *handle)),
-            },
-        };
-        self.step = next.unwrap_or_else(|error| {
-            results[self.index] = Err(error);
-            Step::Done
-        });
-        true
-    }
-
-    #[inline]
-    fn choose(&mut self) -> Result<Step<'a>> {
-        let Some(reader) = self.candidates.next()? else { return Ok(Step::End) };
-        reader.prefetch_filter(self.hash);
-        Ok(Step::Filter(reader))
-    }
-
-    /// Takes what a block says about the key.
-    fn take(&mut self, block: Result<&Arc<Block>>, results: &mut [Result<Option<PinnedSlice>>]) {
-        let (key, hash, gather) = (self.key, self.hash, &mut self.gather);
-        let found =
-            block.and_then(|block| gather.take(|bound| TableReader::find(block, key, hash, bound)));
-        self.step = Step::Done;
-        match found {
-            Ok(None) => self.step = Step::Choose,
-            Ok(Some(base)) => results[self.index] = self.end(base),
-            Err(error) => results[self.index] = Err(error),
-        }
-    }
-
-    fn end(&mut self, base: Base) -> Result<Option<PinnedSlice>> {
-        self.gather.end(self.candidates.shape.operator(), self.key, base)
     }
 }

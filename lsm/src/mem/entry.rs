@@ -74,12 +74,18 @@ impl<'a> Entry<'a> {
         Some(((at.addr().get() - applier.base().addr().get()) / UNIT_BYTES) as EntryUnit)
     }
 
-    /// Starts to bring the entry's first two lines into the cache.
+    /// Starts to bring the entry's first three lines into the cache: all of it, with a value of 100 bytes.
     #[inline]
     pub(super) fn prefetch(base: NonNull<u8>, unit: EntryUnit) {
         let at = base.as_ptr().wrapping_add(unit as usize * UNIT_BYTES);
-        prefetch(at);
-        prefetch(at.wrapping_add(64));
+        (0..3).for_each(|line| prefetch(at.wrapping_add(64 * line)));
+    }
+
+    /// The same with one more, for who is about to read a small value.
+    #[inline]
+    pub(super) fn prefetch_with_value(base: NonNull<u8>, unit: EntryUnit) {
+        let at = base.as_ptr().wrapping_add(unit as usize * UNIT_BYTES);
+        (0..4).for_each(|line| prefetch(at.wrapping_add(64 * line)));
     }
 
     /// Sequence number and kind.

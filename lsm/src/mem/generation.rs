@@ -6,7 +6,9 @@
 use crate::base::key::{KeyspaceId, SequenceNumber, Tag};
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::mem::arena::Arena;
+use crate::mem::entry::Entry;
 use crate::mem::key_filter::KeyFilter;
+use crate::mem::key_index::KeyIndex;
 use crate::mem::memtable::Memtable;
 use std::sync::Arc;
 
@@ -17,6 +19,7 @@ pub struct Generation {
     arena: Arc<Arena>,
     memtables: Vec<Arc<Memtable>>,
     filter: KeyFilter,
+    index: KeyIndex,
     /// Memory of the range deletes of all memtables: readers ask it before they ask a memtable.
     range_bytes: AtomicU64,
 }
@@ -36,7 +39,8 @@ impl Generation {
         let memtable = |prefix: &Vec<u8>| Arc::new(Memtable::new(Arc::clone(&arena), prefix));
         let memtables = prefixes.iter().map(memtable).collect();
         let filter = KeyFilter::new(arena.capacity());
-        Generation { number, arena, memtables, filter, range_bytes: AtomicU64::new(0) }
+        let index = KeyIndex::new(arena.capacity());
+        Generation { number, arena, memtables, filter, index, range_bytes: AtomicU64::new(0) }
     }
 
     /// Its number; later generations have larger ones.
@@ -50,7 +54,7 @@ impl Generation {
         self.memtables.get(keyspace.0 as usize)
     }
 
-    /// Inserts a version of a key, as [`Memtable::insert`]; `hash` is the key's. `None` if there is no memtable for the keyspace.
+    /// Inserts the newest version of a key, as [`Memtable::insert`]; `hash` is the key's. `None` if there is no memtable for the keyspace.
     #[inline]
     pub fn insert(
         &self,
@@ -61,12 +65,44 @@ impl Generation {
         value: &[u8],
     ) -> Option<bool> {
         let memtable = self.memtable(keyspace)?;
-        let hash = filter_hash(keyspace, hash);
-        self.filter.prefetch(hash);
-        let inserted = memtable.insert(key, tag, value);
-        // Also before the version is published: readers ask the filter first.
-        self.filter.add(hash);
-        Some(inserted)
+        self.prefetch(keyspace, hash);
+        self.index.prefetch(keyspace, hash);
+        let Some(entry) = memtable.insert_entry(key, tag, value) else { return Some(false) };
+        // Also before the version is published: readers ask these first.
+        self.filter.add(filter_hash(keyspace, hash));
+        self.index.set(keyspace, hash, entry);
+        Some(true)
+    }
+
+    /// What [`Memtable::get`] finds, where that is known without a search; `None` says nothing. `sequence` is published.
+    #[inline]
+    pub fn get_indexed(
+        &self,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        hash: u64,
+        sequence: SequenceNumber,
+    ) -> Option<(Tag, &[u8])> {
+        let unit = self.index.get(keyspace, hash)?;
+        // SAFETY: the index names entries of this arena only, after they were written (Release and Acquire). Test:
+        // loom_a_reader_sees_all_of_a_batch_and_every_acknowledged_commit.
+        let entry = unsafe { Entry::at(self.arena.base(), unit) };
+        let is_it = entry.tag().sequence() <= sequence && entry.key() == key;
+        is_it.then(|| (entry.tag(), entry.value()))
+    }
+
+    /// Asks the CPU for the first thing that [`get_indexed`](Self::get_indexed) looks at.
+    #[inline]
+    pub fn prefetch_slot(&self, keyspace: KeyspaceId, hash: u64) {
+        self.index.prefetch(keyspace, hash);
+    }
+
+    /// And for the second.
+    #[inline]
+    pub fn prefetch_entry(&self, keyspace: KeyspaceId, hash: u64) {
+        if let Some(unit) = self.index.get(keyspace, hash) {
+            Entry::prefetch_with_value(self.arena.base(), unit);
+        }
     }
 
     /// Deletes a range of keys, as [`Memtable::delete_range`]. `None` if there is no memtable for the keyspace.
@@ -132,10 +168,13 @@ impl Generation {
         self.arena.capacity()
     }
 
-    /// Heap bytes beside the arena: the filter, and the towers of the memtables.
+    /// Heap bytes beside the arena: filter, index, and the towers of the memtables.
     pub fn index_bytes(&self) -> usize {
         let memtables = self.memtables.iter().map(|memtable| memtable.index_bytes());
-        self.filter.bytes() + memtables.sum::<usize>() + self.range_bytes() as usize
+        self.filter.bytes()
+            + self.index.bytes()
+            + memtables.sum::<usize>()
+            + self.range_bytes() as usize
     }
 
     /// Bytes of keys and values.
@@ -151,5 +190,40 @@ impl Generation {
     /// Hints for the next generation.
     pub fn prefixes(&self) -> Vec<Vec<u8>> {
         self.memtables.iter().map(|memtable| memtable.common_prefix()).collect()
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::base::key::Kind;
+    use crate::base::random::Random;
+    use crate::mem::arena::ArenaPool;
+
+    #[test]
+    fn the_index_shows_no_other_key_keyspace_or_version_than_a_search() {
+        let arena = ArenaPool::new(256 << 10, 0).take(0).expect("memory for an arena");
+        let generation = Generation::new(1, arena, &[const { Vec::new() }; 3]);
+        let mut random = Random::new(1);
+        // Keys share slots, with each other and with other keyspaces, and some have theirs behind the end.
+        let draw = |random: &mut Random| {
+            let (keyspace, number) = (KeyspaceId(random.below(3) as u32), random.below(12));
+            (keyspace, number.to_be_bytes(), u64::MAX - (number << 52))
+        };
+        let mut known_count = 0;
+        for sequence in 1..1000_u64 {
+            let (keyspace, key, hash) = draw(&mut random);
+            let (tag, value) = (Tag::new(sequence, Kind::Put), sequence.to_le_bytes());
+            assert_eq!(generation.insert(keyspace, &key, hash, tag, &value), Some(true));
+            let (keyspace, key, hash) = draw(&mut random);
+            for bound in [sequence, sequence.saturating_sub(5)] {
+                let Some(known) = generation.get_indexed(keyspace, &key, hash, bound) else {
+                    continue;
+                };
+                assert_eq!(Some(known), generation.memtables[keyspace.0 as usize].get(&key, bound));
+                known_count += 1;
+            }
+        }
+        assert!(known_count > 100, "only {known_count} were known");
     }
 }

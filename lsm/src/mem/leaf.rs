@@ -150,6 +150,7 @@ impl Leaf {
     /// Starts to bring all heads into the cache at once: waiting for the processor to notice the scan costs more.
     #[inline]
     pub(super) fn prefetch_heads(&self) {
+        prefetch(std::ptr::from_ref(self).cast());
         let heads = self.heads.0.get().cast::<u8>();
         for line in 0..LEAF_SLOTS * 8 / 64 {
             prefetch(heads.wrapping_add(line * 64));

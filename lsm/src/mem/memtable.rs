@@ -37,6 +37,8 @@ use crate::base::range_deletes::{RangeDeletes, Step};
 use crate::base::sync::RwLock;
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::mem::arena::Arena;
+use crate::mem::entry::EntryUnit;
+use crate::mem::lookup::Lookup;
 use crate::mem::memtable_cursor::MemtableCursor;
 use crate::mem::prefix::Prefix;
 use crate::mem::skiplist::Skiplist;
@@ -80,8 +82,14 @@ impl Memtable {
     /// # Panics
     /// If another thread inserts into the same arena at this moment.
     pub fn insert(&self, key: &[u8], tag: Tag, value: &[u8]) -> bool {
+        self.insert_entry(key, tag, value).is_some()
+    }
+
+    /// The same, and says where the entry lies.
+    #[inline]
+    pub(super) fn insert_entry(&self, key: &[u8], tag: Tag, value: &[u8]) -> Option<EntryUnit> {
         let inserted = self.list.insert(key, tag, value);
-        if inserted {
+        if inserted.is_some() {
             let bytes = (key.len() + value.len()) as u64;
             add(&self.data_bytes, bytes);
             self.newest.store(tag.sequence(), Ordering::Relaxed);
@@ -143,8 +151,19 @@ impl Memtable {
     /// The newest version of `key` that is not newer than `sequence`; a tombstone is an answer, too.
     #[inline]
     pub fn get(&self, key: &[u8], sequence: SequenceNumber) -> Option<(Tag, &[u8])> {
-        let entry = self.list.find(key, Tag::seek(sequence))?;
-        Some((entry.tag(), entry.value()))
+        let mut lookup = self.lookup(key, sequence)?;
+        lookup.narrow();
+        lookup.finish()
+    }
+
+    /// The first step of [`get`](Memtable::get); `None` if there are no entries.
+    #[inline]
+    pub(crate) fn lookup<'k>(
+        &self,
+        key: &'k [u8],
+        sequence: SequenceNumber,
+    ) -> Option<Lookup<'_, 'k>> {
+        Lookup::begin(&self.list, key, Tag::seek(sequence))
     }
 
     /// Entries: versions, not keys.

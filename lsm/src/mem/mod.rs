@@ -6,7 +6,9 @@ pub mod cache;
 mod entry;
 pub mod generation;
 mod key_filter;
+mod key_index;
 mod leaf;
+mod lookup;
 #[cfg(all(test, loom))]
 mod loom_models;
 pub mod memtable;

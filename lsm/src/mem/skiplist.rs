@@ -57,9 +57,6 @@ const SHARE: usize = (3 * LEAF_CHARGE).div_ceil(HALF);
 /// Heads equal between neighbours with different keys, of 128, from which a leaf gets heads of its own.
 const CROWDED: usize = 16;
 
-/// Equal heads in a leaf from which a search by comparisons is better than a look at each.
-const MANY: u32 = 8;
-
 /// A slot for sorting: head above, entry below. Equal heads need a comparison of the entries.
 pub(super) type Pair = u128;
 
@@ -242,7 +239,7 @@ impl Skiplist {
     }
 
     #[inline]
-    fn descend_to<'a>(&'a self, root: &'a Root, target: &Target<'_>) -> Position<'a> {
+    pub(super) fn descend_to<'a>(&'a self, root: &'a Root, target: &Target<'_>) -> Position<'a> {
         let mut tower = root.first;
         let mut refused = None;
         for level in (1..root.height.load(Ordering::Acquire)).rev() {
@@ -292,70 +289,9 @@ impl Skiplist {
         self.entry(tower.entry()).compare(target.key, target.tag).is_gt()
     }
 
-    /// The newest version of `key` with a tag not above `tag`.
-    #[inline]
-    pub(super) fn find(&self, key: &[u8], tag: Tag) -> Option<Entry<'_>> {
-        let root = self.root()?;
-        let target = Target { head: root.prefix.head(key), key, tag };
-        let Position { leaf, next, .. } = self.descend_to(root, &target);
-        leaf.prefetch_heads();
-        let count = leaf.count();
-        let found = self.find_in_leaf(leaf, count, &target);
-        if found.is_some() {
-            return found;
-        }
-        // All versions in this leaf are newer: then the next one, if there is one, is the next separator.
-        let next = next?;
-        if next.head() != target.head {
-            return None;
-        }
-        let entry = self.entry(next.entry());
-        (entry.key() == key && entry.tag() <= tag).then_some(entry)
-    }
-
-    #[inline]
-    fn find_in_leaf(&self, leaf: &Leaf, count: usize, target: &Target<'_>) -> Option<Entry<'_>> {
-        let mut matches = leaf.matches(count, leaf.head(target.key, target.head));
-        if matches.count_ones() > MANY {
-            return self.find_among_many(leaf, count, matches, target);
-        }
-        let entries = leaf.entries(count);
-        let mut best: Option<Entry<'_>> = None;
-        while matches != 0 {
-            let entry = self.entry(entries[matches.trailing_zeros() as usize]);
-            matches &= matches - 1;
-            best = better(best, entry, target);
-        }
-        best
-    }
-
-    /// The same where heads say little, as in a leaf full of versions of one key. The slots in order of arrival are looked at from
-    /// the newest; as long as tags have come in order, the first that fits is the answer. The sorted slots are older (promise 2 of
-    /// leaf.rs: they were there at the split, or came first) and are searched by comparison.
-    #[cold]
-    fn find_among_many(
-        &self,
-        leaf: &Leaf,
-        count: usize,
-        matches: u128,
-        target: &Target<'_>,
-    ) -> Option<Entry<'_>> {
-        let sorted = leaf.sorted(count);
-        let entries = leaf.entries(count);
-        let disordered = self.disordered.load(Ordering::Relaxed);
-        let mut best = None;
-        for slot in (sorted..count).rev().filter(|&slot| matches >> slot & 1 == 1) {
-            best = better(best, self.entry(entries[slot]), target);
-            if best.is_some() && !disordered {
-                return best;
-            }
-        }
-        let at = entries[..sorted]
-            .partition_point(|&unit| self.entry(unit).compare(target.key, target.tag).is_lt());
-        match entries[..sorted].get(at) {
-            Some(&unit) => better(best, self.entry(unit), target),
-            None => best,
-        }
+    /// True if the order of arrival is not the order of tags.
+    pub(super) fn is_disordered(&self) -> bool {
+        self.disordered.load(Ordering::Relaxed)
     }
 
     /// Copies the first `count` slots of `leaf` into `pairs`, in the order of entries.
@@ -380,6 +316,8 @@ impl Skiplist {
         {
             start += run.len();
             if run.len() > 1 {
+                // Mostly they are versions of one key. With the last to come first they are in order, which takes one look at each.
+                run.sort_unstable_by_key(|&pair| std::cmp::Reverse(pair));
                 run.sort_unstable_by(|&left, &right| {
                     let right = self.entry(pair_entry(right));
                     self.entry(pair_entry(left)).compare(right.key(), right.tag())
@@ -389,13 +327,13 @@ impl Skiplist {
         debug_assert_eq!(start, count);
     }
 
-    /// Inserts an entry; false if the arena is full, and then nothing has changed.
-    pub(super) fn insert(&self, key: &[u8], tag: Tag, value: &[u8]) -> bool {
+    /// Inserts an entry and says where it lies; `None` if the arena is full, and then nothing has changed.
+    pub(super) fn insert(&self, key: &[u8], tag: Tag, value: &[u8]) -> Option<EntryUnit> {
         let applier = self.arena.applier();
         if !applier.has_room(Self::insert_bytes(key.len(), value.len())) {
-            return false;
+            return None;
         }
-        let Some(entry) = Entry::write(&applier, key, tag, value) else { return false };
+        let entry = Entry::write(&applier, key, tag, value)?;
         // SAFETY: the applier guard excludes every other insert, and only inserts use the writer's part.
         let writer = unsafe { &mut *self.writer.get() };
         if tag <= writer.tag_max {
@@ -416,8 +354,11 @@ impl Skiplist {
             if count == LEAF_SLOTS {
                 match self.split(&applier, writer, root, position, entry, &target) {
                     Split::Halves(half) => (position, count) = (half, half.leaf.count()),
-                    Split::Extended => return self.note_insert(writer, root, &target),
-                    Split::Full => return false,
+                    Split::Extended => {
+                        self.note_insert(writer, root, &target);
+                        return Some(entry);
+                    }
+                    Split::Full => return None,
                 }
             }
         }
@@ -430,16 +371,16 @@ impl Skiplist {
         }
         // SAFETY: we hold the applier guard, and the leaf is not full.
         unsafe { leaf.append(count, head, entry, ascending) };
-        self.note_insert(writer, root, &target)
+        self.note_insert(writer, root, &target);
+        Some(entry)
     }
 
     #[inline]
-    fn note_insert(&self, writer: &mut Writer, root: &Root, target: &Target<'_>) -> bool {
+    fn note_insert(&self, writer: &mut Writer, root: &Root, target: &Target<'_>) {
         // Only the extreme heads can be those of strangers.
         let extreme = target.head == 0 || target.head == u64::MAX;
         writer.strangers += u64::from(extreme && !root.prefix.fits(target.key));
         self.len.store(self.len.load(Ordering::Relaxed) + 1, Ordering::Release);
-        true
     }
 
     /// True if the target sorts after the last of `count` sorted slots.
@@ -610,11 +551,11 @@ impl Drop for Skiplist {
 }
 
 /// What a search looks for.
-struct Target<'k> {
+pub(super) struct Target<'k> {
     /// Head of `key` after the root's prefix.
-    head: u64,
-    key: &'k [u8],
-    tag: Tag,
+    pub(super) head: u64,
+    pub(super) key: &'k [u8],
+    pub(super) tag: Tag,
 }
 
 enum Split<'a> {
@@ -629,17 +570,6 @@ enum Split<'a> {
 /// Height of a new tower, p = 1/2.
 pub(super) fn random_height(random: &mut Random) -> usize {
     (1 + random.next_u64().trailing_ones() as usize).min(HEIGHT_MAX)
-}
-
-/// The newer of `best` and `entry`, if `entry` is a version of the target's key that it may see.
-#[inline]
-fn better<'a>(best: Option<Entry<'a>>, entry: Entry<'a>, target: &Target<'_>) -> Option<Entry<'a>> {
-    let fits = entry.key() == target.key && entry.tag() <= target.tag;
-    match best {
-        _ if !fits => best,
-        Some(other) if other.tag() >= entry.tag() => best,
-        _ => Some(entry),
-    }
 }
 
 /// Merges two sorted runs, without branches that depend on the order of the pairs.
