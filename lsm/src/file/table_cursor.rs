@@ -29,6 +29,7 @@ use crate::file::table_reader::TableReader;
 use crate::format::block::{Block, Walk};
 use crate::format::index::{BlockHandle, Index};
 use span::Span;
+use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::Arc;
 use stream::Stream;
@@ -81,6 +82,8 @@ pub struct TableCursor {
     aimed: bool,
     span: Span,
     stream: Option<Box<Stream>>,
+    /// The key at which a block was left; kept for its memory.
+    left_key: Vec<u8>,
 }
 
 impl TableCursor {
@@ -98,6 +101,7 @@ impl TableCursor {
             aimed: false,
             span: Span::default(),
             stream: None,
+            left_key: Vec::new(),
         }
     }
 
@@ -394,7 +398,7 @@ impl TableCursor {
         let index = block.lower_bound_version(key, tag);
         if index as usize == block.count() {
             // Only older versions than wanted, or a separator above all keys of the block.
-            return self.next_block();
+            return self.cross(Ordering::Greater, key);
         }
         self.walk.set(block, index);
         self.valid = true;
@@ -406,7 +410,7 @@ impl TableCursor {
         self.load()?;
         let Some((_, block)) = &self.block else { return Ok(()) };
         match block.lower_bound(key) {
-            0 => self.previous_block(),
+            0 => self.cross(Ordering::Less, key),
             index => {
                 self.walk.set(block, index - 1);
                 self.valid = true;
@@ -415,16 +419,32 @@ impl TableCursor {
         }
     }
 
+    /// Goes from the last entry of a block to the next one (`Greater`), or from the first to the one before (`Less`).
     #[cold]
-    fn next_block(&mut self) -> Result<()> {
-        self.valid = false;
-        if self.find_next_block()? { self.stand_first() } else { Ok(()) }
+    fn leave_block(&mut self, way: Ordering) -> Result<()> {
+        let mut left = std::mem::take(&mut self.left_key);
+        self.key().clone_into(&mut left);
+        let crossed = self.cross(way, &left);
+        self.left_key = left;
+        crossed
     }
 
+    /// Stands on the nearest entry of the neighbouring block, which must lie that way from `key`. Checksums do not show that it does, and
+    /// whoever seeks on from the key that he has come to would go round for ever.
     #[cold]
-    fn previous_block(&mut self) -> Result<()> {
+    fn cross(&mut self, way: Ordering, key: &[u8]) -> Result<()> {
         self.valid = false;
-        if self.find_previous_block()? { self.stand_last() } else { Ok(()) }
+        match way {
+            Ordering::Greater if self.find_next_block()? => self.stand_first()?,
+            Ordering::Less if self.find_previous_block()? => self.stand_last()?,
+            _ => return Ok(()),
+        }
+        if self.key().cmp(key) == way {
+            return Ok(());
+        }
+        self.valid = false;
+        let detail = "the keys of this block are out of order with those of its neighbour";
+        Err(self.table.damaged(self.index().handle(self.at_block), detail.to_owned()))
     }
 
     #[inline]
@@ -489,7 +509,7 @@ impl EntryCursor for TableCursor {
         {
             return Ok(());
         }
-        self.next_block()
+        self.leave_block(Ordering::Greater)
     }
 
     #[inline]
@@ -499,7 +519,7 @@ impl EntryCursor for TableCursor {
         {
             return Ok(());
         }
-        self.previous_block()
+        self.leave_block(Ordering::Less)
     }
 }
 

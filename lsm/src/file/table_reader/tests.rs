@@ -378,3 +378,25 @@ fn a_finished_table_survives_the_loss_of_power() {
         read_all(&fixture, &model, 50).expect("all of it is durable");
     }
 }
+
+#[test]
+fn blocks_out_of_order_under_right_checksums_send_no_cursor_back() {
+    let entry = |key: u8| ((vec![key], std::cmp::Reverse(Tag::new(1, Kind::Put))), vec![0; 1000]);
+    let model: Model = [b'a', b'm'].map(entry).into();
+    let fixture = Fixture::new(&model, spec(Compression::None, FilterPolicy::None), usize::MAX);
+    let length = fixture.open(false).expect("opens").top().handle(0).bytes as usize;
+    let mut bytes = fixture.bytes();
+    bytes[..2 * length].rotate_left(length);
+    for offset in [0, length] {
+        let block = &mut bytes[offset..offset + length];
+        let (payload, trailer) = block.split_at_mut(length - frame::TRAILER_BYTES);
+        trailer.copy_from_slice(&frame::trailer(7, offset as u64, payload, Compression::None));
+    }
+    let table = fixture.with_bytes(&bytes).open(false).expect("opens");
+    let mut cursor =
+        table.cursor(TableCursorOptions { fill_cache: true, read_ahead: ReadAhead::Off });
+    cursor.seek_to_first().expect("the block is sound");
+    assert!(matches!(cursor.next(), Err(Error::Corruption { .. })));
+    cursor.seek_to_last().expect("the block is sound");
+    assert!(matches!(cursor.prev(), Err(Error::Corruption { .. })));
+}
