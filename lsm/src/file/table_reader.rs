@@ -14,6 +14,7 @@
 //!
 //! Not here: when a table is opened and closed, and in which order tables are asked.
 
+mod tail;
 mod verify;
 
 pub use crate::format::index::BlockHandle;
@@ -22,26 +23,25 @@ pub use verify::TableCheck;
 use crate::base::error::{Error, Result};
 use crate::base::hash::prefix_hash;
 use crate::base::key::{SequenceNumber, Tag};
-use crate::base::limits::FORMAT_VERSION;
 use crate::base::options::Compression;
 use crate::base::perf::{self, PerfContext};
 use crate::base::slice::PinnedSlice;
 use crate::file::bounds::Bounds;
 use crate::file::table_cursor::{TableCursor, TableCursorOptions};
 use crate::format::block::{Block, frame};
-use crate::format::compression::{BLOCK_BYTES_MAX, decompress};
+use crate::format::compression::{BLOCK_BYTES_MAX, decompress, stated_bytes};
 use crate::format::filter::Filter;
-use crate::format::footer::{FOOTER_BYTES, Footer, FooterError, TABLE_BYTES_MAX};
+use crate::format::footer::{FOOTER_BYTES, Footer, TABLE_BYTES_MAX};
 use crate::format::index::Index;
 use crate::format::properties::Properties;
 use crate::format::table_info::TableInfo;
 use crate::io::{AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, read_full};
 use crate::mem::budget::{Charge, MemoryBudget, Use};
-use crate::mem::cache::BlockCache;
+use crate::mem::cache::{BlockCache, spares};
 use std::cell::RefCell;
-use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use tail::Tail;
 
 /// A thread keeps a read buffer up to this size; larger blocks get one of their own.
 const SCRATCH_BYTES_MAX: usize = 1 << 20;
@@ -88,6 +88,14 @@ fn give_back(buffer: AlignedBuffer) {
 /// Blocks looked at by [`TableReader::cached_share`].
 const SAMPLES: usize = 64;
 
+/// What a table is opened for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Purpose {
+    Anything,
+    /// To be read from end to end: its filter is not kept.
+    Stream,
+}
+
 /// An open table. Any number of threads may use it at once.
 #[derive(Debug)]
 pub struct TableReader {
@@ -116,6 +124,19 @@ impl TableReader {
     /// [`Error::Io`], [`Error::Corruption`] where the file is not what `info` says, [`Error::NewerFormat`], [`Error::InvalidOption`] for a compression
     /// that this program was built without.
     pub fn open(
+        disk: &Arc<dyn Disk>,
+        path: &Path,
+        info: &TableInfo,
+        direct: bool,
+        cache: Arc<BlockCache>,
+        budget: &Arc<MemoryBudget>,
+    ) -> Result<Arc<TableReader>> {
+        TableReader::open_for(Purpose::Anything, disk, path, info, direct, cache, budget)
+    }
+
+    /// As [`open`](Self::open), which checks as much whatever the purpose.
+    pub(crate) fn open_for(
+        purpose: Purpose,
         disk: &Arc<dyn Disk>,
         path: &Path,
         info: &TableInfo,
@@ -155,13 +176,20 @@ impl TableReader {
             Filter::parse(Arc::clone(&tail.bytes), range).map_err(wrong(footer.filter.start))?
         };
         let range = tail.part(&footer, &footer.index, path)?;
+        let (filter, kept, range) = match purpose {
+            Purpose::Anything => (filter, Arc::clone(&tail.bytes), range),
+            Purpose::Stream => {
+                let index = &tail.bytes[range];
+                (Filter::none(), Arc::new(AlignedBuffer::copy_of(index)), 0..index.len())
+            }
+        };
         let blocks = if footer.partitioned {
             footer.data_end..footer.tail_offset
         } else {
             0..footer.data_end
         };
-        let top = Index::parse(Arc::clone(&tail.bytes), range, blocks)
-            .map_err(wrong(footer.index.start))?;
+        let top =
+            Index::parse(Arc::clone(&kept), range, blocks).map_err(wrong(footer.index.start))?;
         let range = tail.part(&footer, &footer.properties, path)?;
         let mut properties =
             Properties::decode(&tail.bytes[range]).map_err(wrong(footer.properties.start))?;
@@ -171,7 +199,7 @@ impl TableReader {
             properties.info = properties.info.ingested_as(info.table_id, ingested.sequence);
         }
 
-        let bytes = tail.bytes.capacity() + filter.heap_bytes() + top.heap_bytes();
+        let bytes = kept.capacity() + filter.heap_bytes() + top.heap_bytes();
         let bytes = bytes + size_of::<TableReader>();
         Ok(Arc::new(TableReader {
             disk: Arc::clone(disk),
@@ -457,7 +485,7 @@ impl TableReader {
         }
     }
 
-    /// Checks, decompresses (into `memory`) and parses a stored block.
+    /// Checks, decompresses (into `memory`, if that is any) and parses a stored block.
     pub(crate) fn decode(
         &self,
         handle: BlockHandle,
@@ -466,6 +494,9 @@ impl TableReader {
     ) -> Result<Block> {
         let decoded = frame::open(self.context, u64::from(handle.offset), stored).and_then(
             |(kind, payload)| {
+                if memory.capacity() == 0 {
+                    memory = spares::take(stated_bytes(kind, payload));
+                }
                 if kind == Compression::None {
                     memory.clear();
                     memory.extend_from_slice(payload);
@@ -618,57 +649,6 @@ fn pin(block: Arc<Block>, key: &[u8], hash: u64, sequence: u64) -> Option<(Tag, 
     // slice; the pointer is used for nothing else.
     let slice = unsafe { PinnedSlice::new(block, &*value) };
     Some((tag, slice))
-}
-
-/// The end of a table's file, from `start` on.
-struct Tail {
-    bytes: Arc<AlignedBuffer>,
-    /// File offset of `bytes[0]`.
-    origin: u64,
-    size: u64,
-}
-
-impl Tail {
-    fn read(file: &dyn File, start: u64, size: u64) -> Result<Tail> {
-        let align = file.read_unit() as u64;
-        let origin = start / align * align;
-        let wanted = (size - origin) as usize;
-        let mut bytes = AlignedBuffer::zeroed(wanted.next_multiple_of(align as usize));
-        let read = read_full(file, origin, &mut bytes)
-            .map_err(|error| Error::io("read", file.path(), error))?;
-        if read < wanted {
-            let detail = format!("the file ends at {}, not at {size}", origin + read as u64);
-            return Err(Error::corruption(file.path(), origin + read as u64, detail));
-        }
-        bytes.set_length(wanted);
-        Ok(Tail { bytes: Arc::new(bytes), origin, size })
-    }
-
-    fn footer(&self, path: &Path) -> Result<Footer> {
-        let offset = self.size - FOOTER_BYTES as u64;
-        let bytes = &self.bytes[(offset - self.origin) as usize..];
-        Footer::decode(bytes, offset).map_err(|error| match error {
-            FooterError::Damaged(detail) => Error::corruption(path, offset, detail),
-            FooterError::Newer(found) => {
-                Error::NewerFormat { path: path.to_owned(), found, supported: FORMAT_VERSION }
-            }
-        })
-    }
-
-    /// Checks the frame of a part of the tail and returns where its payload lies in `bytes`.
-    fn part(&self, footer: &Footer, part: &Range<u64>, path: &Path) -> Result<Range<usize>> {
-        let wrong = |detail: String| Error::corruption(path, part.start, detail);
-        let start = part.start.checked_sub(self.origin).map(|start| start as usize);
-        let range = start.map(|start| start..start + (part.end - part.start) as usize);
-        let stored = range.clone().and_then(|range| self.bytes.get(range));
-        let (Some(range), Some(stored)) = (range, stored) else {
-            return Err(wrong("a part of the tail lies outside of it".into()));
-        };
-        match frame::open(footer.table_id, part.start, stored).map_err(wrong)? {
-            (Compression::None, payload) => Ok(range.start..range.start + payload.len()),
-            (kind, _) => Err(wrong(format!("a part of the tail is compressed as {kind:?}"))),
-        }
-    }
 }
 
 #[cfg(test)]

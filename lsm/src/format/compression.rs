@@ -107,6 +107,14 @@ fn expansion_max(kind: Compression) -> usize {
     }
 }
 
+/// How many bytes a payload says that it stands for. Nobody has checked that.
+pub fn stated_bytes(kind: Compression, mut payload: &[u8]) -> usize {
+    match kind {
+        Compression::None => payload.len(),
+        _ => take_u32(&mut payload).unwrap_or(0) as usize,
+    }
+}
+
 /// Replaces `out` by the decompressed `payload`, of at most `bytes_max` bytes. `kind` is not `None`.
 ///
 /// # Errors
@@ -124,7 +132,7 @@ pub fn decompress(
     if length > payload.len().saturating_mul(expansion_max(kind)) {
         return Err(format!("a block of {length} bytes, compressed to {}", payload.len()));
     }
-    out.clear();
+    // What is there is overwritten to the last byte, or it is an error.
     out.resize(length, 0);
     let done: usize = match kind {
         Compression::None => Err("a raw block taken for a compressed one".into()),

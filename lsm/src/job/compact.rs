@@ -31,6 +31,8 @@ const CHUNK_BYTES_MAX: u64 = 256 << 10;
 const CHUNK_BYTES_MIN: u64 = 32 << 10;
 /// Memory for what is read ahead of all sources.
 const READ_AHEAD_BYTES: u64 = 8 << 20;
+/// The same where tables go through the page cache, which reads ahead by itself.
+const CACHED_READ_AHEAD_BYTES: u64 = 2 << 20;
 /// Buffers of a source at most.
 const SOURCE_BUFFERS: u64 = 3;
 
@@ -78,7 +80,7 @@ pub fn compact(
     let output = Output::new(context, plan.keyspace, plan.output_level, &plan.options);
     let mut output = output.warm(is_hot(plan)).applied(retain.applied(known));
     let mut cuts = Cuts::new(plan);
-    let mut cursor = MergeCursor::new(sources(plan)?);
+    let mut cursor = MergeCursor::new(sources(plan, context.direct)?);
     let cut_before = |key: &[u8], table_bytes| cuts.due(key, table_bytes);
     let below = |key: &[u8]| covered_below(plan, key);
     let questions = Questions { cut_before, covers_below: below };
@@ -95,9 +97,9 @@ pub fn compact(
 }
 
 /// L0 tables each by themselves, newest first; the tables of a sorted level one after the other.
-fn sources(plan: &Plan) -> Result<Vec<Source>> {
+fn sources(plan: &Plan, is_direct: bool) -> Result<Vec<Source>> {
     let level0 = plan.inputs.iter().filter(|(level, _)| *level == 0).count();
-    let read_ahead = ReadAhead::Full { chunk_bytes: chunk_bytes(level0 as u64 + 1) };
+    let read_ahead = ReadAhead::Full { chunk_bytes: chunk_bytes(level0 as u64 + 1, is_direct) };
     let options = TableCursorOptions { fill_cache: false, read_ahead };
     let mut sources = Vec::new();
     for level in 0..LEVEL_COUNT {
@@ -109,7 +111,7 @@ fn sources(plan: &Plan) -> Result<Vec<Source>> {
             .collect();
         if level == 0 {
             for table in tables {
-                sources.push(Source::Table(Box::new(table.reader()?.cursor(options))));
+                sources.push(Source::Table(Box::new(table.cursor(options)?)));
             }
         } else if !tables.is_empty() {
             sources.push(Source::Level(Box::new(LevelCursor::over_tables(tables, options))));
@@ -119,8 +121,9 @@ fn sources(plan: &Plan) -> Result<Vec<Source>> {
 }
 
 /// How long the requests are with so many sources: long ones cost less CPU, but all of them take memory at once.
-fn chunk_bytes(sources: u64) -> u64 {
-    let share = READ_AHEAD_BYTES / (sources * SOURCE_BUFFERS);
+fn chunk_bytes(sources: u64, is_direct: bool) -> u64 {
+    let all = if is_direct { READ_AHEAD_BYTES } else { CACHED_READ_AHEAD_BYTES };
+    let share = all / (sources * SOURCE_BUFFERS);
     share.next_multiple_of(IO_ALIGN as u64).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
 }
 

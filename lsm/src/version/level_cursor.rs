@@ -107,7 +107,7 @@ impl LevelCursor {
         }
         self.current = None;
         let Some(table) = self.tables.list().get(index) else { return Ok(false) };
-        let mut cursor = table.reader()?.cursor(self.options);
+        let mut cursor = table.cursor(self.options)?;
         if let Some(bounds) = &self.bounds {
             cursor.set_bounds(Arc::clone(bounds));
         }

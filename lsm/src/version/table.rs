@@ -10,7 +10,8 @@ use crate::base::key::FileNumber;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::file::name;
-use crate::file::table_reader::TableReader;
+use crate::file::table_cursor::{ReadAhead, TableCursor, TableCursorOptions};
+use crate::file::table_reader::{Purpose, TableReader};
 use crate::format::table_info::TableInfo;
 use crate::io::Disk;
 use crate::mem::budget::MemoryBudget;
@@ -107,6 +108,25 @@ impl Table {
             Some(reader) => Ok(reader),
             None => self.open(),
         }
+    }
+
+    /// A cursor over it. One that streams a table which nobody reads has a reader of its own, without the filter, that goes with it: a
+    /// compaction would otherwise hold the filters and indexes of all its inputs until it ends.
+    ///
+    /// # Errors
+    /// As [`Table::reader`].
+    #[inline]
+    pub fn cursor(&self, options: TableCursorOptions) -> Result<TableCursor> {
+        let TableContext { disk, directory, direct, cache, budget, .. } = &*self.context;
+        let is_stream = matches!(options.read_ahead, ReadAhead::Full { .. });
+        // Blocks that were cached as they were written leave the cache by the table's own reader.
+        if !is_stream || self.opened().is_some() || cache.contains(self.info.table_id, 0) {
+            return Ok(self.reader()?.cursor(options));
+        }
+        let (path, cache) = (name::table(directory, self.number()), Arc::clone(cache));
+        let reader =
+            TableReader::open_for(Purpose::Stream, disk, &path, &self.info, *direct, cache, budget);
+        Ok(reader?.cursor(options))
     }
 
     /// Its reader, if somebody has opened it.

@@ -95,8 +95,9 @@ impl Output {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
-        // A buffer is made only while fewer than DEPTH are in flight; then they go round.
-        let returned = if self.in_flight() < DEPTH { None } else { self.wait()? };
+        // A buffer is made only while fewer than DEPTH are in flight; then they go round. The page cache takes each at once, so there two do.
+        let depth = if self.file.direct() { DEPTH } else { 1 };
+        let returned = if self.in_flight() < depth { None } else { self.wait()? };
         let next = returned.unwrap_or_else(|| AlignedBuffer::with_capacity(BUFFER_BYTES));
         let offset = self.current_offset;
         let buffer = std::mem::replace(&mut self.current, next);

@@ -16,6 +16,7 @@
 
 mod loads;
 mod sets;
+pub(crate) mod spares;
 
 use super::budget::{CapacityListener, MemoryBudget};
 use crate::format::block::Block;

@@ -24,6 +24,7 @@
 //!
 //! Concurrent clock caches: Fan et al., MemC3 (2013), for sets and a clock beside them; RocksDB's HyperClockCache for counters in the word.
 
+use super::spares;
 use crate::base::prefetch::prefetch;
 use crate::base::sync::Mutex;
 use crate::base::sync::fine::{AtomicU64, AtomicUsize, Ordering};
@@ -170,6 +171,17 @@ impl Set {
         })
     }
 
+    /// Asks the CPU for the value of a place, with its counts of references.
+    #[inline]
+    fn prefetch_value(&self, way: usize) {
+        let address = self.words[way].load(Ordering::Relaxed) & ADDRESS & !KIND;
+        if address != 0 {
+            let counts = address as usize - 2 * size_of::<usize>();
+            prefetch(std::ptr::without_provenance(counts));
+            prefetch(std::ptr::without_provenance(counts + 64));
+        }
+    }
+
     fn empty_place(&self) -> Option<usize> {
         (0..WAYS).find(|&way| self.words[way].load(Ordering::Relaxed) & ADDRESS == 0)
     }
@@ -225,11 +237,7 @@ impl Sets {
         let (first, second) = self.homes(key);
         for set in [first, second].map(|set| &self.sets[set]) {
             if let Some(way) = set.place_of(key) {
-                let address = set.words[way].load(Ordering::Relaxed) & ADDRESS & !KIND;
-                let value = std::ptr::without_provenance::<u8>(address as usize);
-                prefetch(value);
-                prefetch(value.wrapping_add(64));
-                return;
+                return set.prefetch_value(way);
             }
         }
     }
@@ -354,6 +362,16 @@ impl Sets {
         }
         let freed = gone.iter().flatten().map(|value| (self.weigh)(value)).sum();
         self.used.fetch_sub(freed, Ordering::Relaxed);
+        for value in gone.into_iter().flatten() {
+            if let Value::Block(block) = value {
+                spares::keep(block);
+            }
+        }
+        // What goes next will be weighed. In a model each look multiplies the orders.
+        if !cfg!(loom) {
+            let next = &self.sets[(at + 1) & (self.sets.len() - 1)];
+            (0..WAYS).for_each(|way| next.prefetch_value(way));
+        }
     }
 
     /// Empties the place with the fewest uses in two full sets.

@@ -1,0 +1,67 @@
+//! The tail of a table as it is read: filter, index, properties and footer in one buffer.
+
+use crate::base::error::{Error, Result};
+use crate::base::limits::FORMAT_VERSION;
+use crate::base::options::Compression;
+use crate::format::block::frame;
+use crate::format::footer::{FOOTER_BYTES, Footer, FooterError};
+use crate::io::{AlignedBuffer, File, read_full};
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+/// The end of a table's file, from `start` on.
+pub(super) struct Tail {
+    pub(super) bytes: Arc<AlignedBuffer>,
+    /// File offset of `bytes[0]`.
+    origin: u64,
+    size: u64,
+}
+
+impl Tail {
+    pub(super) fn read(file: &dyn File, start: u64, size: u64) -> Result<Tail> {
+        let align = file.read_unit() as u64;
+        let origin = start / align * align;
+        let wanted = (size - origin) as usize;
+        let mut bytes = AlignedBuffer::zeroed(wanted.next_multiple_of(align as usize));
+        let read = read_full(file, origin, &mut bytes)
+            .map_err(|error| Error::io("read", file.path(), error))?;
+        if read < wanted {
+            let detail = format!("the file ends at {}, not at {size}", origin + read as u64);
+            return Err(Error::corruption(file.path(), origin + read as u64, detail));
+        }
+        bytes.set_length(wanted);
+        Ok(Tail { bytes: Arc::new(bytes), origin, size })
+    }
+
+    pub(super) fn footer(&self, path: &Path) -> Result<Footer> {
+        let offset = self.size - FOOTER_BYTES as u64;
+        let bytes = &self.bytes[(offset - self.origin) as usize..];
+        Footer::decode(bytes, offset).map_err(|error| match error {
+            FooterError::Damaged(detail) => Error::corruption(path, offset, detail),
+            FooterError::Newer(found) => {
+                Error::NewerFormat { path: path.to_owned(), found, supported: FORMAT_VERSION }
+            }
+        })
+    }
+
+    /// Checks the frame of a part of the tail and returns where its payload lies in `bytes`.
+    pub(super) fn part(
+        &self,
+        footer: &Footer,
+        part: &Range<u64>,
+        path: &Path,
+    ) -> Result<Range<usize>> {
+        let wrong = |detail: String| Error::corruption(path, part.start, detail);
+        let start = part.start.checked_sub(self.origin).map(|start| start as usize);
+        let range = start.map(|start| start..start + (part.end - part.start) as usize);
+        let stored = range.clone().and_then(|range| self.bytes.get(range));
+        let (Some(range), Some(stored)) = (range, stored) else {
+            return Err(wrong("a part of the tail lies outside of it".into()));
+        };
+        match frame::open(footer.table_id, part.start, stored).map_err(wrong)? {
+            (Compression::None, payload) => Ok(range.start..range.start + payload.len()),
+            (kind, _) => Err(wrong(format!("a part of the tail is compressed as {kind:?}"))),
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Blocks that a thread has evicted, kept for their memory: the next blocks that it reads go there.
+//!
+//! What is evicted was not touched for long. An allocator that takes it back looks at its neighbours, which are as cold, and hands it out again
+//! to be written line by line. Here the next spare is on its way into the CPU's cache while this one is filled.
+//!
+//! A thread keeps at most [`COUNT_MAX`] of at most [`BYTES_MAX`], beside the memory limit.
+
+use crate::base::prefetch::prefetch;
+use crate::format::block::Block;
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Two sets of the cache.
+const COUNT_MAX: usize = 16;
+const BYTES_MAX: usize = 8 << 10;
+/// Blocks of a table differ by a few bytes; with their memory in such steps one fits that of another.
+const STEP_BYTES: usize = 64;
+
+thread_local! {
+    static SPARES: RefCell<VecDeque<Vec<u8>>> = const { RefCell::new(VecDeque::new()) };
+}
+
+/// Keeps the memory of a block, unless somebody still reads it.
+pub(super) fn keep(block: Arc<Block>) {
+    let memory = Arc::into_inner(block).map(Block::into_bytes);
+    let Some(memory) = memory.filter(|memory| memory.capacity() <= BYTES_MAX) else { return };
+    // A thread that is ending reads no more.
+    let _ending = SPARES.try_with(|spares| {
+        let mut spares = spares.borrow_mut();
+        if spares.len() < COUNT_MAX {
+            spares.push_back(memory);
+        }
+    });
+}
+
+/// Memory for a block of so many bytes, and at most a sixteenth more than that needs. What is in it means nothing. None for a large one.
+pub(crate) fn take(length: usize) -> Vec<u8> {
+    if length > BYTES_MAX {
+        return Vec::new();
+    }
+    let capacity = length.next_multiple_of(STEP_BYTES);
+    let spare = SPARES.try_with(|spares| {
+        let mut spares = spares.borrow_mut();
+        // One is left to arrive.
+        let next = spares.get(1)?;
+        next.chunks(64).for_each(|line| prefetch(line.as_ptr()));
+        spares.pop_front()
+    });
+    let fits = |spare: &Vec<u8>| (length..=capacity + capacity / 16).contains(&spare.capacity());
+    spare.ok().flatten().filter(fits).unwrap_or_else(|| Vec::with_capacity(capacity))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_block_does_not_get_the_memory_of_a_large_one() {
+        // Guards: a cache that weighs blocks by their memory holds ever fewer of them.
+        SPARES.set([(); 4].map(|()| vec![7; 4096]).into());
+        assert_eq!(take(4000)[..], [7; 4096]);
+        assert_eq!(take(1000).capacity(), 1024);
+        assert!(take(4097).capacity() >= 4097);
+        assert_eq!(take(usize::MAX).capacity(), 0, "the length may be that of a damaged block");
+    }
+}
