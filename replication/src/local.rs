@@ -3,14 +3,14 @@
 //! Each node has a map of its own, which no other node sees, and which neither moves nor heals: for caches, and for what only concerns the node. Values are stored as they are; the last write to reach the node wins, also one
 //! that is tried again. Requests cost one call of the store, and wait for it however long it takes.
 
-use crate::base::ids::{Epoch, KeyspaceId, NodeId};
+use crate::base::ids::{Epoch, NodeId};
 use crate::base::time::Timestamp;
 use crate::engine::{
-    Answer, Capabilities, DirectReads, Engine, Found, Level, PAGE_BYTES_MAX, Page, Read, Receipt,
+    Answer, Capabilities, DirectReads, Engine, Found, Level, PAGE_BYTES_MAX, Page, Receipt,
     Refusal, Request, RequestId, Scope, Value, What,
 };
 use crate::store::{Call, Change, Key, Reply, StoreError, Table};
-use crate::version::{OperationId, Seen};
+use crate::version::{Glance, OperationId, Seen};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,22 +32,25 @@ pub struct Local {
 /// Reads without a step of the node: there is nothing to wait for.
 #[derive(Debug)]
 struct Direct {
-    id: KeyspaceId,
     is_dropped: AtomicBool,
 }
 
 impl DirectReads for Direct {
-    fn begin(&self, read: &Read) -> Option<(u32, Call)> {
-        let key = read.only_key()?;
-        let call = || Call::Read(Table::Records(self.id), [key.stored().clone()].into());
-        matches!(read.level, Level::ONE | Level::Quorum | Level::All).then(|| (0, call()))
+    fn begin(&self, _: &[u8], level: Level) -> Option<u32> {
+        matches!(level, Level::ONE | Level::Quorum | Level::All).then_some(0)
     }
 
-    fn end(&self, _: u32, read: &Read, reply: Reply, _: u64) -> Option<Page> {
-        let (key, Reply::Values(values)) = (read.only_key()?, reply) else { return None };
+    fn end<'a>(
+        &self,
+        _: u32,
+        _: &[u8],
+        _: Level,
+        stored: Option<&'a [u8]>,
+        _: u64,
+    ) -> Option<Glance<'a>> {
         // Looked at last: the store drops its records only after this was said.
         let is_there = !self.is_dropped.load(Ordering::Acquire);
-        is_there.then(|| page(values.into_iter().map(|value| (key.clone(), value))))
+        is_there.then_some(Glance::plain(stored))
     }
 }
 
@@ -81,7 +84,7 @@ impl Engine for Local {
     }
 
     fn start(&mut self, scope: &mut Scope<'_>) {
-        self.direct = Some(Arc::new(Direct { id: scope.id, is_dropped: AtomicBool::new(false) }));
+        self.direct = Some(Arc::new(Direct { is_dropped: AtomicBool::new(false) }));
         scope.wake_after(0, 0);
     }
 

@@ -3,21 +3,24 @@
 
 mod common;
 
+use bytes::Bytes;
 use common::{MiniCluster, entry, key, values, weigh, write};
 use std::sync::Arc;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
-use treering_replication::engine::{Answer, DirectReads, Level, Page, Read, RequestId};
+use treering_replication::engine::{Answer, DirectReads, Entry, Level, Read, RequestId};
 use treering_replication::node::make_engine;
-use treering_replication::store::{Call, Key, Reply, StoreError};
+use treering_replication::store::{Call, Key, Reply, StoreError, Table};
+use treering_replication::version::Seen;
 
 /// A read that has begun, as a thread beside the node has it.
 struct Begun {
     node: NodeId,
     reads: Arc<dyn DirectReads>,
-    read: Read,
+    key: Bytes,
+    level: Level,
     word: u32,
-    reply: Reply,
+    stored: Option<Bytes>,
 }
 
 fn begin(
@@ -29,15 +32,18 @@ fn begin(
 ) -> Option<Begun> {
     let node = NodeId(node);
     let reads = mini.nodes[&node].0.direct_reads().remove(&keyspace)?;
-    let read = Read::keys(vec![key.clone()], level);
-    let (word, call) = reads.begin(&read)?;
-    let reply = mini.nodes[&node].1.carry_out(&call).unwrap();
-    Some(Begun { node, reads, read, word, reply })
+    let key = key.stored().clone();
+    let word = reads.begin(&key, level)?;
+    let call = Call::Read(Table::Records(keyspace), [key.clone()].into());
+    let Ok(Reply::Values(mut stored)) = mini.nodes[&node].1.carry_out(&call) else { panic!() };
+    Some(Begun { node, reads, key, level, word, stored: stored.remove(0) })
 }
 
-fn end(mini: &MiniCluster, begun: Begun) -> Option<Page> {
-    let Begun { node, reads, read, word, reply } = begun;
-    reads.end(word, &read, reply, mini.wall_ms(node))
+/// The value that is answered, empty if there is none; `None` if the node is to be asked.
+fn end(mini: &MiniCluster, begun: Begun) -> Option<String> {
+    let Begun { node, reads, key, level, word, stored } = begun;
+    let glance = reads.end(word, &key, level, stored.as_deref(), mini.wall_ms(node))?;
+    Some(String::from_utf8_lossy(glance.value.unwrap_or_default()).into_owned())
 }
 
 fn put(mini: &mut MiniCluster, keyspace: KeyspaceId, key: &Key, value: &'static str) -> RequestId {
@@ -57,7 +63,7 @@ fn a_level_that_needs_others_is_left_to_the_node() {
             let found = begin(&mini, 1, keyspace, &tree, level);
             let found = found.map(|begun| end(&mini, begun).unwrap());
             assert_eq!(found.is_some(), is_direct, "{level:?} of {replicas}");
-            assert!(found.is_none_or(|page| values(&page) == [Some("oak")]));
+            assert!(found.is_none_or(|value| value == "oak"));
         }
     }
 }
@@ -73,7 +79,7 @@ fn what_is_not_on_the_device_yet_is_left_to_the_node() {
     let begun = begin(&mini, 1, keyspace, &tree, Level::Quorum).unwrap();
     assert_eq!(end(&mini, begun), None);
     let begun = begin(&mini, 1, keyspace, &tree, Level::ONE).unwrap();
-    assert_eq!(values(&end(&mini, begun).unwrap()), [Some("elm")], "ONE promises nothing");
+    assert_eq!(end(&mini, begun).unwrap(), "elm", "ONE promises nothing");
 }
 
 #[test]
@@ -87,11 +93,11 @@ fn a_tablet_that_leaves_meanwhile_is_not_taken_for_empty() {
     weigh(&mut mini, 1, 0);
     mini.pass_time(5_000_000);
     // The old member has dropped it by now.
-    let late = Begun { reply: Reply::Values(vec![None]), ..early };
+    let late = Begun { stored: None, ..early };
     assert_eq!(end(&mini, late), None);
     assert!(begin(&mini, 1, keyspace, &tree, Level::ONE).is_none());
     let begun = begin(&mini, 2, keyspace, &tree, Level::Quorum).unwrap();
-    assert_eq!(values(&end(&mini, begun).unwrap()), [Some("oak")]);
+    assert_eq!(end(&mini, begun).unwrap(), "oak");
     // It comes back: what was read before it left does not count again.
     let early = begin(&mini, 2, keyspace, &tree, Level::Quorum).unwrap();
     weigh(&mut mini, 1, 100);
@@ -121,7 +127,7 @@ fn a_replica_that_has_lost_its_records_answers_nobody() {
     mini.failing.clear();
     mini.pass_time(10_000_000);
     let begun = begin(&mini, 1, keyspace, &tree, Level::ONE).expect("it has copied them");
-    assert_eq!(values(&end(&mini, begun).unwrap()), [Some("oak")]);
+    assert_eq!(end(&mini, begun).unwrap(), "oak");
 }
 
 #[test]
@@ -131,9 +137,33 @@ fn of_a_dropped_keyspace_nothing_is_shown() {
         let (tree, keyspace) = (key("tree", ""), mini.create(engine, 1, 1));
         put(&mut mini, keyspace, &tree, "oak");
         let [early, late] = [(); 2].map(|()| begin(&mini, 1, keyspace, &tree, Level::ONE).unwrap());
-        assert_eq!(values(&end(&mini, early).unwrap()), [Some("oak")]);
+        assert_eq!(end(&mini, early).unwrap(), "oak");
         mini.command(&Command::DropKeyspace(keyspace));
         mini.tell_all();
         assert_eq!(end(&mini, late), None);
+    }
+}
+
+#[test]
+fn a_direct_read_says_what_the_node_says() {
+    let mut mini = MiniCluster::new(make_engine, 1);
+    let (tree, keyspace) = (key("tree", ""), mini.create("quorum", 1, 1));
+    let oak = entry(&tree, Some("oak"));
+    let now_ms = mini.wall_ms(NodeId(1));
+    let mortal = |expires| Entry { expires: Some(expires), ..oak.clone() };
+    let beside = Entry { seen: Some(Seen::NOTHING), ..entry(&tree, Some("elm")) };
+    let entries =
+        [oak.clone(), mortal(now_ms + 60_000), mortal(now_ms), entry(&tree, None), beside];
+    for next in [None].into_iter().chain(entries.map(Some)) {
+        let has_siblings = next.as_ref().is_some_and(|entry| entry.seen.is_some());
+        if let Some(next) = next {
+            let written = mini.ask(1, keyspace, write(vec![next], Level::ONE, true));
+            assert!(matches!(written, Answer::Written(_)), "{written:?}");
+        }
+        let begun = begin(&mini, 1, keyspace, &tree, Level::Quorum).unwrap();
+        assert_eq!(end(&mini, begun).is_none(), has_siblings);
+        let [direct, stepped] = [Level::Quorum, Level::LocalQuorum]
+            .map(|level| mini.ask(1, keyspace, Read::keys(vec![tree.clone()], level)));
+        assert_eq!(direct, stepped);
     }
 }

@@ -63,3 +63,47 @@ fn the_engine_changes_only_what_it_is_said_to_hold() {
         _ => panic!("all of it is in memory"),
     });
 }
+
+#[cfg(feature = "lsm")]
+#[test]
+fn calls_that_are_begun_together_end_as_if_one_followed_the_other() {
+    use treering_lsm::{Db, KeyspaceOptions, Options};
+    use treering_replication::sim::Chance;
+    use treering_replication::store::{LsmStore, Progress, StoreError};
+
+    let directory = tempfile::tempdir().unwrap();
+    let db = Db::open(directory.path(), Options::default()).unwrap();
+    let together = LsmStore::new(db, KeyspaceOptions::default());
+    let singly = MemoryStores::default().open(NodeId(1));
+    let (table, mut chance) = (Table::Records(ID), Chance::new(1));
+    // Runs of every kind, longer and shorter than what is carried out together; no key comes twice in one.
+    let mut calls = Vec::new();
+    for run in 0..90 {
+        for number in 0..=chance.below(100) {
+            let key = Bytes::from(vec![number as u8]);
+            let length = if chance.in_thousand(20) { 5000 } else { chance.below(2) as usize };
+            let value = Bytes::from(vec![7; length]);
+            let changes = vec![Change::Put(table, key.clone(), value), Change::Add(ID, Leaf(3), 1)];
+            calls.push(match run % 3 {
+                0 => Call::WriteIf {
+                    table,
+                    keys: [key].into(),
+                    hashes: [hash_of(&[7])].into(),
+                    changes,
+                },
+                1 => Call::Read(table, [key].into()),
+                _ => Call::Write { changes, is_synced: false },
+            });
+        }
+    }
+    calls.push(Call::Read(Table::Sums(ID), [Leaf(3).stored()].into()));
+    let replies = || {
+        together.begin_all(&calls).into_iter().map(|progress| match progress {
+            Progress::Done(reply) => reply,
+            _ => panic!("all of it is in memory"),
+        })
+    };
+    assert!(replies().eq(calls.iter().map(|call| singly.carry_out(call))));
+    together.db().clone().close().unwrap();
+    assert!(replies().eq(calls.iter().map(|_| Err(StoreError::Failed))));
+}

@@ -8,12 +8,11 @@ use std::net::SocketAddr;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::transport::Server;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 use treering_server::base::wire::v1::kv_server::{Kv, KvServer};
 use treering_server::base::wire::v1::{
-    DeleteRequest, GetRequest, GetResponse, MultiGetRequest, MultiGetResponse, PipeRequest,
-    PipeResponse, PutRequest, RouteRequest, RouteResponse, ScanRequest, ScanResponse, Value,
-    WriteRequest, WriteResponse,
+    DeleteRequest, GetRequest, GetResponse, MultiGetRequest, MultiGetResponse, PutRequest,
+    RouteRequest, RouteResponse, ScanRequest, ScanResponse, Value, WriteRequest, WriteResponse,
 };
 use treering_server::net::accept;
 
@@ -32,7 +31,6 @@ fn not_here<T>() -> Result<Response<T>, Status> {
 #[tonic::async_trait]
 impl Kv for Empty {
     type ScanStream = ReceiverStream<Result<ScanResponse, Status>>;
-    type PipeStream = ReceiverStream<Result<PipeResponse, Status>>;
 
     async fn get(&self, _: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let value = Value { value: Bytes::from_static(&[7; 100]), written_ms: 1, expires_ms: 0 };
@@ -66,13 +64,6 @@ impl Kv for Empty {
     }
 
     async fn route(&self, _: Request<RouteRequest>) -> Result<Response<RouteResponse>, Status> {
-        not_here()
-    }
-
-    async fn pipe(
-        &self,
-        _: Request<Streaming<PipeRequest>>,
-    ) -> Result<Response<Self::PipeStream>, Status> {
         not_here()
     }
 }

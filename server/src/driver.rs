@@ -11,27 +11,31 @@
 //!
 //! What too much waits behind is refused at once, with a time to come again.
 //!
-//! A read that this replica can answer alone and out of memory does not need the node at all ([`DirectReads`]): it begins and ends on the thread that it came in on, while others do the same.
+//! A read that this replica can answer alone and out of memory does not need the node at all ([`Driver::read_directly`]).
 
+mod direct;
 mod sync;
 mod turn;
+
+pub use direct::{DIRECT_BYTES_MAX, Get};
 
 use crate::base::clock::Clock;
 use crate::net::links::Links;
 use parking_lot::RwLock;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
+use treering_replication::base::id_map::IdMap;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
 use treering_replication::engine::{
-    Action, Answer, DirectReads, Page, Refusal, Request, RequestId, Ticket,
+    Action, Answer, DirectReads, Refusal, Request, RequestId, Ticket,
 };
 use treering_replication::node::{Event, Node};
-use treering_replication::store::{LsmStore, Progress, Reply, StoreError};
+use treering_replication::store::{Call, LsmStore, Progress, Reply, StoreError};
 use turn::Turns;
 
 /// How often the engine is asked whether it slows writes down.
@@ -46,8 +50,8 @@ const WAITING_COUNT_MAX: usize = 64 << 10;
 const RECEIVED_BYTES_MAX: usize = 64 << 20;
 /// The same while the engine slows writes down, for up to 5 ms each.
 const WAITING_SLOWLY_COUNT_MAX: usize = 1 << 10;
-/// Nothing that the node has said waits for more than this to follow.
-const SAID_COUNT_MAX: usize = 128;
+/// So many inputs are worked on together; what the node says of them waits for no others.
+const WAVE_COUNT_MAX: usize = 64;
 /// When to come again.
 const RETRY_MS: u32 = 100;
 
@@ -72,7 +76,7 @@ pub struct Driver {
     links: Arc<Links>,
     clock: Clock,
     runtime: Handle,
-    syncs: mpsc::Sender<Ticket>,
+    syncs: mpsc::Sender<Vec<Ticket>>,
     scans: mpsc::Sender<Scan>,
     proposals: tokio::sync::mpsc::Sender<Command>,
     /// When the node wants to hear the time.
@@ -89,13 +93,46 @@ struct Running {
     /// Under which the direct reads were looked up.
     epoch: Epoch,
     last_request: u64,
-    reactions: HashMap<RequestId, Reaction>,
+    reactions: IdMap<Reaction>,
     events: VecDeque<Event>,
     /// What the node wants done, between two steps empty.
     actions: Vec<Action>,
-    /// What it says to others and to clients; between two turns nothing.
+    /// What it asks of the store, and under which tickets.
+    calls: Vec<Call>,
+    tickets: Vec<Ticket>,
+    /// Writes that are made, and not yet known to the thread that syncs.
+    unsynced: Vec<Ticket>,
+    /// What it says to others, to clients and to the metadata log; between two turns nothing.
     messages: Vec<(NodeId, bytes::Bytes)>,
     answers: Vec<(Reaction, Answer)>,
+    commands: Vec<Command>,
+}
+
+impl Running {
+    fn note(&mut self, action: Action) {
+        match action {
+            Action::Send { to, message } => self.messages.push((to, message)),
+            Action::Answer { request, answer } => {
+                if let Some(react) = self.reactions.remove(&request.0) {
+                    self.answers.push((react, answer));
+                }
+            }
+            Action::Propose(command) => self.commands.push(command),
+            Action::Store { ticket, call } => {
+                self.tickets.push(ticket);
+                self.calls.push(call);
+            }
+        }
+    }
+}
+
+/// A panic in a turn ends the process. The next turn would go on with half a step, and give the store the same writes again; a node that starts anew is right.
+struct AbortOnPanic;
+
+impl Drop for AbortOnPanic {
+    fn drop(&mut self) {
+        std::process::abort();
+    }
 }
 
 impl Driver {
@@ -113,11 +150,15 @@ impl Driver {
             node,
             epoch: Epoch(0),
             last_request: 0,
-            reactions: HashMap::new(),
+            reactions: IdMap::default(),
             events: VecDeque::new(),
             actions: Vec::new(),
+            calls: Vec::new(),
+            tickets: Vec::new(),
+            unsynced: Vec::new(),
             messages: Vec::new(),
             answers: Vec::new(),
+            commands: Vec::new(),
         };
         let (call_relief, relief) = mpsc::sync_channel(1);
         let turns = Turns::new(running, move || {
@@ -198,10 +239,6 @@ impl Driver {
             react(Answer::Refused(Refusal::Overloaded { retry_after_ms: 0 }));
             return false;
         }
-        if let Some(page) = self.read_directly(keyspace, &request) {
-            react(Answer::Read(page));
-            return false;
-        }
         let waiting_count_max = match self.is_slowed.load(Ordering::Relaxed) {
             true => WAITING_SLOWLY_COUNT_MAX,
             false => WAITING_COUNT_MAX,
@@ -214,14 +251,6 @@ impl Driver {
             }
             _ => true,
         }
-    }
-
-    /// Reads what needs no step of the node, if it is in memory. The node knows what to do when the device is slow.
-    fn read_directly(&self, keyspace: KeyspaceId, request: &Request) -> Option<Page> {
-        let Request::Read(read) = request else { return None };
-        let reads = Arc::clone(self.direct_reads.read().get(&keyspace)?);
-        let (word, call) = reads.begin(read)?;
-        reads.end(word, read, self.store.read_cached(&call)?, self.clock.now().wall_ms())
     }
 
     /// Asks for something and waits for the answer.
@@ -304,6 +333,7 @@ impl Driver {
 
     /// Tells the node what has happened, and does what it says.
     fn work(&self, running: &mut Running, inputs: &mut VecDeque<Input>) {
+        let guard = AbortOnPanic;
         for input in inputs.drain(..) {
             let event = match input {
                 Input::Event(event) => {
@@ -315,34 +345,41 @@ impl Driver {
                 Input::Request(keyspace, request, reaction) => {
                     running.last_request += 1;
                     let id = RequestId(running.last_request);
-                    running.reactions.insert(id, reaction);
+                    running.reactions.insert(id.0, reaction);
                     Event::Request { id, keyspace, request }
                 }
             };
             running.events.push_back(event);
-            while let Some(event) = running.events.pop_front() {
-                let mut actions = std::mem::take(&mut running.actions);
-                running.node.step_into(self.clock.now(), event, &mut actions);
-                for action in actions.drain(..) {
-                    self.carry_out(running, action);
-                }
-                running.actions = actions;
-            }
-            let said_count = running.messages.len() + running.answers.len();
-            if said_count >= SAID_COUNT_MAX || self.is_slowed.load(Ordering::Relaxed) {
-                self.say(running);
+            if running.events.len() >= WAVE_COUNT_MAX || self.is_slowed.load(Ordering::Relaxed) {
+                self.settle(running);
             }
         }
-        self.say(running);
+        self.settle(running);
         let epoch = running.node.cluster().epoch();
         if epoch != running.epoch {
             running.epoch = epoch;
             *self.direct_reads.write() = running.node.direct_reads();
         }
         self.next_us.store(running.node.next_us().unwrap_or(u64::MAX), Ordering::Relaxed);
+        std::mem::forget(guard);
     }
 
-    /// Lets go of what the node has said. The first message wakes the thread that sends it, so what follows at once leaves in the same packet, and what follows later in one of its own.
+    /// Steps the node until the store has nothing more to say at once. All events take their first step before any takes its second: the same code runs many times in a row, and the store gets like calls together.
+    fn settle(&self, running: &mut Running) {
+        let mut actions = std::mem::take(&mut running.actions);
+        while !running.events.is_empty() {
+            let now = self.clock.now();
+            while let Some(event) = running.events.pop_front() {
+                running.node.step_into(now, event, &mut actions);
+                actions.drain(..).for_each(|action| running.note(action));
+            }
+            self.ask_store(running);
+        }
+        running.actions = actions;
+        self.say(running);
+    }
+
+    /// Lets go of what the node has said, once the store has all that it was asked before. The first message wakes the thread that sends it, so what follows at once leaves in the same packet, and what follows later in one of its own.
     fn say(&self, running: &mut Running) {
         for (to, message) in running.messages.drain(..) {
             self.links.send(to, message);
@@ -350,21 +387,21 @@ impl Driver {
         for (react, answer) in running.answers.drain(..) {
             react(answer);
         }
+        for command in running.commands.drain(..) {
+            // The node says it again as long as it matters.
+            let _ = self.proposals.try_send(command);
+        }
+        if !running.unsynced.is_empty() {
+            // The thread ends with the driver.
+            let _ = self.syncs.send(std::mem::take(&mut running.unsynced));
+        }
     }
 
-    fn carry_out(&self, running: &mut Running, action: Action) {
-        match action {
-            Action::Send { to, message } => running.messages.push((to, message)),
-            Action::Answer { request, answer } => {
-                if let Some(react) = running.reactions.remove(&request) {
-                    running.answers.push((react, answer));
-                }
-            }
-            Action::Propose(command) => {
-                // The node says it again as long as it matters.
-                let _ = self.proposals.try_send(command);
-            }
-            Action::Store { ticket, call } => match self.store.begin(&call) {
+    fn ask_store(&self, running: &mut Running) {
+        let begun = self.store.begin_all(&running.calls);
+        running.calls.clear();
+        for (ticket, progress) in running.tickets.drain(..).zip(begun) {
+            match progress {
                 Progress::Done(reply) => running.events.push_back(Event::Stored { ticket, reply }),
                 Progress::Reading(reply) => {
                     let me = Weak::clone(&self.me);
@@ -376,8 +413,8 @@ impl Driver {
                     });
                 }
                 Progress::Scanning(scan) => drop(self.scans.send((ticket, scan))),
-                Progress::Unsynced => drop(self.syncs.send(ticket)),
-            },
+                Progress::Unsynced => running.unsynced.push(ticket),
+            }
         }
     }
 }

@@ -5,7 +5,9 @@ use crate::base::error::{Error, Result};
 use crate::base::wire::peer::peer_server::PeerServer;
 use crate::base::wire::v1::admin_server::AdminServer;
 use crate::base::wire::v1::kv_server::KvServer;
-use crate::base::wire::{CALL_COUNT_MAX, CONNECTION_WINDOW_BYTES, DESCRIPTORS, MESSAGE_BYTES_MAX};
+use crate::base::wire::{
+    CALL_COUNT_MAX, CONNECTION_WINDOW_BYTES, DESCRIPTORS, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX,
+};
 use crate::driver::Driver;
 use crate::meta::{Address, Change, DEFAULT_KEYSPACE, Meta, MetaState};
 use crate::net::accept::{self, Connections, Deal};
@@ -14,9 +16,10 @@ use crate::net::tls::{Callers, Certificates};
 use crate::net::tokens::{Right, Tokens};
 use crate::node::identity::{self, Identity};
 use crate::node::metrics::Metrics;
+use crate::node::mover::Mover;
 use crate::node::names::Names;
 use crate::node::neighbours::{Neighbours, Removed};
-use crate::service::{AdminService, KvService, PeerService};
+use crate::service::{AdminService, KvService, PIPE_PATH, PeerService};
 use crate::settings::Settings;
 use axum::http::{HeaderMap, StatusCode};
 use std::convert::Infallible;
@@ -117,13 +120,15 @@ pub async fn serve(
         Arc::clone(&metrics),
         identity.cluster,
     );
+    let checkpoints = settings.data.join("checkpoints");
     let admin = AdminService {
         driver: Arc::clone(&driver),
         meta: meta.clone(),
         dialer,
         clock,
         node: identity.node,
-        checkpoints: settings.data.join("checkpoints"),
+        mover: Mover::new(&checkpoints),
+        checkpoints,
         tokens: tokens.clone(),
         is_for_nodes: false,
     };
@@ -198,6 +203,7 @@ fn services(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let built = |error: tonic_reflection::server::Error| Error::Refused(error.to_string());
+    let pipe = kv.clone().pipe_route();
     let mut client_routes = Routes::new(
         KvServer::new(kv).max_decoding_message_size(limit).max_encoding_message_size(limit),
     )
@@ -218,7 +224,7 @@ fn services(
         }
     });
     let router = std::mem::take(client_routes.axum_router_mut());
-    *client_routes.axum_router_mut() = router.route("/metrics", page);
+    *client_routes.axum_router_mut() = router.route("/metrics", page).route(PIPE_PATH, pipe);
     let peer_routes = Routes::new(
         PeerServer::new(peer)
             .max_decoding_message_size(2 * limit)
@@ -526,6 +532,7 @@ async fn answer(routes: Routes, connections: Connections, mut ending: watch::Rec
         .accept_http1(true)
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES_MAX)
         .max_concurrent_streams(CALL_COUNT_MAX)
         .add_routes(routes)
         .serve_with_incoming_shutdown(connections, end);

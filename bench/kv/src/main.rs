@@ -15,13 +15,16 @@ use keys::{Zipf, scramble};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use target::{Failure, Kind, Target};
 use treering_replication::sim::Chance;
 use treering_server::client::Level;
 use workload::{Operation, Workload};
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Records that lie under one key where a workload scans.
 const GROUP: u64 = 1000;
@@ -85,7 +88,7 @@ struct Settings {
     seed: u64,
 }
 
-/// What one client has seen, by kind of operation.
+/// What the clients have seen, by kind of operation. They share it: a histogram for each would not stay in the CPU's caches.
 type Seen = BTreeMap<&'static str, Histogram<u64>>;
 
 struct Run {
@@ -100,6 +103,7 @@ struct Run {
     began: Instant,
     ends: Instant,
     progress: ProgressBar,
+    seen: Mutex<Seen>,
 }
 
 fn main() -> ExitCode {
@@ -147,6 +151,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
             count: AtomicU64::new(count),
             next: AtomicU64::new(0),
             began,
+            seen: Mutex::default(),
             ends: began + Duration::from_secs_f64(settings.seconds),
             progress: bar(
                 &settings,
@@ -158,17 +163,11 @@ async fn run(settings: Settings) -> Result<(), Failure> {
         let clients: Vec<_> = (0..settings.clients)
             .map(|client| tokio::spawn(Arc::clone(&run).work(client)))
             .collect();
-        let mut seen = Seen::new();
         for client in clients {
-            for (name, histogram) in client.await?? {
-                match seen.get_mut(name) {
-                    Some(all) => all.add(&histogram)?,
-                    None => drop(seen.insert(name, histogram)),
-                }
-            }
+            client.await??;
         }
         run.progress.finish_and_clear();
-        report(&run, &seen);
+        report(&run, &run.seen());
         count = run.count.load(Ordering::Relaxed);
     }
     Ok(())
@@ -192,8 +191,10 @@ fn key(workload: Option<Workload>, record: u64) -> Bytes {
 
 fn value(settings: &Settings, chance: &mut Chance) -> Bytes {
     // No compression of the server is to help.
-    let words = (0..settings.value_bytes.div_ceil(8)).flat_map(|_| chance.next_u64().to_le_bytes());
-    words.take(settings.value_bytes).collect::<Vec<u8>>().into()
+    let words = (0..settings.value_bytes.div_ceil(8)).map(|_| chance.next_u64().to_le_bytes());
+    let mut value = words.collect::<Vec<_>>().into_flattened();
+    value.truncate(settings.value_bytes);
+    value.into()
 }
 
 async fn load(settings: &Settings, targets: &[Target]) -> Result<(), Failure> {
@@ -240,11 +241,14 @@ async fn load(settings: &Settings, targets: &[Target]) -> Result<(), Failure> {
 }
 
 impl Run {
+    fn seen(&self) -> MutexGuard<'_, Seen> {
+        self.seen.lock().expect("nobody panics while he records")
+    }
+
     /// One client: takes the next operation, waits until it is due, does it.
-    async fn work(self: Arc<Run>, client: u64) -> Result<Seen, Failure> {
+    async fn work(self: Arc<Run>, client: u64) -> Result<(), Failure> {
         let target = &self.targets[client as usize % self.targets.len()];
         let mut chance = Chance::new(self.settings.seed.wrapping_mul(31).wrapping_add(client));
-        let mut seen = Seen::new();
         loop {
             let due = match self.settings.rate {
                 None => Instant::now(),
@@ -256,12 +260,13 @@ impl Run {
                 }
             };
             if due >= self.ends {
-                return Ok(seen);
+                return Ok(());
             }
             let count = self.count.load(Ordering::Relaxed);
             let operation = self.workload.next(self.zipf.as_ref(), count, &mut chance);
             self.carry_out(target, operation, &mut chance).await?;
             let took = due.elapsed().as_micros() as u64;
+            let mut seen = self.seen();
             let histogram = match seen.entry(operation.name()) {
                 std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
                 std::collections::btree_map::Entry::Vacant(new) => new.insert(Histogram::new(3)?),

@@ -3,7 +3,7 @@
 pub(crate) mod chunk;
 pub mod coding;
 pub mod error;
-pub(crate) mod id_map;
+pub mod id_map;
 pub mod ids;
 pub mod planted;
 pub mod time;

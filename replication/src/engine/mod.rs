@@ -29,7 +29,8 @@ pub use scope::{Action, Identity, Now, RequestId, Scope, Ticket, Timers};
 pub(crate) use scope::put_envelope;
 
 use crate::base::ids::{Epoch, NodeId};
-use crate::store::{Call, Reply, StoreError};
+use crate::store::{Reply, StoreError};
+use crate::version::Glance;
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -48,14 +49,21 @@ pub struct Capabilities {
 
 /// Reads that a replica answers without the steps of its node, on as many threads as come.
 ///
-/// Whoever drives a node may ask here first: [`DirectReads::begin`] says what to ask the store for, [`DirectReads::end`] makes the answer of what it has said. If either gives nothing, or the store fails or takes its time, the node is to be asked:
-/// it knows who else has the key.
+/// Whoever drives a node may ask here first: [`DirectReads::begin`], then the store for the key in the keyspace's [`Table::Records`](crate::store::Table::Records), then [`DirectReads::end`]. If either gives nothing, or the store fails or takes its
+/// time, the node is to be asked: it knows who else has the key, and what to make of several values. Keys are [as they are stored](crate::store::Key::stored).
 pub trait DirectReads: std::fmt::Debug + Send + Sync {
-    /// What to ask the store for, and a word for the end.
-    fn begin(&self, read: &Read) -> Option<(u32, Call)>;
+    /// A word for the end, if this replica is enough for the level.
+    fn begin(&self, key: &[u8], level: Level) -> Option<u32>;
 
-    /// The answer, unless something has come between.
-    fn end(&self, word: u32, read: &Read, reply: Reply, wall_ms: u64) -> Option<Page>;
+    /// The answer, made of what the store holds, unless something has come between.
+    fn end<'a>(
+        &self,
+        word: u32,
+        key: &[u8],
+        level: Level,
+        stored: Option<&'a [u8]>,
+        wall_ms: u64,
+    ) -> Option<Glance<'a>>;
 }
 
 /// Replicates one keyspace.

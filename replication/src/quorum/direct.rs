@@ -6,14 +6,13 @@
 //! 1. A write that is to be synced is counted before the store gets it, until it is on the device. So whoever has read it and then finds no count has read what no loss of power takes back.
 //! 2. Whatever ends a tablet's time here changes its word before the store drops anything. So whoever finds the same word before and after has read all that was there.
 
+use super::Quorum;
 use super::replica::lock;
-use super::{Quorum, reading};
-use crate::base::ids::{KeyspaceId, TabletId};
+use crate::base::ids::TabletId;
 use crate::base::token::Tablets;
-use crate::engine::{DirectReads, Level, Page, Read, Scope};
-use crate::store::{Call, Key, Reply, Table};
-use crate::version::{Conflict, Record};
-use bytes::Bytes;
+use crate::engine::{DirectReads, Level, Scope};
+use crate::store::token_of;
+use crate::version::Glance;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -71,9 +70,7 @@ impl Unsynced {
 
 /// What the threads that read share with the engine of a keyspace.
 pub(super) struct Direct {
-    id: KeyspaceId,
     tablets: Tablets,
-    conflict: Conflict,
     /// By tablet.
     words: Box<[AtomicU32]>,
     unsynced: Unsynced,
@@ -86,8 +83,9 @@ impl fmt::Debug for Direct {
 }
 
 impl Direct {
-    fn word(&self, key: &Key) -> u32 {
-        let tablet = self.tablets.of(key.token());
+    #[inline]
+    fn word(&self, key: &[u8]) -> u32 {
+        let tablet = self.tablets.of(token_of(key));
         self.words[tablet.0 as usize].load(Ordering::Acquire)
     }
 
@@ -102,30 +100,29 @@ impl Direct {
 }
 
 impl DirectReads for Direct {
-    fn begin(&self, read: &Read) -> Option<(u32, Call)> {
-        let key = read.only_key()?;
+    fn begin(&self, key: &[u8], level: Level) -> Option<u32> {
         let word = self.word(key);
-        let is_enough = match read.level {
+        let is_enough = match level {
             Level::ONE => word & ALLOWED_BITS != Allowed::Nothing as u32,
             Level::Quorum | Level::All => word & ALLOWED_BITS == Allowed::Everything as u32,
             _ => false,
         };
-        let call = || Call::Read(Table::Records(self.id), [key.stored().clone()].into());
-        is_enough.then(|| (word, call()))
+        is_enough.then_some(word)
     }
 
-    fn end(&self, word: u32, read: &Read, reply: Reply, wall_ms: u64) -> Option<Page> {
-        let key = read.only_key()?;
-        let Reply::Values(values) = reply else { return None };
-        let value: Option<&Bytes> = values.first()?.as_ref();
-        let is_synced = || self.unsynced.count(lock(key.stored())).load(Ordering::Acquire) == 0;
-        if self.word(key) != word || read.level != Level::ONE && !is_synced() {
+    fn end<'a>(
+        &self,
+        word: u32,
+        key: &[u8],
+        level: Level,
+        stored: Option<&'a [u8]>,
+        wall_ms: u64,
+    ) -> Option<Glance<'a>> {
+        let is_synced = || self.unsynced.count(lock(key)).load(Ordering::Acquire) == 0;
+        if self.word(key) != word || level != Level::ONE && !is_synced() {
             return None;
         }
-        let record = value.map_or(Some(Record::default()), |value| Record::decode(value).ok())?;
-        let is_one = self.conflict == Conflict::LastWriterWins;
-        let entries = vec![reading::found(key.clone(), &record, is_one, wall_ms)];
-        Some(Page { entries, next: None, replica_count: 1 })
+        stored.map_or(Some(Glance::plain(None)), |record| Glance::of(record, wall_ms))
     }
 }
 
@@ -134,9 +131,7 @@ impl Quorum {
     pub(super) fn open_direct_reads(&mut self, scope: &Scope<'_>) {
         let settings = scope.keyspace().settings();
         self.direct = Some(Arc::new(Direct {
-            id: scope.id,
             tablets: settings.tablets,
-            conflict: settings.conflict,
             words: settings.tablets.all().map(|_| AtomicU32::new(0)).collect(),
             unsynced: self.replica.unsynced_counts.clone(),
         }));

@@ -513,7 +513,7 @@ fn lacks(holding: &Holding, joined: &[(Bytes, Record)]) -> Vec<(Bytes, Record)> 
 }
 
 /// What clients see of a record; `is_one`: only the latest value.
-pub(super) fn found(key: Key, record: &Record, is_one: bool, wall_ms: u64) -> Found {
+fn found(key: Key, record: &Record, is_one: bool, wall_ms: u64) -> Found {
     let value = |sibling: &crate::version::Sibling| {
         let value = sibling.value.clone()?;
         Some(Value { value, time: sibling.time, expires: sibling.expires })

@@ -7,11 +7,11 @@ use super::{MemoryStores, Stores};
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Outcome, RETRY_MS, Settings};
-use crate::engine::{Action, Answer, Now, Page, Read, Request, RequestId};
+use crate::engine::{Action, Answer, Found, Now, Page, Read, Request, RequestId, Value};
 use crate::node::{Event, MakeEngine, Node};
 use crate::placement::Factor;
-use crate::store::{Call, Reply, Store, StoreError};
-use crate::version::Conflict;
+use crate::store::{Call, Reply, Store, StoreError, Table};
+use crate::version::{Conflict, Glance};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -227,9 +227,19 @@ impl MiniCluster {
     /// A read that needs no step of the node.
     fn read_directly(&self, node: NodeId, keyspace: KeyspaceId, read: &Read) -> Option<Page> {
         let reads = self.nodes.get(&node)?.0.direct_reads().remove(&keyspace)?;
-        let (word, call) = reads.begin(read)?;
-        let reply = self.carry_out(node, &call)?.ok()?;
-        reads.end(word, read, reply, self.wall_ms(node))
+        let key = read.only_key()?.clone();
+        let word = reads.begin(key.stored(), read.level)?;
+        let call = Call::Read(Table::Records(keyspace), [key.stored().clone()].into());
+        let Reply::Values(stored) = self.carry_out(node, &call)?.ok()? else { return None };
+        let stored = stored.first()?.as_deref();
+        let glance = reads.end(word, key.stored(), read.level, stored, self.wall_ms(node))?;
+        let Glance { value, time, expires, .. } = glance;
+        let value = value.map(|it| Value { value: Bytes::copy_from_slice(it), time, expires });
+        let mut seen = Vec::new();
+        glance.put_seen(&mut seen);
+        let seen = postcard::from_bytes(&seen).expect("clients pass it back");
+        let entries = vec![Found { key, values: value.into_iter().collect(), seen, time }];
+        Some(Page { entries, next: None, replica_count: 1 })
     }
 
     /// What the store of a node says, if it says anything.

@@ -31,6 +31,17 @@ impl Key {
     /// # Errors
     /// [`Error::InvalidSetting`] if the partition part is empty or both have more than [`KEY_BYTES_MAX`] bytes.
     pub fn new(partition: &[u8], sort: &[u8]) -> Result<Key> {
+        let mut bytes = Vec::new();
+        Key::put(partition, sort, &mut bytes)?;
+        Ok(Key(Bytes::from(bytes)))
+    }
+
+    /// Appends the key of these parts as it is stored.
+    ///
+    /// # Errors
+    /// As [`Key::new`]; nothing is appended then.
+    #[inline]
+    pub fn put(partition: &[u8], sort: &[u8], bytes: &mut Vec<u8>) -> Result<()> {
         let length = partition.len() + sort.len();
         if partition.is_empty() || length > KEY_BYTES_MAX {
             let detail = format!(
@@ -40,12 +51,12 @@ impl Key {
             );
             return Err(Error::invalid_setting("partition and sort part of the key", detail));
         }
-        let mut bytes = Vec::with_capacity(11 + length);
+        bytes.reserve(11 + length);
         bytes.extend_from_slice(&Token::of(partition).to_bytes());
-        put_varint(&mut bytes, partition.len() as u64);
+        put_varint(bytes, partition.len() as u64);
         bytes.extend_from_slice(partition);
         bytes.extend_from_slice(sort);
-        Ok(Key(Bytes::from(bytes)))
+        Ok(())
     }
 
     /// A key that was stored.
@@ -100,11 +111,10 @@ impl From<Key> for Bytes {
 }
 
 /// The token in front of a stored key.
+#[inline]
 pub fn token_of(stored: &[u8]) -> Token {
-    let mut token = [0; 8];
-    let length = stored.len().min(8);
-    token[..length].copy_from_slice(&stored[..length]);
-    Token(u64::from_be_bytes(token))
+    let padded = || std::array::from_fn(|at| stored.get(at).copied().unwrap_or(0));
+    Token(u64::from_be_bytes(stored.first_chunk().copied().unwrap_or_else(padded)))
 }
 
 /// A range of stored keys: from `start` on, up to but without `end`; without an end to the last key.

@@ -4,7 +4,7 @@
 //!
 //! Each [`Table`] is a keyspace of the database, made when it is first written to: `k1`, `k1.sums`, `k1.graves`, `system`. Sums are kept by the merge operator `counter`, so adding to a leaf reads nothing.
 
-use super::{Call, Change, Reply, Span, Store, StoreError, Table, are_held};
+use super::{Call, Change, Reply, Span, Store, StoreError, Table, are_held, hash_of};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -22,6 +22,39 @@ const SYNC_KEY: &[u8] = b"sync";
 
 /// Level 0 tables that start a compaction of sums.
 const SUM_TABLES: u32 = 16;
+
+/// Bytes of a write that is committed with others, and how many are at most: together they fit the smallest memtable.
+const SMALL_BYTES_MAX: usize = 4 << 10;
+const RUN_COUNT_MAX: usize = 64;
+/// What a change takes there beside key and value.
+const CHANGE_BYTES: usize = 128;
+
+/// Kinds of calls that are carried out together.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Small {
+    Read(Table),
+    Write,
+    WriteIf(Table),
+}
+
+impl Small {
+    fn of(call: &Call) -> Option<Small> {
+        let kind = match call {
+            Call::Read(table, keys) if keys.len() == 1 => Small::Read(*table),
+            Call::Write { is_synced: false, .. } => Small::Write,
+            Call::WriteIf { table, keys, .. } if keys.len() == 1 => Small::WriteIf(*table),
+            _ => return None,
+        };
+        let bytes = changes_of(call).iter().map(|change| match change {
+            Change::Put(_, key, value) => Some(key.len() + value.len()),
+            Change::Delete(_, key) => Some(key.len()),
+            Change::Add(_, leaf, number) => Some(size_of_val(leaf) + size_of_val(number)),
+            Change::DeleteSpan(..) => None,
+        });
+        let bytes = bytes.sum::<Option<usize>>()? + changes_of(call).len() * CHANGE_BYTES;
+        (bytes <= SMALL_BYTES_MAX).then_some(kind)
+    }
+}
 
 /// A database as a store.
 #[derive(Debug)]
@@ -84,16 +117,11 @@ impl LsmStore {
         Ok(tables.entry(table).or_insert(keyspace).clone())
     }
 
-    /// What a read of one key gives, if memory alone can tell.
-    pub fn read_cached(&self, call: &Call) -> Option<Reply> {
-        let Call::Read(table, keys) = call else { return None };
-        let [key] = &keys[..] else { return None };
-        let value = match self.table(*table).ok()?.get_cached(key, &ReadOptions::default()).ok()? {
-            Cached::Value(value) => Some(Bytes::from_owner(value)),
-            Cached::Nothing => None,
-            Cached::Unknown => return None,
-        };
-        Some(Reply::Values(vec![value]))
+    /// What memory alone can tell of these keys, in their order. Of one that cannot be read it can tell nothing: a [`Call::Read`] says why.
+    pub fn read_cached(&self, table: Table, keys: &[&[u8]]) -> Vec<Cached> {
+        let Ok(keyspace) = self.table(table) else { return vec![Cached::Unknown; keys.len()] };
+        let found = keyspace.multi_get_cached(keys, &ReadOptions::default());
+        found.into_iter().map(|found| found.unwrap_or(Cached::Unknown)).collect()
     }
 
     /// Begins a call and waits for no device: whatever is left of it sees the store as it is now. Writes still wait where the engine slows them down.
@@ -101,6 +129,9 @@ impl LsmStore {
         let begun = match call {
             Call::Read(table, keys) => self.begin_read(*table, keys),
             Call::Scan(table, span, bytes_max) => self.begin_scan(*table, span, *bytes_max),
+            Call::Write { changes, is_synced: true } if changes.is_empty() => {
+                Ok(Progress::Unsynced)
+            }
             Call::Write { changes, is_synced } => match self.write(changes, false) {
                 Ok(_) if *is_synced => Ok(Progress::Unsynced),
                 written => written.map(|reply| Progress::Done(Ok(reply))),
@@ -112,7 +143,56 @@ impl LsmStore {
                 read => read,
             },
         };
-        begun.unwrap_or_else(|error| Progress::Done(Err(store_error(error))))
+        begun.unwrap_or_else(failed)
+    }
+
+    /// As [`LsmStore::begin`] for one call after the other, and says how far each has come. Small calls of one kind that follow each other are one read or one commit of the engine; if that fails, all of its writes have.
+    pub fn begin_all(&self, calls: &[Call]) -> Vec<Progress> {
+        let mut begun = Vec::with_capacity(calls.len());
+        let runs = calls.chunk_by(|one, next| Small::of(one) == Small::of(next));
+        for run in runs.flat_map(|run| run.chunks(RUN_COUNT_MAX)) {
+            match Small::of(&run[0]).filter(|_| run.len() > 1) {
+                None => begun.extend(run.iter().map(|call| self.begin(call))),
+                Some(Small::Write) => {
+                    let reply = self.write(run.iter().flat_map(changes_of), false);
+                    let reply = reply.map_err(store_error);
+                    begun.extend(run.iter().map(|_| Progress::Done(reply.clone())));
+                }
+                Some(Small::Read(table) | Small::WriteIf(table)) => {
+                    self.begin_keyed(table, run, &mut begun);
+                }
+            }
+        }
+        begun
+    }
+
+    /// Reads, or conditional writes, of one key each. Of those none changes the key of another: who asks sees to that.
+    fn begin_keyed(&self, table: Table, run: &[Call], begun: &mut Vec<Progress>) {
+        let keys: Vec<&[u8]> = run.iter().flat_map(keys_of).map(|key| &key[..]).collect();
+        let mut held = Vec::new();
+        for (call, found) in run.iter().zip(self.read_cached(table, &keys)) {
+            let done = |reply| Progress::Done(Ok(reply));
+            begun.push(match (call, found) {
+                (Call::WriteIf { hashes, .. }, Cached::Value(value))
+                    if hashes[..] == [hash_of(&value)] =>
+                {
+                    held.push((begun.len(), call));
+                    done(Reply::Written)
+                }
+                (_, Cached::Value(value)) => {
+                    done(Reply::Values(vec![Some(Bytes::from_owner(value))]))
+                }
+                (_, Cached::Nothing) => done(Reply::Values(vec![None])),
+                (_, Cached::Unknown) => {
+                    self.begin_read(table, keys_of(call)).unwrap_or_else(failed)
+                }
+            });
+        }
+        if !held.is_empty()
+            && let Err(error) = self.write(held.iter().flat_map(|it| changes_of(it.1)), false)
+        {
+            held.iter().for_each(|(at, _)| begun[*at] = failed(error.clone()));
+        }
     }
 
     fn begin_read(&self, table: Table, keys: &[Bytes]) -> Result<Progress, Error> {
@@ -166,11 +246,15 @@ impl LsmStore {
         page(&self.table(table)?, span, bytes_max, &ReadOptions::default())
     }
 
-    fn write(&self, changes: &[Change], is_synced: bool) -> Result<Reply, Error> {
+    fn write<'a>(
+        &self,
+        changes: impl IntoIterator<Item = &'a Change> + Clone,
+        is_synced: bool,
+    ) -> Result<Reply, Error> {
         let mut batch = WriteBatch::new();
         // Looked up under one lock: there are hundreds of thousands of small batches a second.
         let tables = self.tables.read().unwrap_or_else(|poisoned| poisoned.into_inner());
-        for change in changes {
+        for change in changes.clone() {
             let table = match change {
                 Change::Put(table, ..)
                 | Change::Delete(table, ..)
@@ -218,6 +302,24 @@ fn page(
         entries.push((Bytes::from(key), Bytes::copy_from_slice(&value)));
     }
     Ok(Reply::Page { entries, is_last: true })
+}
+
+fn keys_of(call: &Call) -> &[Bytes] {
+    match call {
+        Call::Read(_, keys) | Call::WriteIf { keys, .. } => keys,
+        Call::Scan(..) | Call::Write { .. } => &[],
+    }
+}
+
+fn changes_of(call: &Call) -> &[Change] {
+    match call {
+        Call::Write { changes, .. } | Call::WriteIf { changes, .. } => changes,
+        Call::Read(..) | Call::Scan(..) => &[],
+    }
+}
+
+fn failed(error: Error) -> Progress {
+    Progress::Done(Err(store_error(error)))
 }
 
 fn store_error(error: Error) -> StoreError {

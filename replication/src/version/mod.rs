@@ -8,12 +8,14 @@
 mod context;
 mod dot;
 mod floor;
+mod glance;
 mod record;
 mod wire;
 
 pub use context::Context;
 pub use dot::{Dot, Incarnation, OperationId};
 pub use floor::Floor;
+pub use glance::Glance;
 pub use record::{
     AGAIN_COUNT_MAX, Conflict, Put, Record, SETTLED_COUNT_MAX, SIBLING_COUNT_MAX,
     SIBLING_COUNT_WARNED, Seen, Sibling,

@@ -16,6 +16,7 @@
 use super::context::Context;
 use super::dot::{Dot, Incarnation, OperationId};
 use super::floor::Floor;
+use super::glance::Glance;
 use super::record::{Record, SETTLED_COUNT_MAX, Settled, Sibling};
 use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
 use crate::base::error::{Error, Result};
@@ -61,18 +62,25 @@ impl Context {
 
     /// Takes an empty one off the front.
     fn fill(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        let seen = &mut self.seen;
-        for _ in 0..take_varint(bytes)? {
-            let node = NodeId(take_varint(bytes)?);
-            let incarnation = Incarnation { node, birth: take_varint(bytes)? };
-            let counter = take_varint(bytes)?;
-            if counter == 0 || seen.last().is_some_and(|last| last.0 >= incarnation) {
-                return None;
-            }
-            seen.push((incarnation, counter));
-        }
-        Some(())
+        take_entries(bytes, |entry| self.seen.push(entry))
     }
+}
+
+/// Takes a context off the front, and hands over its entries.
+#[inline(always)]
+fn take_entries(bytes: &mut &[u8], mut take: impl FnMut((Incarnation, u64))) -> Option<()> {
+    let mut last = None;
+    for _ in 0..take_varint(bytes)? {
+        let node = NodeId(take_varint(bytes)?);
+        let incarnation = Incarnation { node, birth: take_varint(bytes)? };
+        let counter = take_varint(bytes)?;
+        if counter == 0 || last >= Some(incarnation) {
+            return None;
+        }
+        last = Some(incarnation);
+        take((incarnation, counter));
+    }
+    Some(())
 }
 
 impl Floor {
@@ -248,27 +256,73 @@ impl Record {
     }
 }
 
+impl<'a> Glance<'a> {
+    /// From [`Record::encode`], at this time (milliseconds since 1970). `None` unless the bytes have the form of a record with one sibling.
+    #[inline]
+    pub fn of(record: &'a [u8], now_millis: u64) -> Option<Glance<'a>> {
+        let start = record.strip_prefix(&[VERSION])?;
+        let mut rest = start;
+        // A reader passes the context on as it is, and needs no dot.
+        take_entries(&mut rest, drop)?;
+        let context = &start[..start.len() - rest.len()];
+        take_varint(&mut rest).filter(|count| *count == 1)?;
+        let flags = take_u8(&mut rest)?;
+        skip_varints(&mut rest, 2)?;
+        let Written { time, operation, expires, value } = Written::take(flags, &mut rest)?;
+        // What stands behind it is for writers; that it ends with the record shows that the value is whole.
+        for _ in 0..take_varint(&mut rest)? {
+            let has_by = take_u8(&mut rest)? & HAS_BY != 0;
+            skip_varints(&mut rest, 3)?;
+            rest = rest.get(size_of::<OperationId>() << u8::from(has_by)..)?;
+        }
+        (0..take_varint(&mut rest)?).try_for_each(|_| skip_varints(&mut rest, 2))?;
+        let value = value.filter(|_| expires.is_none_or(|expires| now_millis < expires));
+        rest.is_empty().then_some(Glance { value, time, expires, context, operation })
+    }
+}
+
+#[inline(always)]
+fn skip_varints(rest: &mut &[u8], count: u64) -> Option<()> {
+    (0..count).try_for_each(|_| take_varint(rest).map(drop))
+}
+
 fn take_sibling(context: &Context, whole: &Bytes, rest: &mut &[u8]) -> Option<Sibling> {
     let flags = take_u8(rest)?;
-    if flags > HAS_VALUE | EXPIRES | HAS_OPERATION | IS_AGAIN {
-        return None;
-    }
     let dot = take_dot(context, rest)?;
-    let time = Timestamp(take_u64(rest)?);
-    let operation = match flags & HAS_OPERATION {
-        0 => OperationId::NONE,
-        _ => Some(OperationId(take_u64(rest)?)).filter(|it| *it != OperationId::NONE)?,
-    };
-    let expires = match flags & EXPIRES {
-        0 => None,
-        _ => Some(take_varint(rest)?),
-    };
-    let value = match flags & HAS_VALUE {
-        0 => None,
-        _ => Some(whole.slice_ref(take_bytes(rest)?)),
-    };
-    let is_again = flags & IS_AGAIN != 0;
+    let Written { time, operation, expires, value } = Written::take(flags, rest)?;
+    let (value, is_again) = (value.map(|value| whole.slice_ref(value)), flags & IS_AGAIN != 0);
     Some(Sibling { dot, time, operation, is_again, expires, value })
+}
+
+/// What stands behind the dot of a sibling.
+struct Written<'a> {
+    time: Timestamp,
+    operation: OperationId,
+    expires: Option<u64>,
+    value: Option<&'a [u8]>,
+}
+
+impl<'a> Written<'a> {
+    #[inline(always)]
+    fn take(flags: u8, rest: &mut &'a [u8]) -> Option<Written<'a>> {
+        if flags > HAS_VALUE | EXPIRES | HAS_OPERATION | IS_AGAIN {
+            return None;
+        }
+        let time = Timestamp(take_u64(rest)?);
+        let operation = match flags & HAS_OPERATION {
+            0 => OperationId::NONE,
+            _ => Some(OperationId(take_u64(rest)?)).filter(|it| *it != OperationId::NONE)?,
+        };
+        let expires = match flags & EXPIRES {
+            0 => None,
+            _ => Some(take_varint(rest)?),
+        };
+        let value = match flags & HAS_VALUE {
+            0 => None,
+            _ => Some(take_bytes(rest)?),
+        };
+        Some(Written { time, operation, expires, value })
+    }
 }
 
 #[inline(always)]

@@ -1,7 +1,7 @@
 //! What can go wrong before a node serves, each with what to do about it.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The result of everything that happens before a node serves.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -50,6 +50,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// Makes what the system says into an error about this file.
+    pub fn file(path: &Path) -> impl Fn(std::io::Error) -> Error {
+        move |source| Error::File { path: path.to_owned(), source }
+    }
+
     /// A setting that makes no sense.
     pub fn setting(setting: impl Into<String>, detail: impl Into<String>) -> Error {
         Error::Setting { setting: setting.into(), detail: detail.into() }

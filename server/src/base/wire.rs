@@ -39,6 +39,9 @@ pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// and is thousands of messages ahead of the node, is to be held up by the window of its stream, and not cut off; four such streams fit on a connection.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 
+/// Largest frame of HTTP/2. Each leaves by a system call of its own, and the usual 16 KiB hold only a hundred small answers.
+pub(crate) const FRAME_BYTES_MAX: u32 = 128 << 10;
+
 /// Calls of one connection that are in work at once; a client holds back the others.
 pub(crate) const CALL_COUNT_MAX: u32 = 1024;
 

@@ -1,4 +1,6 @@
 //! An operation with everything that is tried for it.
+//!
+//! What is seldom waited for (routes, a new stream, a second question) is boxed: a future is as large as all that it may wait for, and is moved several times for each operation.
 
 use super::nodes::{Node, Nodes};
 use super::once::{Making, find_or_make};
@@ -12,7 +14,8 @@ use crate::base::wire::v1::pipe_request::Operation;
 use crate::base::wire::v1::pipe_response::Outcome;
 use crate::base::wire::v1::{RouteRequest, ScanRequest, WriteOptions};
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -36,7 +39,7 @@ const REOPEN: Duration = Duration::from_millis(100);
 /// Largest operation: beside it a message has an id and the time that is left.
 const OPERATION_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 1024;
 
-type Known<T> = Mutex<HashMap<String, T>>;
+type Known<T> = Mutex<BTreeMap<String, T>>;
 
 pub(super) struct Inner {
     seeds: Vec<String>,
@@ -247,10 +250,11 @@ impl Inner {
                 let entry = (self.clock.elapsed(), Arc::clone(&old));
                 self.routes.lock().insert(keyspace.to_owned(), entry);
                 let patience = self.options.timeout / 4;
-                let found = tokio::time::timeout(patience, self.find_routes(keyspace)).await;
+                let found =
+                    tokio::time::timeout(patience, Box::pin(self.find_routes(keyspace))).await;
                 Ok(found.ok().and_then(Result::ok).unwrap_or(old))
             }
-            None => self.find_first_routes(keyspace).await,
+            None => Box::pin(self.find_first_routes(keyspace)).await,
         }
     }
 
@@ -279,7 +283,7 @@ impl Inner {
         }
     }
 
-    /// A stream to a node, by turns. Each has a connection of its own, so that the server can spread them over its threads.
+    /// A stream to a node. Each has a connection of its own, so that the server can spread them over its threads.
     async fn pipe(&self, address: &str) -> Result<Arc<Pipe>, Failed> {
         if let Some(pipe) = self.open_pipe(address) {
             return Ok(pipe);
@@ -287,7 +291,7 @@ impl Inner {
         // One after the other: what hundreds of tasks open at once would be hundreds of streams.
         let opening = Arc::clone(self.opening.lock().entry(address.to_owned()).or_default());
         let find = || self.open_pipe(address);
-        find_or_make(&opening, self.clock, REOPEN, find, self.open(address)).await
+        Box::pin(find_or_make(&opening, self.clock, REOPEN, find, self.open(address))).await
     }
 
     async fn open(&self, address: &str) -> Result<Arc<Pipe>, Failed> {
@@ -300,13 +304,17 @@ impl Inner {
         Ok(pipe)
     }
 
-    /// One of the streams to a node, once there are as many as there should be.
+    /// One of the streams to a node, once there are as many as there should be: the same one until that has enough to do, so that what is sent at once travels in one packet.
     fn open_pipe(&self, address: &str) -> Option<Arc<Pipe>> {
         let mut pipes = self.pipes.lock();
         let pipes = pipes.get_mut(address)?;
-        pipes.retain(|pipe| !pipe.is_broken());
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        (pipes.len() >= self.options.streams.max(1)).then(|| Arc::clone(&pipes[turn % pipes.len()]))
+        pipes.retain(|pipe| pipe.load().is_some());
+        let are_all = pipes.len() >= self.options.streams.max(1);
+        pipes
+            .iter()
+            .min_by_key(|pipe| pipe.load().unwrap_or(usize::MAX))
+            .filter(|_| are_all)
+            .cloned()
     }
 
     /// `tried_since`: when a write was begun that was tried before.
@@ -395,7 +403,7 @@ impl Inner {
                 true => left.min(TRY * (1 << round.min(10))),
                 false => left.min(write_patience),
             };
-            let trying = self.try_once(node, operation.clone(), was_tried.then_some(began));
+            let trying = pin!(self.try_once(node, operation.clone(), was_tried.then_some(began)));
             let tried = match is_read {
                 true if nodes.len() > 1 => self.hedge(trying, next, &operation, patience).await,
                 _ => tokio::time::timeout(patience, trying).await.unwrap_or_else(|_| {
@@ -415,7 +423,7 @@ impl Inner {
             was_tried |= !is_read && last.is_open();
             if let Failed::Moved(_) = last {
                 // For those who come later; the other nodes of the old ones are as good now.
-                self.renew_routes(keyspace).await;
+                Box::pin(self.renew_routes(keyspace)).await;
             }
             // Another node can be asked at once; once all were, it is better to wait.
             let pause = match &last {
@@ -496,12 +504,11 @@ impl Inner {
     /// Waits for a read; if that takes long, another node is asked, too. Of many slow reads only one in ten is: a cluster that is slow because it has too much to do must not get more.
     async fn hedge(
         &self,
-        trying: impl Future<Output = Result<Outcome, Failed>>,
+        mut trying: Pin<&mut impl Future<Output = Result<Outcome, Failed>>>,
         next: &Node,
         operation: &Operation,
         patience: Duration,
     ) -> Result<Outcome, Failed> {
-        let mut trying = std::pin::pin!(trying);
         self.reads.fetch_add(1, Ordering::Relaxed);
         if let Ok(tried) = tokio::time::timeout(self.options.hedge.min(patience), &mut trying).await
         {
@@ -512,7 +519,7 @@ impl Inner {
             return tokio::time::timeout(patience, trying).await.unwrap_or_else(|_| late());
         }
         self.hedges.fetch_add(1, Ordering::Relaxed);
-        let mut second = std::pin::pin!(self.try_once(next, operation.clone(), None));
+        let mut second = Box::pin(self.try_once(next, operation.clone(), None));
         let both = async {
             tokio::select! {
                 first = &mut trying => match first {

@@ -19,7 +19,7 @@
 //! # }
 //! ```
 //!
-//! All operations go over a few long streams (`Pipe`), which costs the server about a third of what calls of their own cost, so many tasks should share one client; clones are the same client. It knows where
+//! All operations go over a few long streams (`Pipe`), which costs the server the less the more of them travel together, so many tasks should share one client; clones are the same client. It knows where
 //! keys live and asks a node that has them. What failed is tried again, on other nodes, until the time is up: a write bears an operation id, so that it is made once however often it was tried. A read that takes
 //! long is asked for a second time elsewhere, and the first answer counts.
 

@@ -83,8 +83,11 @@ impl Working<'_> {
 impl Drop for Working<'_> {
     fn drop(&mut self) {
         self.node.working.fetch_sub(1, Ordering::Relaxed);
+        if self.is_answered {
+            return;
+        }
         let now = self.clock.elapsed();
-        if !self.is_answered && now.saturating_sub(self.since) >= self.patience {
+        if now.saturating_sub(self.since) >= self.patience {
             self.node.has_failed_writing.fetch_or(self.is_write, Ordering::Relaxed);
             let failure_count = self.node.failure_count.fetch_max(1, Ordering::Relaxed).max(1);
             let until_us = pause_until_us(now, failure_count);

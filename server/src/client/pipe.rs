@@ -8,18 +8,44 @@ use crate::base::wire::v1::pipe_response::Outcome;
 use crate::base::wire::v1::{PipeRequest, PipeResponse};
 use crate::net::links::CLUSTER_HEADER;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::Stream;
 use tonic::Streaming;
 use tonic::transport::Channel;
+use treering_replication::base::id_map::IdMap;
 
 /// Operations that wait to be sent; whoever comes then waits too.
 const QUEUE_COUNT_MAX: usize = 4096;
+/// So many operations keep a stream as busy as it need be: those beyond take the next one.
+const BUSY_COUNT: usize = 256;
+/// An operation counts once more for so many bytes: small ones are not to wait behind large ones while another stream is idle.
+const BURDEN_BYTES: usize = 4 << 10;
 
-type Waiting = Mutex<Option<HashMap<u64, oneshot::Sender<Outcome>>>>;
+type Waiting = Mutex<Option<Unanswered>>;
+
+/// Operations that were sent, each with what it counts for.
+#[derive(Default)]
+struct Unanswered {
+    by_id: IdMap<(oneshot::Sender<Outcome>, usize)>,
+    burden: usize,
+}
+
+impl Unanswered {
+    fn insert(&mut self, id: u64, sender: oneshot::Sender<Outcome>, burden: usize) {
+        self.by_id.insert(id, (sender, burden));
+        self.burden += burden;
+    }
+
+    fn remove(&mut self, id: u64) -> Option<oneshot::Sender<Outcome>> {
+        let (sender, burden) = self.by_id.remove(&id)?;
+        self.burden -= burden;
+        Some(sender)
+    }
+}
 
 /// A stream. It is of no more use once it has broken.
 pub(super) struct Pipe {
@@ -43,32 +69,58 @@ impl Pipe {
         let mut client = KvClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let request = with_headers(ReceiverStream::new(queue), options, cluster)
+        let request = with_headers(Requests { queue, taken: Vec::new() }, options, cluster)
             .map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
         let answers = client.pipe(request).await?.into_inner();
-        let waiting: Arc<Waiting> = Arc::new(Mutex::new(Some(HashMap::new())));
+        let waiting: Arc<Waiting> = Arc::new(Mutex::new(Some(Unanswered::default())));
         tokio::spawn(deliver(answers, Arc::clone(&waiting)));
         Ok(Pipe { requests, waiting, last_id: AtomicU64::new(0) })
     }
 
-    pub(super) fn is_broken(&self) -> bool {
-        self.waiting.lock().is_none()
+    /// How many times as much it has to do as keeps it busy; `None` once it has broken.
+    pub(super) fn load(&self) -> Option<usize> {
+        self.waiting.lock().as_ref().map(|waiting| waiting.burden / BUSY_COUNT)
     }
 
     /// Sends an operation and waits for its answer. Who stops waiting leaves nothing behind but an answer that nobody takes.
     pub(super) async fn call(&self, operation: Operation) -> Result<Outcome, Broken> {
+        // First: for what is never sent no answer comes.
+        let place = match self.requests.try_reserve() {
+            Ok(place) => place,
+            Err(_) => Box::pin(self.requests.reserve()).await.map_err(|_| Broken)?,
+        };
         let id = self.last_id.fetch_add(1, Ordering::Relaxed);
         let (sender, answer) = oneshot::channel();
-        self.waiting.lock().as_mut().ok_or(Broken)?.insert(id, sender);
-        let request = PipeRequest { id, operation: Some(operation) };
-        self.requests.send(request).await.map_err(|_| Broken)?;
+        let burden = 1 + operation.encoded_len() / BURDEN_BYTES;
+        self.waiting.lock().as_mut().ok_or(Broken)?.insert(id, sender, burden);
+        place.send(PipeRequest { id, operation: Some(operation) });
         answer.await.map_err(|_| Broken)
+    }
+}
+
+/// The queue, of which all that is there is taken at once: one by one the runtime would cut it into packets of 128.
+struct Requests {
+    queue: mpsc::Receiver<PipeRequest>,
+    /// The next one last.
+    taken: Vec<PipeRequest>,
+}
+
+impl Stream for Requests {
+    type Item = PipeRequest;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PipeRequest>> {
+        let Requests { queue, taken } = self.get_mut();
+        if taken.is_empty() {
+            ready!(queue.poll_recv_many(context, taken, BUSY_COUNT));
+            taken.reverse();
+        }
+        Poll::Ready(taken.pop())
     }
 }
 
 async fn deliver(mut answers: Streaming<PipeResponse>, waiting: Arc<Waiting>) {
     while let Ok(Some(PipeResponse { id, outcome })) = answers.message().await {
-        let waits = waiting.lock().as_mut().and_then(|waiting| waiting.remove(&id));
+        let waits = waiting.lock().as_mut().and_then(|waiting| waiting.remove(id));
         if let (Some(waits), Some(outcome)) = (waits, outcome) {
             // Who has gone away needs no answer.
             let _ = waits.send(outcome);

@@ -1,16 +1,18 @@
-//! What operators say: `status`, `compare`, `ring`, `keyspace`, `node`, `checkpoint`.
+//! What operators say: `status`, `compare`, `ring`, `keyspace`, `node`, `checkpoint`, `backup`.
 
 use super::calls::Target;
 use super::compare::Compared;
-use super::draw;
+use super::{backup, draw};
 use crate::base::error::{Error, Result};
 use crate::base::wire::v1::admin_client::AdminClient;
 use crate::base::wire::v1::{
-    ChangeNodeRequest, CheckpointRequest, CreateKeyspaceRequest, DropKeyspaceRequest,
-    RemoveNodeRequest, SetFactorRequest, StatusRequest, StatusResponse, StopMovesRequest,
+    BackupRequest, ChangeNodeRequest, CheckpointRequest, CreateKeyspaceRequest,
+    DropKeyspaceRequest, RemoveNodeRequest, SetFactorRequest, StatusRequest, StatusResponse,
+    StopMovesRequest,
 };
 use clap::Subcommand;
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::time::Duration;
 use tonic::transport::Channel;
 
@@ -56,6 +58,13 @@ pub(super) enum ClusterCall {
         target: Target,
         /// Name of the copy
         name: String,
+    },
+    /// Copy the database of one node to this machine, as it is now, while the node serves
+    Backup {
+        #[command(flatten)]
+        target: Target,
+        /// Where to; it must not be there yet, and appears when the copy is whole and on the device
+        directory: PathBuf,
     },
 }
 
@@ -226,6 +235,21 @@ impl ClusterCall {
             }
             ClusterCall::Keyspace(call) => call.run().await?,
             ClusterCall::Node(call) => call.run().await?,
+            ClusterCall::Backup { target, directory } => {
+                let mut copy = backup::Copy::begin(&directory, !target.json)?;
+                let mut pieces = call!(target, backup, BackupRequest {});
+                while let Some(piece) = pieces.message().await.map_err(|it| target.failure(&it))? {
+                    // However long the device takes, this thread goes on answering the node's pings.
+                    let adding =
+                        tokio::task::spawn_blocking(move || copy.add(&piece).map(|()| copy));
+                    copy = adding.await.map_err(|error| Error::Refused(error.to_string()))??;
+                }
+                let (bytes, path) = (copy.finish()?, directory.display().to_string());
+                match target.json {
+                    true => println!("{}", serde_json::json!({"path": path, "bytes": bytes})),
+                    false => println!("{path}: {}", indicatif::HumanBytes(bytes)),
+                }
+            }
             ClusterCall::Checkpoint { target, name } => {
                 let made = call!(target, checkpoint, CheckpointRequest { name });
                 match target.json {

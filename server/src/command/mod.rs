@@ -1,5 +1,6 @@
 //! Floor 10: the program: `treering serve` and everything else that is said on a command line.
 
+mod backup;
 mod calls;
 mod cluster;
 mod compare;

@@ -13,25 +13,20 @@ use treering_replication::store::{Call, Store};
 
 /// A sync waits no longer for others to take part.
 const GATHER_MAX: Duration = Duration::from_millis(1);
-/// How often it looks whether they have come.
-const LOOK: Duration = Duration::from_micros(100);
 
 /// Syncs whatever comes until the driver is gone.
-pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Ticket>) {
+pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Vec<Ticket>>) {
     let mut last_counts = [0; 2];
-    while let Ok(first) = unsynced.recv() {
+    while let Ok(mut tickets) = unsynced.recv() {
         let Some(driver) = driver.upgrade() else { return };
-        let mut tickets = vec![first];
         let until = driver.clock.elapsed() + GATHER_MAX;
         let wanted_count = last_counts[0].max(last_counts[1]) / 2;
-        loop {
-            tickets.extend(unsynced.try_iter());
-            if tickets.len() >= wanted_count || driver.clock.elapsed() >= until {
-                break;
-            }
-            #[allow(clippy::disallowed_methods, reason = "nobody is served on this thread")]
-            std::thread::sleep(LOOK);
+        while tickets.len() < wanted_count
+            && let Ok(more) = unsynced.recv_timeout(until.saturating_sub(driver.clock.elapsed()))
+        {
+            tickets.extend(more);
         }
+        tickets.extend(unsynced.try_iter().flatten());
         last_counts = [tickets.len(), last_counts[0]];
         // Whatever was begun before this is in the log that is synced now.
         let reply = driver.store.carry_out(&Call::Write { changes: Vec::new(), is_synced: true });

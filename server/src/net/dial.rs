@@ -1,7 +1,7 @@
 //! Connections to other processes of Treering, plain or under TLS.
 
 use crate::base::error::{Error, Result};
-use crate::base::wire::CONNECTION_WINDOW_BYTES;
+use crate::base::wire::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
@@ -35,6 +35,7 @@ impl Dialer {
         let endpoint = endpoint
             .tcp_nodelay(true)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES_MAX)
             .connect_timeout(Duration::from_secs(2))
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(3))
@@ -52,5 +53,5 @@ impl Dialer {
 /// The bytes of a file.
 #[allow(clippy::disallowed_methods, reason = "small files of the operator, not the engine's")]
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
-    std::fs::read(path).map_err(|source| Error::File { path: path.to_owned(), source })
+    std::fs::read(path).map_err(Error::file(path))
 }

@@ -7,7 +7,7 @@ use crate::driver::Driver;
 use crate::meta::Meta;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text::encode};
-use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
@@ -40,6 +40,7 @@ pub struct Metrics {
     registry: Registry,
     /// By method: those that were answered, those that were refused.
     calls: Vec<[Histogram; 2]>,
+    pipe_direct_reads: Counter,
     clock: Clock,
 }
 
@@ -64,8 +65,11 @@ impl Metrics {
                 histogram
             }));
         }
+        let pipe_direct_reads = Counter::default();
+        let help = "Reads on streams that were answered at once out of memory; they are not timed";
+        registry.register("pipe_direct_reads", help, pipe_direct_reads.clone());
         registry.register_collector(Box::new(State { driver, meta, clock }));
-        Metrics { registry, calls, clock }
+        Metrics { registry, calls, pipe_direct_reads, clock }
     }
 
     /// When a call begins.
@@ -77,6 +81,11 @@ impl Metrics {
     pub fn end(&self, method: Method, began: Duration, is_ok: bool) {
         let took = self.clock.elapsed().saturating_sub(began);
         self.calls[method as usize][usize::from(!is_ok)].observe(took.as_secs_f64());
+    }
+
+    /// So many reads of a stream were answered at once.
+    pub fn count_direct_reads(&self, count: usize) {
+        self.pipe_direct_reads.inc_by(count as u64);
     }
 
     /// The page.

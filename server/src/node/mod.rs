@@ -1,6 +1,7 @@
-//! Floor 7: what a node has besides its state machine: an identity, names, numbers.
+//! Floor 7: what a node has besides its state machine: an identity, names, numbers, a mover of its files.
 
 pub mod identity;
 pub mod metrics;
+pub mod mover;
 pub mod names;
 pub mod neighbours;

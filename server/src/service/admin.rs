@@ -6,20 +6,24 @@ use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::admin_client::AdminClient;
 use crate::base::wire::v1::admin_server::Admin;
 use crate::base::wire::v1::{
-    ChangeNodeRequest, ChangeNodeResponse, CheckpointRequest, CheckpointResponse,
-    CreateKeyspaceRequest, CreateKeyspaceResponse, DropKeyspaceRequest, DropKeyspaceResponse,
-    ErrorReason, Gauge, KeyspaceStatus, NodeStatus, RemoveNodeRequest, RemoveNodeResponse, Roots,
-    SetFactorRequest, SetFactorResponse, StatusRequest, StatusResponse, StopMovesRequest,
-    StopMovesResponse, TabletStatus,
+    BackupRequest, BackupResponse, ChangeNodeRequest, ChangeNodeResponse, CheckpointRequest,
+    CheckpointResponse, CreateKeyspaceRequest, CreateKeyspaceResponse, DropKeyspaceRequest,
+    DropKeyspaceResponse, ErrorReason, Gauge, KeyspaceStatus, NodeStatus, RemoveNodeRequest,
+    RemoveNodeResponse, Roots, SetFactorRequest, SetFactorResponse, StatusRequest, StatusResponse,
+    StopMovesRequest, StopMovesResponse, TabletStatus,
 };
 use crate::driver::Driver;
 use crate::meta::{Change, Meta, MetaError, MetaState, usual_settings};
 use crate::net::dial::Dialer;
 use crate::net::tokens::{Right, Tokens};
+use crate::node::mover::Mover;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::codegen::BoxStream;
 use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
@@ -48,6 +52,8 @@ pub struct AdminService {
     pub node: NodeId,
     /// Where checkpoints go.
     pub checkpoints: PathBuf,
+    /// Sends one of them elsewhere.
+    pub mover: Mover,
     /// Who may call; `None`: everyone who gets here.
     pub tokens: Option<Arc<Tokens>>,
     /// Other nodes ask here how this one is, and nothing else.
@@ -56,6 +62,10 @@ pub struct AdminService {
 
 fn invalid(message: impl Into<String>) -> Status {
     status(error(Code::InvalidArgument, ErrorReason::Invalid, message))
+}
+
+fn store_failed(why: impl ToString) -> Status {
+    status(error(Code::FailedPrecondition, ErrorReason::StoreFailed, why.to_string()))
 }
 
 fn factor(replicas: u32, datacenters: HashMap<String, u32>) -> Result<Option<Factor>, Status> {
@@ -380,9 +390,22 @@ impl Admin for AdminService {
             let making = tokio::task::spawn_blocking(move || store.db().checkpoint(path));
             making.await.map_err(|error| Status::internal(error.to_string()))?
         };
-        made.map_err(|failed| {
-            status(error(Code::FailedPrecondition, ErrorReason::StoreFailed, failed.to_string()))
-        })?;
+        made.map_err(store_failed)?;
         Ok(Response::new(CheckpointResponse { path: path.display().to_string() }))
+    }
+
+    type BackupStream = BoxStream<BackupResponse>;
+
+    async fn backup(
+        &self,
+        request: Request<BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
+        self.allow(&request, Right::Admin)?;
+        let pieces = self.mover.begin(self.driver.store().db().clone()).map_err(store_failed)?;
+        let pieces = pieces.ok_or_else(|| {
+            let message = "another backup of this node is under way: wait for its end";
+            status(error(Code::ResourceExhausted, ErrorReason::Overloaded, message))
+        })?;
+        Ok(Response::new(Box::pin(ReceiverStream::new(pieces).map(|it| it.map_err(store_failed)))))
     }
 }

@@ -7,10 +7,12 @@ use std::time::Duration;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 use treering_replication::engine::{self, Answer, Found, Page, Receipt, Refusal};
-use treering_replication::version::Seen;
+use treering_replication::version::{Glance, Seen};
 
 /// Where the reasons of errors are defined.
 const DOMAIN: &str = "treering";
+/// Room for a context: mostly it is of one life and one operation.
+const CONTEXT_BYTES: usize = 48;
 
 /// An error with a reason.
 pub(super) fn error(code: Code, reason: ErrorReason, message: impl Into<String>) -> Error {
@@ -63,8 +65,7 @@ pub(super) fn denied(denial: &Denial) -> Error {
 
 /// A context as clients carry it.
 pub(super) fn context(seen: &Seen) -> Bytes {
-    // Mostly it is of one life and one operation.
-    let bytes = postcard::to_extend(seen, Vec::with_capacity(48));
+    let bytes = postcard::to_extend(seen, Vec::with_capacity(CONTEXT_BYTES));
     Bytes::from(bytes.expect("a context can be encoded"))
 }
 
@@ -81,6 +82,21 @@ fn found(found: Found, replica_count: u8) -> GetResponse {
         time: found.time.0,
         values: found.values.into_iter().map(value).collect(),
         replicas: replica_count.into(),
+    }
+}
+
+/// What this replica has found alone.
+pub(super) fn glanced(glance: &Glance<'_>) -> GetResponse {
+    let Glance { time, expires, .. } = *glance;
+    let copy = |bytes| value(engine::Value { value: Bytes::copy_from_slice(bytes), time, expires });
+    let mut context = Vec::with_capacity(CONTEXT_BYTES);
+    glance.put_seen(&mut context);
+    GetResponse {
+        values: glance.value.map(copy).into_iter().collect(),
+        context: context.into(),
+        replicas: 1,
+        has_too_many_values: false,
+        time: time.0,
     }
 }
 

@@ -2,36 +2,35 @@
 
 use super::answer::{self, error, status};
 use super::peer::number;
-use super::{pipe, question};
+use super::question;
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::kv_server::Kv;
 use crate::base::wire::v1::{
     DeleteRequest, Error, ErrorReason, GetRequest, GetResponse, MultiGetRequest, MultiGetResponse,
-    PipeRequest, PipeResponse, PutRequest, RouteRequest, RouteResponse, ScanRequest, ScanResponse,
-    WriteRequest, WriteResponse,
+    PutRequest, RouteRequest, RouteResponse, ScanRequest, ScanResponse, WriteRequest,
+    WriteResponse,
     multi_get_response::{Outcome, outcome},
     route_response, scan_response,
 };
-use crate::driver::Driver;
+use crate::driver::{Driver, Get};
 use crate::meta::keyspace_name;
 use crate::net::links::CLUSTER_HEADER;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::metrics::{Method, Metrics};
 use crate::node::names::Names;
 use prost::Message;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::engine::{self, Found};
+use treering_replication::version::Glance;
 
 /// Keys of one `MultiGet`.
 const KEY_COUNT_MAX: usize = 1024;
@@ -45,7 +44,7 @@ pub struct KvService {
     pub(super) names: Arc<Names>,
     pub(super) clock: Clock,
     pub(super) tokens: Option<Arc<Tokens>>,
-    metrics: Arc<Metrics>,
+    pub(super) metrics: Arc<Metrics>,
     /// Which cluster it is of.
     cluster: u64,
 }
@@ -64,7 +63,7 @@ impl KvService {
     }
 
     /// Sends away who means another cluster, which was here before.
-    fn check_cluster(&self, headers: &MetadataMap) -> Result<(), Status> {
+    pub(super) fn check_cluster(&self, headers: &MetadataMap) -> Result<(), Status> {
         if number(headers, CLUSTER_HEADER).is_none_or(|meant| meant == self.cluster) {
             return Ok(());
         }
@@ -105,6 +104,21 @@ impl KvService {
             );
             error(Code::NotFound, ErrorReason::NoSuchKeyspace, message)
         })
+    }
+
+    /// The keyspace of a name, if reads there may be tried without the node.
+    pub(super) fn readable(&self, name: &str) -> Option<KeyspaceId> {
+        self.names.find(name).filter(|_| !self.driver.is_draining()).map(|(id, _)| id)
+    }
+
+    fn get_directly(&self, request: &GetRequest) -> Option<GetResponse> {
+        let began = self.metrics.begin();
+        let level = question::read_level(request.options)?;
+        let get = std::iter::once(Get { key: &request.key, sort: &request.sort, level });
+        let mut found = None;
+        let answer = |_, glance: &Glance<'_>| found = Some(answer::glanced(glance));
+        self.driver.read_directly(self.readable(&request.keyspace)?, get, answer);
+        found.inspect(|_| self.metrics.end(Method::Get, began, true))
     }
 
     async fn ask<T>(
@@ -155,6 +169,9 @@ pub(super) fn draining() -> Error {
 impl Kv for KvService {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let (request, deadline) = self.open(request, Right::Read, |it| &it.keyspace)?;
+        if let Some(found) = self.get_directly(&request) {
+            return Ok(Response::new(found));
+        }
         let question = question::get(&request, deadline);
         self.ask(Method::Get, &request.keyspace, question, answer::get).await
     }
@@ -201,10 +218,21 @@ impl Kv for KvService {
             return Err(status(draining()));
         }
         let found_bytes = Arc::new(AtomicUsize::new(0));
-        // All are asked for before the first answer is waited for, and before the node looks.
+        let mut known = vec![None; request.keys.len()];
+        if let Some(level) = question::read_level(request.options) {
+            let gets = request.keys.iter().map(|it| Get { key: &it.key, sort: &it.sort, level });
+            self.driver.read_directly(keyspace, gets, |at, glance| {
+                known[at] = Some(fit(answer::glanced(glance), &found_bytes));
+            });
+        }
+        // All others are asked for before the first answer is waited for, and before the node looks.
         let mut is_owed = false;
-        let answers = request.keys.into_iter().map(|key| {
+        let answers = request.keys.into_iter().zip(known).map(|(key, known)| {
             let (sender, answer) = oneshot::channel();
+            if let Some(known) = known {
+                drop(sender.send(known));
+                return answer;
+            }
             let options = request.options;
             let get = GetRequest { keyspace: String::new(), key: key.key, sort: key.sort, options };
             match question::get(&get, deadline) {
@@ -275,18 +303,6 @@ impl Kv for KvService {
         });
         let (epoch, tablets) = (state.cluster.epoch().0, tablets.unwrap_or_default());
         Ok(Response::new(RouteResponse { epoch, addresses, tablets, cluster: self.cluster }))
-    }
-
-    type PipeStream = Pin<Box<dyn Stream<Item = Result<PipeResponse, Status>> + Send>>;
-
-    async fn pipe(
-        &self,
-        request: Request<Streaming<PipeRequest>>,
-    ) -> Result<Response<Self::PipeStream>, Status> {
-        self.check_cluster(request.metadata())?;
-        let caller = pipe::Caller::new(self.tokens.clone(), request.metadata());
-        let caller = caller.map_err(|denial| status(answer::denied(&denial)))?;
-        Ok(Response::new(Box::pin(pipe::open(self.clone(), caller, request.into_inner()))))
     }
 }
 

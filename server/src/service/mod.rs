@@ -2,6 +2,8 @@
 
 mod admin;
 mod answer;
+mod framing;
+mod get_bytes;
 mod kv;
 mod peer;
 mod pipe;
@@ -11,3 +13,4 @@ mod window;
 pub use admin::AdminService;
 pub use kv::KvService;
 pub use peer::PeerService;
+pub use pipe::PIPE_PATH;

@@ -1,36 +1,56 @@
 //! `Pipe`: many operations on one stream, answered in the order in which they are ready.
 //!
-//! An operation is asked for on the task that reads the stream, and what is in memory is answered there and then; what must be read from the device, or from other nodes, holds up nothing behind it. A stream has
+//! The task that reads the stream takes all operations that are there at once. Reads of memory among them are answered there and then, together; what must be read from the device, or from other nodes, holds up nothing behind it. A stream has
 //! a [`Window`] of operations in work: then it is not read on, so a client that does not take its answers is held up by HTTP/2 itself.
 
 use super::answer::{self, error};
+use super::framing::{self, BURST_COUNT_MAX, Bursts};
+use super::get_bytes::{PipeGet, put_found};
 use super::kv::{KvService, draining};
 use super::question;
-use super::window::{Hold, Window};
+use super::window::{Hold, OPERATION_BYTES_MIN, Window};
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::pipe_request::Operation;
 use crate::base::wire::v1::pipe_response::Outcome;
 use crate::base::wire::v1::{Error, ErrorReason, PipeRequest, PipeResponse};
-use crate::driver::Driver;
+use crate::driver::{DIRECT_BYTES_MAX, Driver};
 use crate::meta::keyspace_name;
 use crate::net::tokens::{Denial, Grant, Right, Tokens};
+use crate::node::metrics::{Method, Metrics};
+use axum::body::Body;
+use axum::http::{self, HeaderMap, HeaderValue, header};
+use axum::routing::MethodRouter;
+use bytes::Bytes;
+use http_body::Frame;
 use prost::Message;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio_stream::Stream;
-use tonic::metadata::MetadataMap;
-use tonic::{Code, Status, Streaming};
+use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
+use tonic::{Code, Status};
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::engine::Request;
 
+/// Where it is served.
+pub const PIPE_PATH: &str = "/treering.v1.Kv/Pipe";
+
 /// When to ask again for what was not taken.
 const RETRY_MS: u32 = 20;
+/// Answers that are ready leave together, until they have so many bytes.
+const PACKET_BYTES: usize = 32 << 10;
+/// Hardly any read takes fewer bytes on the wire.
+const GET_BYTES_MIN: usize = 16;
+/// Room that is made for an answer before it is known.
+const FOUND_BYTES: usize = 256;
+
+// What is answered at once has its room in the window, even in a vector that has just doubled.
+const _: () = assert!(2 * DIRECT_BYTES_MAX <= OPERATION_BYTES_MIN as usize);
 
 /// Who sends the operations, and what they may do.
-pub(super) struct Caller {
+struct Caller {
     tokens: Option<Arc<Tokens>>,
     headers: MetadataMap,
     version: u64,
@@ -38,10 +58,7 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    pub(super) fn new(
-        tokens: Option<Arc<Tokens>>,
-        headers: &MetadataMap,
-    ) -> Result<Caller, Denial> {
+    fn new(tokens: Option<Arc<Tokens>>, headers: &MetadataMap) -> Result<Caller, Denial> {
         let version = tokens.as_ref().map_or(0, |tokens| tokens.version());
         let grant = tokens.as_ref().map(|tokens| tokens.grant(headers)).transpose()?;
         Ok(Caller { tokens, headers: headers.clone(), version, grant })
@@ -60,28 +77,83 @@ impl Caller {
     }
 }
 
-/// Answers on their way to the client.
-pub(super) struct Answers {
-    ready: mpsc::UnboundedReceiver<(PipeResponse, Hold)>,
+/// What is ready for the client.
+enum Ready {
+    Answer(PipeResponse, Hold),
+    /// Several of them, as they go on the wire.
+    Encoded(Vec<u8>, Hold),
+    /// How the stream of requests has ended. That is told last, behind the answers to all that came before.
+    End(Status),
 }
 
-impl Stream for Answers {
-    type Item = Result<PipeResponse, Status>;
+/// Answers on their way to the client.
+struct Answers {
+    ready: mpsc::UnboundedReceiver<Ready>,
+    /// What the stream ends with; `None` once it has.
+    status: Option<Status>,
+}
 
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.ready.poll_recv(context).map(|ready| ready.map(|(response, _)| Ok(response)))
+impl http_body::Body for Answers {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let mut bytes = Vec::new();
+        while bytes.len() < PACKET_BYTES {
+            match self.ready.poll_recv(context) {
+                Poll::Ready(Some(ready)) => match ready {
+                    Ready::Answer(response, _hold) => framing::put(&mut bytes, &response),
+                    Ready::Encoded(encoded, _hold) if bytes.is_empty() => bytes = encoded,
+                    Ready::Encoded(encoded, _hold) => bytes.extend_from_slice(&encoded),
+                    Ready::End(status) => self.status = Some(status),
+                },
+                _ if !bytes.is_empty() => break,
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(None) => {
+                    let mut trailers = HeaderMap::new();
+                    let Some(status) = self.status.take() else { return Poll::Ready(None) };
+                    status.add_header(&mut trailers)?;
+                    return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
+                }
+            }
+        }
+        Poll::Ready(Some(Ok(Frame::data(bytes.into()))))
+    }
+}
+
+impl KvService {
+    /// What serves [`PIPE_PATH`].
+    pub fn pipe_route(self) -> MethodRouter {
+        axum::routing::post(move |request: http::Request<Body>| async move {
+            open(self, request).unwrap_or_else(Status::into_http)
+        })
     }
 }
 
 /// Begins to serve a stream.
-pub(super) fn open(
-    service: KvService,
-    caller: Caller,
-    requests: Streaming<PipeRequest>,
-) -> Answers {
+fn open(service: KvService, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+    let (head, body) = request.into_parts();
+    let headers = MetadataMap::from_headers(head.headers);
+    service.check_cluster(&headers)?;
+    let caller = Caller::new(service.tokens.clone(), &headers);
+    let caller = caller.map_err(|denial| answer::status(answer::denied(&denial)))?;
     let (answers, ready) = mpsc::unbounded_channel();
-    tokio::spawn(read(service, caller, requests, answers));
-    Answers { ready }
+    let asking = Asking { driver: Arc::clone(&service.driver), is_owed: false };
+    let mut reader = Reader { service, caller, window: Window::new(), asking, answers };
+    tokio::spawn(async move {
+        let status = reader.read(Bursts::new(body)).await.err().unwrap_or(Status::ok(""));
+        // Who has gone away needs no answer.
+        let _ = reader.answers.send(Ready::End(status));
+    });
+    let status = Some(Status::internal("the node has not read this stream to its end"));
+    let answers = Answers { ready, status };
+    let mut response = http::Response::new(Body::new(answers));
+    response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response.headers_mut().insert("grpc-accept-encoding", HeaderValue::from_static("identity"));
+    Ok(response)
 }
 
 /// An operation that waits for its answer.
@@ -89,7 +161,9 @@ struct Asked {
     id: u64,
     is_read: bool,
     hold: Hold,
-    answers: mpsc::UnboundedSender<(PipeResponse, Hold)>,
+    answers: mpsc::UnboundedSender<Ready>,
+    metrics: Arc<Metrics>,
+    began: Duration,
 }
 
 impl Asked {
@@ -110,8 +184,10 @@ impl Asked {
             let error = error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
             response.outcome = Some(Outcome::Error(Error { retry_after_ms: RETRY_MS, ..error }));
         }
+        let method = if self.is_read { Method::Get } else { Method::Write };
+        self.metrics.end(method, self.began, !matches!(response.outcome, Some(Outcome::Error(_))));
         // Who has gone away needs no answer.
-        let _ = self.answers.send((response, self.hold));
+        let _ = self.answers.send(Ready::Answer(response, self.hold));
     }
 
     /// True if the node is owed a turn.
@@ -161,32 +237,80 @@ impl Drop for Asking {
     }
 }
 
-async fn read(
+/// The task that reads a stream.
+struct Reader {
     service: KvService,
-    mut caller: Caller,
-    mut requests: Streaming<PipeRequest>,
-    answers: mpsc::UnboundedSender<(PipeResponse, Hold)>,
-) {
-    let window = Window::new();
-    let mut asking = Asking { driver: Arc::clone(&service.driver), is_owed: false };
-    // A stream that breaks off takes nothing with it: what was asked for is done.
-    while let Ok(Some(request)) = asking.wait(requests.message()).await {
-        let hold = asking.wait(window.enter(request.encoded_len())).await;
-        if answers.is_closed() {
-            return;
+    caller: Caller,
+    window: Arc<Window>,
+    asking: Asking,
+    answers: mpsc::UnboundedSender<Ready>,
+}
+
+impl Reader {
+    /// A stream that breaks off takes nothing with it: what was asked for is done.
+    async fn read(&mut self, mut bursts: Bursts<Body>) -> Result<(), Status> {
+        while let Some(burst) = self.asking.wait(poll_fn(|it| bursts.poll_next(it))).await? {
+            let is_answered = self.read_directly(&burst).await;
+            let began = self.service.metrics.begin();
+            for (message, _) in framing::messages(&burst).zip(is_answered).filter(|it| !it.1) {
+                let hold = self.asking.wait(self.window.enter(message.len())).await;
+                if self.answers.is_closed() {
+                    return Ok(());
+                }
+                let request = PipeRequest::decode(burst.slice_ref(message));
+                self.ask_node(request.map_err(|it| Status::internal(it.to_string()))?, hold, began);
+            }
         }
+        Ok(())
+    }
+
+    /// Answers the reads that need no step of the node, and says by message whether it was one.
+    async fn read_directly(&mut self, burst: &[u8]) -> [bool; BURST_COUNT_MAX] {
+        let mut is_answered = [false; BURST_COUNT_MAX];
+        let mut gets = Vec::with_capacity(BURST_COUNT_MAX.min(burst.len() / GET_BYTES_MIN));
+        let messages = framing::messages(burst).enumerate();
+        gets.extend(messages.filter_map(|(at, it)| Some((PipeGet::take(it)?, at))));
+        for gets in gets.chunk_by(|one, next| one.0.keyspace == next.0.keyspace) {
+            let room = self.window.enter(gets.len() * OPERATION_BYTES_MIN as usize);
+            let mut hold = self.asking.wait(room).await;
+            let name = str::from_utf8(gets[0].0.keyspace).ok();
+            let name = name.filter(|name| self.caller.check(true, name).is_ok());
+            let Some(keyspace) = name.and_then(|it| self.service.readable(it)) else { continue };
+            let (mut bytes, mut count) = (Vec::new(), 0);
+            let asked = gets.iter().map(|(read, _)| read.get);
+            self.service.driver.read_directly(keyspace, asked, |place, glance| {
+                if count == 0 {
+                    bytes.reserve(gets.len() * FOUND_BYTES);
+                }
+                let (read, at) = &gets[place];
+                put_found(&mut bytes, read.id, glance);
+                is_answered[*at] = true;
+                count += 1;
+            });
+            if count > 0 {
+                hold.shrink_to(bytes.capacity().max(count * OPERATION_BYTES_MIN as usize));
+                self.service.metrics.count_direct_reads(count);
+                // Who has gone away needs no answer.
+                let _ = self.answers.send(Ready::Encoded(bytes, hold));
+            }
+        }
+        is_answered
+    }
+
+    fn ask_node(&mut self, request: PipeRequest, hold: Hold, began: Duration) {
+        let Reader { service, caller, asking, answers, .. } = self;
         let PipeRequest { id, operation } = request;
-        let (keyspace, is_read, question) = ask(&service, operation);
-        let asked = Asked { id, is_read, hold, answers: answers.clone() };
+        let (keyspace, is_read, question) = ask(service, operation);
+        let (answers, metrics) = (answers.clone(), Arc::clone(&service.metrics));
+        let asked = Asked { id, is_read, hold, answers, metrics, began };
         if service.driver.is_draining() {
-            asked.answer(Err(draining()));
-            continue;
+            return asked.answer(Err(draining()));
         }
         let allowed = caller.check(is_read, &keyspace).map_err(|denial| answer::denied(&denial));
         match allowed.and(question) {
             Err(error) => asked.answer(Err(error)),
             Ok(question) => match service.names.find(&keyspace) {
-                Some((keyspace, _)) => asking.is_owed |= asked.ask(&service, keyspace, question),
+                Some((keyspace, _)) => asking.is_owed |= asked.ask(service, keyspace, question),
                 None => {
                     // It may be about to come; nothing behind it waits for that.
                     let service = service.clone();

@@ -126,6 +126,13 @@ pub(super) fn get(request: &GetRequest, deadline: Option<Duration>) -> Result<Re
     read(what, request.options.as_ref(), deadline)
 }
 
+/// The level of a read, if there is such a one.
+#[inline]
+pub(super) fn read_level(options: Option<ReadOptions>) -> Option<Level> {
+    let options = options.unwrap_or_default();
+    level(options.level, options.replicas).ok()
+}
+
 /// A write of one value.
 pub(super) fn put(
     request: PutRequest,

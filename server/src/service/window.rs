@@ -7,7 +7,7 @@ use tokio::sync::{Notify, Semaphore};
 /// Bytes of requests, and as many of answers.
 const WINDOW_BYTES: u32 = 64 << 20;
 /// What an operation counts for at least, its answer included: 4096 of them are in work at most.
-const OPERATION_BYTES_MIN: u32 = 16 << 10;
+pub(super) const OPERATION_BYTES_MIN: u32 = 16 << 10;
 /// With less room for answers than this nothing more is asked for.
 const ANSWER_BYTES_MIN: u32 = WINDOW_BYTES / 2;
 
@@ -57,6 +57,13 @@ impl Window {
 }
 
 impl Hold {
+    /// Gives back what it has entered with beyond so many bytes.
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
+        let surplus = self.request_bytes.saturating_sub(clamp(bytes));
+        self.request_bytes -= surplus;
+        self.window.requests.add_permits(surplus as usize);
+    }
+
     /// True if there is room for an answer of so many bytes, however many came at once.
     pub(super) fn has_room(&mut self, bytes: usize) -> bool {
         if bytes <= OPERATION_BYTES_MIN as usize {

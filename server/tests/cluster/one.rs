@@ -65,3 +65,18 @@ fn a_node_alone_goes_on_from_a_copy_of_its_checkpoint() {
     node.say(&["put", "yew", "seedling"]);
     assert_eq!(node.say(&["get", "yew"]), "seedling\n");
 }
+
+#[test]
+fn a_node_alone_goes_on_from_a_backup_that_came_over_the_wire() {
+    let mut node = Node::start(&[]);
+    let elsewhere = tempfile::tempdir().unwrap();
+    let path = elsewhere.path().join("monday").display().to_string();
+    node.say(&["put", "oak", "600 years"]);
+    node.say(&["backup", &path]);
+    assert!(node.refuse(&["backup", &path]).contains("name a new one"));
+    assert_eq!(node.data().join("checkpoints").read_dir().unwrap().count(), 0);
+    node.kill();
+    node.restore(&path);
+    node.begin();
+    assert_eq!(node.say(&["get", "oak"]), "600 years\n");
+}

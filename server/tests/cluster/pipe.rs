@@ -8,7 +8,8 @@ use treering_server::base::wire::v1::kv_client::KvClient;
 use treering_server::base::wire::v1::multi_get_response::outcome::Outcome;
 use treering_server::base::wire::v1::pipe_request::Operation;
 use treering_server::base::wire::v1::{
-    ErrorReason, GetRequest, KeyRef, MultiGetRequest, PipeRequest, PutRequest, pipe_response,
+    ErrorReason, GetRequest, KeyRef, MultiGetRequest, PipeRequest, PipeResponse, PutRequest,
+    pipe_response,
 };
 use treering_server::client::{Client, Error, Mutation, Options};
 
@@ -153,5 +154,55 @@ fn thousands_may_begin_at_once() {
         let keys = client.keyspace("default");
         let found = join_all((0..6000).map(|number| keys.get(format!("{number}")))).await;
         assert!(found.into_iter().all(|found| found.unwrap().value().is_none()));
+    });
+}
+
+#[test]
+fn a_malformed_message_ends_the_stream_with_an_error_behind_the_answers_before_it() {
+    /// A `PipeRequest` whose put may be any bytes.
+    #[derive(prost::Message)]
+    struct Loose {
+        #[prost(bytes = "vec", tag = "3")]
+        put: Vec<u8>,
+    }
+
+    let node = Node::start(&[]);
+    block_on(async {
+        let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
+        let mut client = tonic::client::Grpc::new(endpoint.connect().await.unwrap());
+        let put = PutRequest { key: "oak".into(), ..PutRequest::default() };
+        let requests = [prost::Message::encode_to_vec(&put), vec![0xff]].map(|put| Loose { put });
+        let requests = tonic::Request::new(tokio_stream::iter(requests));
+        let codec = tonic_prost::ProstCodec::<Loose, PipeResponse>::default();
+        client.ready().await.unwrap();
+        let answers = client.streaming(requests, "/treering.v1.Kv/Pipe".parse().unwrap(), codec);
+        let mut answers = answers.await.unwrap().into_inner();
+        let first = answers.message().await.unwrap().unwrap();
+        assert!(matches!(first.outcome, Some(pipe_response::Outcome::Written(_))));
+        assert!(answers.message().await.unwrap_err().message().contains("failed to decode"));
+    });
+}
+
+#[test]
+fn reads_that_come_together_each_get_their_own_answer() {
+    let node = Node::start(&[]);
+    node.say(&["keyspace", "create", "forest"]);
+    block_on(async {
+        let client = Client::connect([node.client.clone()]).await.unwrap();
+        let keyspaces = ["default", "forest"].map(|name| client.keyspace(name));
+        // Of two keyspaces by turns; some are not there, and some too large to be answered at once.
+        let place = |number: usize| (&keyspaces[number / 3 % 2], format!("{number}"));
+        let value = |number: usize| {
+            (!number.is_multiple_of(7)).then(|| vec![number as u8; number % 100 * 100])
+        };
+        let puts = (0..600).filter_map(|it| Some(place(it).0.put(place(it).1, value(it)?)));
+        assert!(join_all(puts).await.iter().all(Result::is_ok));
+        let found = join_all((0..600).map(place).map(|(keyspace, key)| keyspace.get(key))).await;
+        for (number, found) in found.iter().enumerate() {
+            assert!(found.as_ref().unwrap().value() == value(number).as_deref(), "{number}");
+        }
+        // The context that came with it replaces it.
+        keyspaces[0].replace("1", found[1].as_ref().unwrap(), "new").await.unwrap();
+        assert_eq!(keyspaces[0].get("1").await.unwrap().values().len(), 1);
     });
 }

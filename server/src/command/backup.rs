@@ -1,0 +1,140 @@
+//! The receiving end of `treering backup`.
+//!
+//! Files are written to `DIRECTORY.partial`, which gets its name once all of them are whole and on the device, and is removed after an error. Names, offsets and checksums of the pieces are checked.
+
+use crate::base::error::{Error, Result};
+use crate::base::wire::v1::BackupResponse;
+use indicatif::{ProgressBar, ProgressStyle};
+use std::fs::File;
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use treering_lsm::base::checksum;
+use treering_lsm::file::name::CURRENT;
+
+/// A backup that is arriving.
+pub(super) struct Copy {
+    directory: PathBuf,
+    partial: PathBuf,
+    /// The file that is being written, and its bytes so far.
+    open: Option<(PathBuf, File, u64)>,
+    bytes: u64,
+    total_bytes: u64,
+    progress: ProgressBar,
+}
+
+fn damaged(what: &str) -> Error {
+    Error::Refused(format!(
+        "the backup has not arrived whole ({what}), and nothing of it was kept: try again"
+    ))
+}
+
+fn sync_directory(path: &Path) -> Result<()> {
+    File::open(path).and_then(|directory| directory.sync_all()).map_err(Error::file(path))
+}
+
+impl Copy {
+    /// Makes the place for it, for its owner's eyes only.
+    pub(super) fn begin(directory: &Path, shows_progress: bool) -> Result<Copy> {
+        let directory = std::path::absolute(directory).map_err(Error::file(directory))?;
+        let taken = |path: &Path, advice: &str| {
+            Error::setting("directory", format!("{} is there already: {advice}", path.display()))
+        };
+        let name = directory.file_name().filter(|_| directory.symlink_metadata().is_err());
+        let mut name = name.ok_or_else(|| taken(&directory, "name a new one"))?.to_owned();
+        name.push(".partial");
+        let partial = directory.with_file_name(name);
+        std::fs::DirBuilder::new().mode(0o700).create(&partial).map_err(|error| {
+            match error.kind() {
+                ErrorKind::AlreadyExists => {
+                    taken(&partial, "unless a backup is arriving there, remove it")
+                }
+                _ => Error::file(&partial)(error),
+            }
+        })?;
+        let progress = if shows_progress { ProgressBar::new(0) } else { ProgressBar::hidden() };
+        let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
+        progress.set_style(style.expect("the template is right"));
+        Ok(Copy { directory, partial, open: None, bytes: 0, total_bytes: 0, progress })
+    }
+
+    /// Writes the next piece.
+    pub(super) fn add(&mut self, piece: &BackupResponse) -> Result<()> {
+        if Path::new(&piece.file).file_name() != Some(piece.file.as_ref()) {
+            return Err(damaged("a name is none of a file"));
+        }
+        if checksum::extend(0, &piece.bytes) != piece.checksum {
+            return Err(damaged("a checksum is wrong"));
+        }
+        let path = self.partial.join(&piece.file);
+        if piece.offset == 0 {
+            self.close()?;
+            let file = File::create_new(&path).map_err(Error::file(&path))?;
+            self.open = Some((path.clone(), file, 0));
+        }
+        let open = self.open.as_mut().filter(|open| open.0 == path && open.2 == piece.offset);
+        let (_, file, written) = open.ok_or_else(|| damaged("a piece is missing"))?;
+        file.write_all(&piece.bytes).map_err(Error::file(&path))?;
+        *written += piece.bytes.len() as u64;
+        self.bytes += piece.bytes.len() as u64;
+        self.total_bytes = piece.total_bytes;
+        self.progress.set_length(self.total_bytes);
+        self.progress.set_position(self.bytes);
+        Ok(())
+    }
+
+    /// Gives it its name, durably, and says how many bytes it has.
+    pub(super) fn finish(mut self) -> Result<u64> {
+        if self.bytes != self.total_bytes || !self.partial.join(CURRENT).exists() {
+            return Err(damaged("its end is missing"));
+        }
+        self.close()?;
+        sync_directory(&self.partial)?;
+        std::fs::rename(&self.partial, &self.directory).map_err(Error::file(&self.directory))?;
+        self.directory.parent().map_or(Ok(()), sync_directory)?;
+        Ok(self.bytes)
+    }
+
+    fn close(&mut self) -> Result<()> {
+        self.open
+            .take()
+            .map_or(Ok(()), |(path, file, _)| file.sync_all().map_err(Error::file(&path)))
+    }
+}
+
+impl Drop for Copy {
+    fn drop(&mut self) {
+        self.progress.finish_and_clear();
+        // It has its name by now, or the next backup says that it is in the way.
+        let _ = std::fs::remove_dir_all(&self.partial);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_is_kept_of_a_backup_that_is_not_whole() {
+        let piece = |file: &str, offset| {
+            let (file, checksum) = (file.to_owned(), checksum::extend(0, b"ab"));
+            BackupResponse { file, offset, bytes: "ab".into(), checksum, total_bytes: 6 }
+        };
+        let parent = tempfile::tempdir().unwrap();
+        let receive = |second: Option<BackupResponse>| {
+            let mut copy = Copy::begin(&parent.path().join("copy"), false)?;
+            let pieces = [Some(piece("table", 0)), second, Some(piece(CURRENT, 0))];
+            pieces.iter().flatten().try_for_each(|piece| copy.add(piece))?;
+            copy.finish()
+        };
+        let flipped = BackupResponse { bytes: "ac".into(), ..piece("table", 2) };
+        let wrong =
+            [flipped, piece("table", 3), piece("table", 0), piece("other", 2), piece("../out", 0)];
+        for second in wrong.map(Some).into_iter().chain([None]) {
+            assert!(receive(second.clone()).is_err(), "{second:?}");
+            assert_eq!(parent.path().read_dir().unwrap().count(), 0, "{second:?}");
+        }
+        assert_eq!(receive(Some(piece("table", 2))).unwrap(), 6);
+        assert_eq!(std::fs::read_to_string(parent.path().join("copy/table")).unwrap(), "abab");
+    }
+}
