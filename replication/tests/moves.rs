@@ -11,6 +11,7 @@ use treering_replication::cluster::{Command, Outcome, Phase, RETRY_MS, Settings}
 use treering_replication::engine::{Answer, Level, Refusal, What};
 use treering_replication::node::make_engine;
 use treering_replication::placement::{Factor, Node};
+use treering_replication::store::{Call, StoreError};
 use treering_replication::version::Conflict;
 
 const WEST: &str = "west";
@@ -134,4 +135,30 @@ fn a_move_ends_when_no_datacenter_reads_from_its_old_members() {
         assert_eq!(adopted(&mut mini, node), Phase::Switched, "{node}: the west reads on");
     }
     assert_eq!(adopted(&mut mini, &west[1]), Phase::Settled);
+}
+
+/// Guards: an old member that loses the switch with the power, and serves reads of what is written elsewhere by then.
+#[test]
+fn a_move_ends_only_when_the_old_member_has_the_switch_on_its_device_or_no_room_for_it() {
+    for is_full in [false, true] {
+        let mut mini = MiniCluster::new(make_engine, 2);
+        weigh(&mut mini, 2, 0);
+        let keyspace = mini.create("quorum", 1, 1);
+        mini.proposed = Some(Vec::new());
+        weigh(&mut mini, 2, 100);
+        weigh(&mut mini, 1, 0);
+        mini.pass_time(1_000_000);
+        if is_full {
+            mini.failing.insert(NodeId(1), |call| {
+                matches!(call, Call::Write { .. }).then_some(StoreError::NoSpace)
+            });
+        } else {
+            mini.stuck
+                .insert(NodeId(1), |call| matches!(call, Call::Write { is_synced: true, .. }));
+        }
+        mini.release();
+        mini.pass_time(2_000_000);
+        let phase = if is_full { Phase::Settled } else { Phase::Switched };
+        assert_eq!(members(&mini, keyspace), (phase, vec![2]));
+    }
 }

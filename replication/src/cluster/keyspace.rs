@@ -110,6 +110,17 @@ impl Keyspace {
         self.settings.tablets.all().zip(&self.tablets)
     }
 
+    /// Tablets that are not where they should be: on the move, or waiting for their turn.
+    pub fn moves_left(&self) -> usize {
+        let is_there =
+            |tablet: &Tablet, goal| tablet.phase == Phase::Settled && same_nodes(&tablet.old, goal);
+        self.tablets
+            .iter()
+            .zip(self.goal.lists())
+            .filter(|(tablet, goal)| !is_there(tablet, goal.1))
+            .count()
+    }
+
     /// True if the node is a member of any tablet.
     pub fn is_held_by(&self, node: NodeId) -> bool {
         self.tablets.iter().any(|tablet| tablet.members().contains(node))
@@ -233,10 +244,7 @@ impl Keyspace {
                 }
             }
         }
-        let is_there = |(tablet, goal): (&Tablet, (TabletId, &[NodeId]))| {
-            tablet.phase == Phase::Settled && same_nodes(&tablet.old, goal.1)
-        };
-        if self.old_factor.is_some() && self.tablets.iter().zip(self.goal.lists()).all(is_there) {
+        if self.old_factor.is_some() && self.moves_left() == 0 {
             self.old_factor = None;
         }
         is_changed

@@ -120,6 +120,10 @@ pub struct Node {
     saving: Option<usize>,
     /// There is more to be saved than that.
     is_unsaved: bool,
+    /// The epoch that this write brings to the device, if it is synced.
+    syncing: Option<Epoch>,
+    /// The newest one that no loss of power takes back.
+    kept: Epoch,
     /// Who was told of the cluster, and when, so that a burst of old messages is answered once.
     told: BTreeMap<NodeId, u64>,
     is_loaded: bool,
@@ -161,6 +165,8 @@ impl Node {
             dropped: Vec::new(),
             saving: None,
             is_unsaved: false,
+            syncing: None,
+            kept: Epoch(0),
             told: BTreeMap::new(),
             is_loaded: false,
             is_being_born: false,
@@ -395,7 +401,6 @@ impl Node {
         for id in ids {
             self.with(now, id, actions, |engine, scope| engine.cluster_changed(scope));
         }
-        self.say_adopted(actions);
         for (from, message) in std::mem::take(&mut self.waiting) {
             self.receive(now, from, message, actions);
         }
@@ -418,7 +423,10 @@ impl Node {
             let saved = crate::quorum::saved_spans(id);
             changes.extend(saved.map(|span| Change::DeleteSpan(Table::System, span)));
         }
-        self.ask_store(SAVED, Call::Write { changes, is_synced: false }, actions);
+        let epoch = self.cluster.epoch();
+        let is_synced = self.is_waited_for(epoch);
+        self.syncing = is_synced.then_some(epoch);
+        self.ask_store(SAVED, Call::Write { changes, is_synced }, actions);
     }
 
     /// An engine for each keyspace.
@@ -433,16 +441,20 @@ impl Node {
         }
     }
 
-    /// Tablets that have switched wait for their old members to say so.
+    /// True if this node is an old member of a tablet that had switched by this epoch.
+    fn is_waited_for(&self, epoch: Epoch) -> bool {
+        let mut tablets = self.cluster.keyspaces().flat_map(|(_, keyspace)| keyspace.tablets());
+        tablets.any(|(_, tablet)| {
+            tablet.phase() == Phase::Switched
+                && tablet.members().since <= epoch
+                && tablet.sources().contains(&self.id)
+        })
+    }
+
+    /// Tablets that have switched wait for their old members to say so. They say it once it is on the device: one that came back under the epoch before would serve reads again, of a tablet that is written elsewhere.
     fn say_adopted(&mut self, actions: &mut Vec<Action>) {
-        let waits = self.cluster.keyspaces().any(|(_, keyspace)| {
-            keyspace.tablets().any(|(_, tablet)| {
-                tablet.phase() == Phase::Switched && tablet.sources().contains(&self.id)
-            })
-        });
-        if waits {
-            let (node, epoch) = (self.id, self.cluster.epoch());
-            actions.push(Action::Propose(Command::Adopted { node, epoch }));
+        if self.is_waited_for(self.kept) {
+            actions.push(Action::Propose(Command::Adopted { node: self.id, epoch: self.kept }));
         }
     }
 
@@ -487,6 +499,13 @@ impl Node {
             (BORN, Err(_)) => self.set_timer(now.steady_us + HEARTBEAT_US, BORN),
             (SAVED, reply) => {
                 let dropped_count = self.saving.take().unwrap_or(0);
+                // A full disk cannot be waited for: it gets room when tablets have left it.
+                if let (Some(epoch), Ok(_) | Err(StoreError::NoSpace)) =
+                    (self.syncing.take(), &reply)
+                {
+                    self.kept = epoch;
+                    self.say_adopted(actions);
+                }
                 if reply.is_err() {
                     self.is_unsaved = true;
                     return self.set_timer(now.steady_us + HEARTBEAT_US, SAVED);
