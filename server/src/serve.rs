@@ -17,6 +17,7 @@ use crate::net::tokens::{Right, Tokens};
 use crate::node::identity::{self, Identity};
 use crate::node::metrics::Metrics;
 use crate::node::mover::Mover;
+use crate::node::moves::Moves;
 use crate::node::names::Names;
 use crate::node::neighbours::{Neighbours, Removed};
 use crate::service::{AdminService, KvService, PIPE_PATH, PeerService};
@@ -107,6 +108,8 @@ pub async fn serve(
         Arc::clone(&names),
         fate,
     ));
+    let moves = Arc::new(Moves::default());
+    tokio::spawn(count_moves(meta.watch(), Arc::clone(&moves), clock));
     tokio::spawn(propose(meta.clone(), proposed));
     tokio::spawn(meta.clone().keep_voters());
 
@@ -129,6 +132,7 @@ pub async fn serve(
         node: identity.node,
         mover: Mover::new(&checkpoints),
         checkpoints,
+        moves,
         tokens: tokens.clone(),
         is_for_nodes: false,
     };
@@ -421,6 +425,16 @@ async fn follow(
                 return;
             }
         };
+    }
+}
+
+/// Notes after each change of the cluster how many moves are left.
+async fn count_moves(mut states: watch::Receiver<Arc<MetaState>>, moves: Arc<Moves>, clock: Clock) {
+    states.mark_changed();
+    while states.changed().await.is_ok() {
+        let state = Arc::clone(&states.borrow_and_update());
+        moves
+            .note(clock.elapsed(), state.cluster.keyspaces().map(|(id, it)| (id, it.moves_left())));
     }
 }
 

@@ -80,6 +80,14 @@ pub(super) fn status(status: &StatusResponse) -> String {
         if !node.trouble.is_empty() {
             let _ = writeln!(text, "        {}", node.trouble);
         }
+        let hints = ["hints noted", "hints delivered"];
+        let [noted, delivered] = hints.map(|name| gauge(node, name, u64::saturating_add));
+        if noted > 0 {
+            let _ = writeln!(
+                text,
+                "        hints for others since its start: {noted} noted, {delivered} delivered"
+            );
+        }
     }
     let _ = writeln!(text, "  * changes of the cluster go through it\n");
     for keyspace in &status.keyspaces {
@@ -95,13 +103,15 @@ pub(super) fn status(status: &StatusResponse) -> String {
                 each.join(",")
             }
         };
-        let moving = keyspace.tablets.iter().filter(|tablet| !tablet.moves_to.is_empty()).count();
-        let moves =
-            if moving == 0 { "at rest".to_owned() } else { format!("{moving} on the move") };
+        let moves = match (keyspace.moves_left, keyspace.moves_left_s.map(duration)) {
+            (0, _) => " at rest".to_owned(),
+            (count, None) => format!(", {count} still to move"),
+            (count, Some(left)) => format!(", {count} still to move, about {left} left"),
+        };
         let wins = if keyspace.last_writer_wins { ", last writer wins" } else { "" };
         let _ = writeln!(
             text,
-            "  keyspace {:?}: {} replicas, engine {}, {} tablets {moves}{wins}",
+            "  keyspace {:?}: {} replicas, engine {}, {} tablets{moves}{wins}",
             keyspace.name,
             replicas,
             keyspace.engine,
@@ -149,7 +159,7 @@ pub(super) fn ring(status: &StatusResponse, keyspace: &KeyspaceStatus) -> String
 /// A keyspace and who holds its tablets, for programs.
 pub(super) fn keyspace_json(it: &KeyspaceStatus) -> Value {
     let tablets: Vec<Value> = it.tablets.iter().map(|it| json!({"members": it.members, "moves_to": it.moves_to, "is_switched": it.is_switched})).collect();
-    json!({"name": it.name, "engine": it.engine, "replicas": it.replicas, "datacenters": it.datacenters, "last_writer_wins": it.last_writer_wins, "tablets": tablets})
+    json!({"name": it.name, "engine": it.engine, "replicas": it.replicas, "datacenters": it.datacenters, "last_writer_wins": it.last_writer_wins, "tablets": tablets, "moves_left": it.moves_left, "moves_left_s": it.moves_left_s})
 }
 
 /// All that is known, for programs.

@@ -3,5 +3,6 @@
 pub mod identity;
 pub mod metrics;
 pub mod mover;
+pub mod moves;
 pub mod names;
 pub mod neighbours;

@@ -17,6 +17,7 @@ use crate::meta::{Change, Meta, MetaError, MetaState, usual_settings};
 use crate::net::dial::Dialer;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::mover::Mover;
+use crate::node::moves::Moves;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -54,6 +55,8 @@ pub struct AdminService {
     pub checkpoints: PathBuf,
     /// Sends one of them elsewhere.
     pub mover: Mover,
+    /// How fast tablets move.
+    pub moves: Arc<Moves>,
     /// Who may call; `None`: everyone who gets here.
     pub tokens: Option<Arc<Tokens>>,
     /// Other nodes ask here how this one is, and nothing else.
@@ -201,7 +204,7 @@ impl AdminService {
     }
 }
 
-fn keyspace_status(keyspace: &Keyspace) -> KeyspaceStatus {
+fn keyspace_status(keyspace: &Keyspace, time_left: Option<Duration>) -> KeyspaceStatus {
     let settings = keyspace.settings();
     let (replicas, datacenters) = match &settings.factor {
         Factor::Total(replicas) => (u32::from(*replicas), HashMap::new()),
@@ -225,6 +228,8 @@ fn keyspace_status(keyspace: &Keyspace) -> KeyspaceStatus {
         datacenters,
         last_writer_wins: settings.conflict == Conflict::LastWriterWins,
         tablets: tablets.collect(),
+        moves_left: keyspace.moves_left() as u32,
+        moves_left_s: time_left.map(|left| left.as_secs_f64().ceil() as u64),
     }
 }
 
@@ -271,7 +276,11 @@ impl Admin for AdminService {
             response.nodes.push(NodeStatus { is_down, is_voter, ..told.unwrap_or(known) });
         }
         response.nodes.sort_by_key(|node| node.id);
-        response.keyspaces = state.cluster.keyspaces().map(|(_, it)| keyspace_status(it)).collect();
+        response.keyspaces = state
+            .cluster
+            .keyspaces()
+            .map(|(id, it)| keyspace_status(it, self.moves.time_left(self.clock.elapsed(), id)))
+            .collect();
         Ok(Response::new(response))
     }
 
