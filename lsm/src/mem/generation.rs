@@ -3,7 +3,7 @@
 //! All memtables of a generation share one arena and are frozen and flushed together, so that one point of the log divides
 //! what is in tables from what must be replayed, and one idle keyspace never holds old log segments back.
 
-use crate::base::key::{KeyspaceId, SequenceNumber, Tag};
+use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag};
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::mem::arena::Arena;
 use crate::mem::entry::Entry;
@@ -66,11 +66,17 @@ impl Generation {
     ) -> Option<bool> {
         let memtable = self.memtable(keyspace)?;
         self.prefetch(keyspace, hash);
-        self.index.prefetch(keyspace, hash);
+        // An operand answers no read by itself: it takes a slot only so that no older version stays there. A keyspace of counters takes none.
+        let is_indexed = tag.kind() != Kind::Merge || !memtable.has_only_operands();
+        if is_indexed {
+            self.index.prefetch(keyspace, hash);
+        }
         let Some(entry) = memtable.insert_entry(key, tag, value) else { return Some(false) };
         // Also before the version is published: readers ask these first.
         self.filter.add(filter_hash(keyspace, hash));
-        self.index.set(keyspace, hash, entry);
+        if is_indexed {
+            self.index.set(keyspace, hash, entry);
+        }
         Some(true)
     }
 
@@ -196,7 +202,6 @@ impl Generation {
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::*;
-    use crate::base::key::Kind;
     use crate::base::random::Random;
     use crate::mem::arena::ArenaPool;
 
@@ -213,7 +218,8 @@ mod tests {
         let mut known_count = 0;
         for sequence in 1..1000_u64 {
             let (keyspace, key, hash) = draw(&mut random);
-            let (tag, value) = (Tag::new(sequence, Kind::Put), sequence.to_le_bytes());
+            let kind = if sequence < 50 || random.one_in(3) { Kind::Merge } else { Kind::Put };
+            let (tag, value) = (Tag::new(sequence, kind), sequence.to_le_bytes());
             assert_eq!(generation.insert(keyspace, &key, hash, tag, &value), Some(true));
             let (keyspace, key, hash) = draw(&mut random);
             for bound in [sequence, sequence.saturating_sub(5)] {

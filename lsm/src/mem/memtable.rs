@@ -52,6 +52,7 @@ pub struct Memtable {
     newest: AtomicU64,
     hint: Prefix,
     tombstones: AtomicU64,
+    operands: AtomicU64,
     data_bytes: AtomicU64,
 }
 
@@ -67,6 +68,7 @@ impl Memtable {
             newest: AtomicU64::new(0),
             hint,
             tombstones: AtomicU64::new(0),
+            operands: AtomicU64::new(0),
             data_bytes: AtomicU64::new(0),
         }
     }
@@ -93,8 +95,10 @@ impl Memtable {
             let bytes = (key.len() + value.len()) as u64;
             add(&self.data_bytes, bytes);
             self.newest.store(tag.sequence(), Ordering::Relaxed);
-            if tag.kind() == Kind::Delete {
-                add(&self.tombstones, 1);
+            match tag.kind() {
+                Kind::Delete => add(&self.tombstones, 1),
+                Kind::Merge => add(&self.operands, 1),
+                _ => {}
             }
         }
         inserted
@@ -179,6 +183,11 @@ impl Memtable {
     /// Entries that are tombstones.
     pub fn tombstones(&self) -> u64 {
         self.tombstones.load(Ordering::Relaxed)
+    }
+
+    /// True as long as no entry is anything but an operand of a merge. For the applier.
+    pub(super) fn has_only_operands(&self) -> bool {
+        self.operands.load(Ordering::Relaxed) == self.len()
     }
 
     /// Bytes of keys and values.

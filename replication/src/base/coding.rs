@@ -35,7 +35,7 @@ fn put_long_varint(bytes: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Takes a varint off the front. One that is longer than it must be is refused, so that a number has one encoding.
-#[inline]
+#[inline(always)]
 pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     if let [byte @ 0..0x80, rest @ ..] = *bytes {
         *bytes = rest;
@@ -54,7 +54,11 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
             *bytes = &bytes[length..];
             Some((word & 0x0fff_ffff) | ((word & 0x0fff_ffff_0000_0000) >> 4))
         }
-        _ => take_long_varint(bytes),
+        _ => {
+            // By a copy: a slice whose address is handed on cannot stay in registers on the usual way, either.
+            let mut rest = *bytes;
+            take_long_varint(&mut rest).inspect(|_| *bytes = rest)
+        }
     }
 }
 
@@ -102,7 +106,7 @@ pub fn put_bytes(bytes: &mut Vec<u8>, string: &[u8]) {
 }
 
 /// Takes what [`put_bytes`] wrote.
-#[inline]
+#[inline(always)]
 pub fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(take_varint(bytes)?).ok()?;
     let (string, rest) = bytes.split_at_checked(length)?;

@@ -36,7 +36,7 @@ const ALLOWED_BITS: u32 = 0b11;
 /// Above it: how often that has changed.
 const CHANGE: u32 = 0b100;
 
-/// How many writes were given to the store and may not be on the device, by the locks of their keys.
+/// How many writes were given to the store and may not be on the device, by the locks of their keys, and last of all keys together.
 #[derive(Clone)]
 pub(super) struct Unsynced(Arc<[AtomicU32]>);
 
@@ -48,7 +48,7 @@ impl fmt::Debug for Unsynced {
 
 impl Default for Unsynced {
     fn default() -> Unsynced {
-        Unsynced((0..COUNT_COUNT).map(|_| AtomicU32::new(0)).collect())
+        Unsynced((0..=COUNT_COUNT).map(|_| AtomicU32::new(0)).collect())
     }
 }
 
@@ -60,11 +60,20 @@ impl Unsynced {
     /// Before the store gets a write.
     pub(super) fn add(&self, lock: u64) {
         self.count(lock).fetch_add(1, Ordering::Release);
+        self.0[COUNT_COUNT].fetch_add(1, Ordering::Release);
     }
 
     /// Once it is on the device.
     pub(super) fn remove(&self, lock: u64) {
         self.count(lock).fetch_sub(1, Ordering::Release);
+        self.0[COUNT_COUNT].fetch_sub(1, Ordering::Release);
+    }
+
+    /// False only if no write of the key is counted. While there is none at all, that takes no hash.
+    #[inline]
+    fn may_have(&self, key: &[u8]) -> bool {
+        let is_any = |count: &AtomicU32| count.load(Ordering::Acquire) != 0;
+        is_any(&self.0[COUNT_COUNT]) && is_any(self.count(lock(key)))
     }
 }
 
@@ -118,11 +127,11 @@ impl DirectReads for Direct {
         stored: Option<&'a [u8]>,
         wall_ms: u64,
     ) -> Option<Glance<'a>> {
-        let is_synced = || self.unsynced.count(lock(key)).load(Ordering::Acquire) == 0;
-        if self.word(key) != word || level != Level::ONE && !is_synced() {
+        if self.word(key) != word || level != Level::ONE && self.unsynced.may_have(key) {
             return None;
         }
-        stored.map_or(Some(Glance::plain(None)), |record| Glance::of(record, wall_ms))
+        let Some(record) = stored else { return Some(Glance::plain(None)) };
+        Glance::of(record, wall_ms)
     }
 }
 

@@ -9,6 +9,8 @@ use treering_replication::version::Glance;
 
 /// What is found here is copied. A larger record is left to the node, which hands it on where it lies.
 pub const DIRECT_BYTES_MAX: usize = 8 << 10;
+/// Keys that are looked up together: their records are still in the CPU's first cache when they are answered.
+const STRIDE: usize = 64;
 /// Room that is made for a key before it is known.
 const KEY_BYTES: usize = 48;
 
@@ -45,17 +47,19 @@ impl Driver {
         if begun.is_empty() {
             return;
         }
-        let keys: Vec<&[u8]> = begun.iter().map(|(key, ..)| &stored[key.clone()]).collect();
-        let records = self.store.read_cached(Table::Records(keyspace), &keys);
         let wall_ms = self.clock.now().wall_ms();
-        for ((key, at, level, word), record) in begun.into_iter().zip(&records) {
-            let record = match record {
-                Cached::Value(record) if record.len() <= DIRECT_BYTES_MAX => Some(&record[..]),
-                Cached::Nothing => None,
-                Cached::Value(_) | Cached::Unknown => continue,
-            };
-            if let Some(glance) = reads.end(word, &stored[key], level, record, wall_ms) {
-                answer(at, &glance);
+        for begun in begun.chunks(STRIDE) {
+            let keys: Vec<&[u8]> = begun.iter().map(|(key, ..)| &stored[key.clone()]).collect();
+            let records = self.store.read_cached(Table::Records(keyspace), &keys);
+            for ((&(_, at, level, word), key), record) in begun.iter().zip(keys).zip(&records) {
+                let record = match record {
+                    Cached::Value(record) if record.len() <= DIRECT_BYTES_MAX => Some(&record[..]),
+                    Cached::Nothing => None,
+                    Cached::Value(_) | Cached::Unknown => continue,
+                };
+                if let Some(glance) = &reads.end(word, key, level, record, wall_ms) {
+                    answer(at, glance);
+                }
             }
         }
     }

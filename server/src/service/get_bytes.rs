@@ -28,7 +28,7 @@ pub(super) struct PipeGet<'a> {
 
 impl<'a> PipeGet<'a> {
     /// `None` for any other message.
-    #[inline]
+    #[inline(always)]
     pub(super) fn take(message: &'a [u8]) -> Option<PipeGet<'a>> {
         let mut request = Fields(message);
         let id = request.number(1)?;

@@ -268,8 +268,11 @@ impl Reader {
     async fn read_directly(&mut self, burst: &[u8]) -> [bool; BURST_COUNT_MAX] {
         let mut is_answered = [false; BURST_COUNT_MAX];
         let mut gets = Vec::with_capacity(BURST_COUNT_MAX.min(burst.len() / GET_BYTES_MIN));
-        let messages = framing::messages(burst).enumerate();
-        gets.extend(messages.filter_map(|(at, it)| Some((PipeGet::take(it)?, at))));
+        for (at, message) in framing::messages(burst).enumerate() {
+            if let Some(get) = PipeGet::take(message) {
+                gets.push((get, at));
+            }
+        }
         for gets in gets.chunk_by(|one, next| one.0.keyspace == next.0.keyspace) {
             let room = self.window.enter(gets.len() * OPERATION_BYTES_MIN as usize);
             let mut hold = self.asking.wait(room).await;

@@ -52,23 +52,27 @@ fn timeout_ms(asked: u32, deadline: Option<Duration>) -> u32 {
     timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX).as_millis() as u32
 }
 
-fn level(level: i32, replicas: u32) -> Result<Level, Error> {
+#[inline]
+fn known_level(level: i32, replicas: u32) -> Option<Level> {
     if replicas > 0 {
-        let count = u8::try_from(replicas).map_err(|_| {
-            invalid(format!("{replicas} replicas wanted; at most 255 are possible"))
-        })?;
-        return Ok(Level::Count(count));
+        return u8::try_from(replicas).ok().map(Level::Count);
     }
-    Ok(match WireLevel::try_from(level) {
-        Ok(WireLevel::Unspecified | WireLevel::Quorum) => Level::Quorum,
-        Ok(WireLevel::Any) => Level::Any,
-        Ok(WireLevel::One) => Level::ONE,
-        Ok(WireLevel::Two) => Level::TWO,
-        Ok(WireLevel::LocalQuorum) => Level::LocalQuorum,
-        Ok(WireLevel::EachQuorum) => Level::EachQuorum,
-        Ok(WireLevel::All) => Level::All,
-        Ok(WireLevel::Linearizable) => Level::Linearizable,
-        Err(_) => return Err(invalid(format!("there is no consistency level {level}"))),
+    Some(match WireLevel::try_from(level).ok()? {
+        WireLevel::Unspecified | WireLevel::Quorum => Level::Quorum,
+        WireLevel::Any => Level::Any,
+        WireLevel::One => Level::ONE,
+        WireLevel::Two => Level::TWO,
+        WireLevel::LocalQuorum => Level::LocalQuorum,
+        WireLevel::EachQuorum => Level::EachQuorum,
+        WireLevel::All => Level::All,
+        WireLevel::Linearizable => Level::Linearizable,
+    })
+}
+
+fn level(level: i32, replicas: u32) -> Result<Level, Error> {
+    known_level(level, replicas).ok_or_else(|| match replicas {
+        0 => invalid(format!("there is no consistency level {level}")),
+        _ => invalid(format!("{replicas} replicas wanted; at most 255 are possible")),
     })
 }
 
@@ -130,7 +134,7 @@ pub(super) fn get(request: &GetRequest, deadline: Option<Duration>) -> Result<Re
 #[inline]
 pub(super) fn read_level(options: Option<ReadOptions>) -> Option<Level> {
     let options = options.unwrap_or_default();
-    level(options.level, options.replicas).ok()
+    known_level(options.level, options.replicas)
 }
 
 /// A write of one value.
