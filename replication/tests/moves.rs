@@ -11,7 +11,7 @@ use treering_replication::cluster::{Command, Outcome, Phase, RETRY_MS, Settings}
 use treering_replication::engine::{Answer, Level, Refusal, What};
 use treering_replication::node::make_engine;
 use treering_replication::placement::{Factor, Node};
-use treering_replication::store::{Call, StoreError};
+use treering_replication::store::{Call, Change, Reply, StoreError, Table};
 use treering_replication::version::Conflict;
 
 const WEST: &str = "west";
@@ -160,5 +160,28 @@ fn a_move_ends_only_when_the_old_member_has_the_switch_on_its_device_or_no_room_
         mini.pass_time(2_000_000);
         let phase = if is_full { Phase::Settled } else { Phase::Switched };
         assert_eq!(members(&mini, keyspace), (phase, vec![2]));
+    }
+}
+
+/// Guards: a node that comes back as a member of a tablet which it has dropped, and says that its keys are not there.
+#[test]
+fn a_tablet_is_dropped_only_when_the_store_has_the_epoch_that_takes_it_away() {
+    let mut mini = MiniCluster::new(make_engine, 2);
+    weigh(&mut mini, 2, 0);
+    let (tree, keyspace) = (key("tree", ""), mini.create("quorum", 1, 1));
+    mini.ask(1, keyspace, write(vec![entry(&tree, Some("oak"))], Level::Quorum, true));
+    mini.failing.insert(NodeId(1), |call| {
+        let Call::Write { changes, .. } = call else { return None };
+        matches!(changes[..], [Change::Put(Table::System, ..)]).then_some(StoreError::NoSpace)
+    });
+    weigh(&mut mini, 2, 100);
+    weigh(&mut mini, 1, 0);
+    let read = Call::Read(Table::Records(keyspace), [tree.stored().clone()].into());
+    for is_dropped in [false, true] {
+        mini.pass_time(5_000_000);
+        assert_eq!(members(&mini, keyspace), (Phase::Settled, vec![2]));
+        let stored = mini.nodes[&NodeId(1)].1.carry_out(&read).unwrap();
+        assert_eq!(stored == Reply::Values(vec![None]), is_dropped);
+        mini.failing.clear();
     }
 }

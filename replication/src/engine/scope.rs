@@ -164,6 +164,8 @@ pub struct Scope<'a> {
     /// Which writes are older than a request.
     pub moments: &'a mut Moments,
     pub(crate) keyspace: &'a Keyspace,
+    /// The newest epoch that the store has: whatever is written from now on comes back with it, or not at all.
+    pub(crate) saved: Epoch,
     pub(crate) timers: &'a mut Timers,
     pub(crate) chunk: &'a mut Chunk,
     pub(crate) actions: &'a mut Vec<Action>,

@@ -120,8 +120,10 @@ pub struct Node {
     saving: Option<usize>,
     /// There is more to be saved than that.
     is_unsaved: bool,
-    /// The epoch that this write brings to the device, if it is synced.
-    syncing: Option<Epoch>,
+    /// The epoch of that write, and whether it is synced.
+    saving_epoch: (Epoch, bool),
+    /// The newest one that the store has.
+    saved: Epoch,
     /// The newest one that no loss of power takes back.
     kept: Epoch,
     /// Who was told of the cluster, and when, so that a burst of old messages is answered once.
@@ -165,7 +167,8 @@ impl Node {
             dropped: Vec::new(),
             saving: None,
             is_unsaved: false,
-            syncing: None,
+            saving_epoch: (Epoch(0), false),
+            saved: Epoch(0),
             kept: Epoch(0),
             told: BTreeMap::new(),
             is_loaded: false,
@@ -331,6 +334,7 @@ impl Node {
             identity: &mut self.identity,
             moments: &mut self.moments,
             keyspace,
+            saved: self.saved,
             timers: &mut self.timers,
             chunk: &mut self.chunk,
             actions,
@@ -423,9 +427,8 @@ impl Node {
             let saved = crate::quorum::saved_spans(id);
             changes.extend(saved.map(|span| Change::DeleteSpan(Table::System, span)));
         }
-        let epoch = self.cluster.epoch();
-        let is_synced = self.is_waited_for(epoch);
-        self.syncing = is_synced.then_some(epoch);
+        let is_synced = self.cluster.is_moving();
+        self.saving_epoch = (self.cluster.epoch(), is_synced);
         self.ask_store(SAVED, Call::Write { changes, is_synced }, actions);
     }
 
@@ -499,10 +502,9 @@ impl Node {
             (BORN, Err(_)) => self.set_timer(now.steady_us + HEARTBEAT_US, BORN),
             (SAVED, reply) => {
                 let dropped_count = self.saving.take().unwrap_or(0);
+                let (epoch, is_synced) = self.saving_epoch;
                 // A full disk cannot be waited for: it gets room when tablets have left it.
-                if let (Some(epoch), Ok(_) | Err(StoreError::NoSpace)) =
-                    (self.syncing.take(), &reply)
-                {
+                if is_synced && matches!(reply, Ok(_) | Err(StoreError::NoSpace)) {
                     self.kept = epoch;
                     self.say_adopted(actions);
                 }
@@ -510,6 +512,7 @@ impl Node {
                     self.is_unsaved = true;
                     return self.set_timer(now.steady_us + HEARTBEAT_US, SAVED);
                 }
+                self.saved = epoch;
                 self.dropped.drain(..dropped_count);
                 if self.is_unsaved {
                     self.save(actions);

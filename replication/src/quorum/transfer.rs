@@ -323,7 +323,9 @@ impl Quorum {
         let tablets = scope.keyspace().settings().tablets;
         let span = Span::tablet(tablets, tablet);
         let is_in_work = self.replica.is_busy(&span);
-        if !is_equal || is_in_work || scope.members(tablet).contains(scope.node) {
+        // A process that came back under an older epoch would be a member with an empty tablet.
+        let is_saved = scope.is_current(tablet, scope.saved);
+        if !is_equal || is_in_work || !is_saved || scope.members(tablet).contains(scope.node) {
             return self.leave_later(scope);
         }
         self.transfers.left.insert(tablet);
