@@ -59,7 +59,9 @@ pub(super) enum ClusterCall {
         /// Name of the copy
         name: String,
     },
-    /// Copy the database of one node to this machine, as it is now, while the node serves
+    /// Copy the database of the node that is asked to this machine, while it serves
+    ///
+    /// A node that is alone goes on from the copy: `treering serve --data DIRECTORY`. A node of a cluster must not: replace it.
     Backup {
         #[command(flatten)]
         target: Target,

@@ -49,7 +49,7 @@ pub(super) fn status(status: &StatusResponse) -> String {
     );
     let _ = writeln!(
         text,
-        "  node  state   address                 place          weight  share      data  up       verified"
+        "  node  state   address                 place          weight  share  in tables  up       verified"
     );
     let slots: usize =
         status.keyspaces.iter().flat_map(|it| &it.tablets).map(|it| it.members.len()).sum();
@@ -71,11 +71,11 @@ pub(super) fn status(status: &StatusResponse) -> String {
         };
         let _ = writeln!(
             text,
-            "  {:>3}{leads}  {state:<7} {:<23} {place:<14} {:>6}  {share:>4.0}%  {:>8}  {up:<7}  {verified}",
+            "  {:>3}{leads}  {state:<7} {:<23} {place:<14} {:>6}  {share:>4.0}%  {:>9}  {up:<7}  {verified}",
             node.id,
             node.address,
             node.weight,
-            bytes(node.bytes)
+            if node.is_down { "-".to_owned() } else { bytes(node.bytes) }
         );
         if !node.trouble.is_empty() {
             let _ = writeln!(text, "        {}", node.trouble);
@@ -85,7 +85,7 @@ pub(super) fn status(status: &StatusResponse) -> String {
         if noted > 0 {
             let _ = writeln!(
                 text,
-                "        hints for others since its start: {noted} noted, {delivered} delivered"
+                "        hints since its start: others missed {noted} writes; {delivered} delivered (one for all writes of a key)"
             );
         }
     }

@@ -8,6 +8,7 @@ use crate::meta::Meta;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text::encode};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
@@ -48,23 +49,13 @@ impl Metrics {
     /// Those of a node.
     pub fn new(driver: Arc<Driver>, meta: Meta, clock: Clock) -> Metrics {
         let mut registry = Registry::with_prefix("treering");
-        let mut calls = Vec::new();
-        for (_, name) in METHODS {
-            // 16 us to 8 s.
-            calls.push(["ok", "error"].map(|outcome| {
-                let histogram = Histogram::new(exponential_buckets(16e-6, 2.0, 20));
-                let labels = [("method", name), ("outcome", outcome)];
-                let labels = labels.map(|(key, value)| (key.into(), value.into()));
-                let part = registry.sub_registry_with_labels(labels.into_iter());
-                part.register_with_unit(
-                    "call",
-                    "Time from request to answer",
-                    Unit::Seconds,
-                    histogram.clone(),
-                );
-                histogram
-            }));
-        }
+        // 16 us to 8 s.
+        let family: Family<[(&str, &str); 2], Histogram> =
+            Family::new_with_constructor(|| Histogram::new(exponential_buckets(16e-6, 2.0, 20)));
+        let histogram =
+            |name, outcome| family.get_or_create(&[("method", name), ("outcome", outcome)]).clone();
+        let calls = METHODS.map(|(_, name)| ["ok", "error"].map(|it| histogram(name, it))).to_vec();
+        registry.register_with_unit("call", "Time from request to answer", Unit::Seconds, family);
         let pipe_direct_reads = Counter::default();
         let help = "Reads on streams that were answered at once out of memory; they are not timed";
         registry.register("pipe_direct_reads", help, pipe_direct_reads.clone());
