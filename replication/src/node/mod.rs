@@ -124,7 +124,7 @@ pub struct Node {
     saving_epoch: (Epoch, bool),
     /// The newest one that the store has.
     saved: Epoch,
-    /// The newest one that no loss of power takes back.
+    /// The newest one that it may confirm: on the device, or refused there for lack of room.
     kept: Epoch,
     /// Who was told of the cluster, and when, so that a burst of old messages is answered once.
     told: BTreeMap<NodeId, u64>,

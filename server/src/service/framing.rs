@@ -4,7 +4,7 @@
 //! | compressed u8 = 0 | length u32, big-endian | message |  ...
 //! ```
 //!
-//! tonic hands over each message by itself, in a buffer of its own: a sixth of what a read on `Pipe` costs.
+//! tonic hands over each message by itself, in a buffer of its own: with it that was a tenth of the samples in a profile of reads on `Pipe`.
 
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use bytes::{Bytes, BytesMut};
