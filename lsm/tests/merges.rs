@@ -95,6 +95,7 @@ fn check(keyspace: &Keyspace, model: &Map, snapshot: Option<&Snapshot>, place: &
     assert!(backward.iter().map(|(k, v)| (k, v)).eq(model.iter().rev()), "{place}: backward");
     let keys: Vec<Vec<u8>> = (0..40).map(|n| format!("key{n:02}").into_bytes()).collect();
     let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+    common::assert_memory_agrees(keyspace, &slices, &options);
     for (key, found) in slices.iter().zip(keyspace.multi_get(&slices, &options)) {
         let expected = model.get(*key).map(Vec::as_slice);
         assert_eq!(found.unwrap().as_deref(), expected, "{place}: multi_get");

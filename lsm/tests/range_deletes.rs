@@ -72,6 +72,7 @@ fn check(keyspace: &Keyspace, db: &Db, model: &Map, snapshot: Option<&Snapshot>,
     let keys: Vec<Vec<u8>> =
         (0..400).step_by(7).map(|n| format!("key{n:04}").into_bytes()).collect();
     let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+    common::assert_memory_agrees(keyspace, &slices, &options);
     for (key, found) in slices.iter().zip(keyspace.multi_get(&slices, &options)) {
         let expected = model.get(*key).map(Vec::as_slice);
         assert_eq!(found.unwrap().as_deref(), expected, "{seed}: multi_get");

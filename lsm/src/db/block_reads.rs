@@ -17,15 +17,23 @@ pub(super) struct BlockReads {
     pushed: usize,
     /// Token of the read of a block that is under way.
     token_of: HashMap<(*const TableReader, BlockHandle), usize>,
-    /// For each token, who waits for it; empty once it was answered.
-    waiters: Vec<Vec<usize>>,
+    /// For each token, who waits for it, until it is answered.
+    waiters: Vec<Waiters>,
 }
 
-/// What came of a read, and who waited for it: at least one search.
+/// The searches that wait for one block.
+#[derive(Debug, Default)]
+pub(super) struct Waiters {
+    pub(super) first: usize,
+    /// Seldom any.
+    pub(super) others: Vec<usize>,
+}
+
+/// What came of a read, and who waited for it.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) completion: Completion,
-    pub(super) waiters: Vec<usize>,
+    pub(super) waiters: Waiters,
 }
 
 impl BlockReads {
@@ -42,10 +50,10 @@ impl BlockReads {
     /// Asks for a block in the name of a search, which then waits for it.
     pub(super) fn want(&mut self, reader: &Arc<TableReader>, handle: BlockHandle, search: usize) {
         match self.token_of.entry((Arc::as_ptr(reader), handle)) {
-            Entry::Occupied(token) => self.waiters[*token.get()].push(search),
+            Entry::Occupied(token) => self.waiters[*token.get()].others.push(search),
             Entry::Vacant(place) => {
                 let token = *place.insert(self.waiters.len());
-                self.waiters.push(vec![search]);
+                self.waiters.push(Waiters { first: search, others: Vec::new() });
                 self.queue.push(reader.request(handle, token as u64));
                 self.pushed += 1;
             }

@@ -230,10 +230,40 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn multi_get_cached(&self, keys: &[&[u8]], options: &ReadOptions) -> Vec<Result<Cached>> {
-        match self.sequence(options) {
-            Ok(sequence) => self.handle.engine.multi_get_cached(self.id, keys, sequence),
-            Err(error) => keys.iter().map(|_| Err(error.clone())).collect(),
-        }
+        let search = |sequence| self.handle.engine.multi_get_cached(self.id, keys, sequence);
+        self.sequence(options).and_then(search).unwrap_or_else(|error| vec![Err(error); keys.len()])
+    }
+
+    /// As [`multi_get_cached`](Keyspace::multi_get_cached), for who only looks at the values: `visit` gets the place in `keys` and the value
+    /// of each key that memory can tell of, once and in no promised order. It should be brief, and must not write to this database or wait for
+    /// it: the memtables of this moment are held meanwhile.
+    ///
+    /// # Errors
+    /// As [`Keyspace::get_with`]. The first one ends the visits; those before it were right.
+    ///
+    /// # Cost
+    /// Values that were written lately are not pinned, and the next ones come into the CPU's cache while `visit` works.
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// # let db = treering_lsm::Db::open(directory.path(), Default::default())?;
+    /// db.put(b"oak", b"600")?;
+    /// db.flush()?;
+    /// db.put(b"yew", b"2000")?;
+    /// let mut lengths = [None; 3];
+    /// db.default_keyspace().visit_cached(&[b"yew", b"oak", b"ash"], &Default::default(), |at, value| {
+    ///     lengths[at] = Some(value.map_or(0, <[u8]>::len));
+    /// })?;
+    /// assert_eq!(lengths, [Some(4), None, Some(0)]);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn visit_cached(
+        &self,
+        keys: &[&[u8]],
+        options: &ReadOptions,
+        mut visit: impl FnMut(usize, Option<&[u8]>),
+    ) -> Result<()> {
+        self.handle.engine.visit_cached(self.id, keys, self.sequence(options)?, &mut visit)
     }
 
     /// Where a get of `key` is decided: in memory or at which level; `None` if nothing was ever written, or nothing is left
@@ -257,16 +287,11 @@ impl Keyspace {
         keys: &[&[u8]],
         options: &ReadOptions,
     ) -> Vec<Result<Option<PinnedSlice>>> {
-        match self.sequence(options) {
-            Ok(sequence) => {
-                let engine = &self.handle.engine;
-                let fill_cache = options.fill_cache;
-                engine.timed(Timed::MultiGet, || {
-                    engine.multi_get(self.id, keys, sequence, fill_cache)
-                })
-            }
-            Err(error) => keys.iter().map(|_| Err(error.clone())).collect(),
-        }
+        let (engine, fill_cache) = (&self.handle.engine, options.fill_cache);
+        let search = |sequence| {
+            engine.timed(Timed::MultiGet, || engine.multi_get(self.id, keys, sequence, fill_cache))
+        };
+        self.sequence(options).and_then(search).unwrap_or_else(|error| vec![Err(error); keys.len()])
     }
 
     /// As [`multi_get`](Keyspace::multi_get), without keeping the thread: blocks that are not cached are read by the database's own

@@ -7,13 +7,14 @@ use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, Kind, SequenceNumber};
 use crate::base::perf;
 use crate::base::slice::PinnedSlice;
-use crate::db::block_reads::{Answer, BlockReads};
+use crate::db::block_reads::{Answer, BlockReads, Waiters};
 use crate::db::engine::Engine;
 use crate::db::gather::{Base, Gather};
 use crate::db::read::{Cached, Candidates};
 use crate::file::table_reader::{BlockHandle, TableReader};
 use crate::format::block::Block;
 use crate::mem::generation::Generation;
+use crate::mem::memtable::Memtable;
 use crate::version::view::View;
 use std::sync::Arc;
 
@@ -23,9 +24,26 @@ const STRIDE: usize = 32;
 const COLD_STRIDE: usize = 8;
 /// The same in a memtable, where each of them asks for a whole leaf.
 const MEMTABLE_STRIDE: usize = 16;
+/// So many keys before its turn an entry of the index is asked for. All at once would be more than a CPU has under way, and it would do nothing meanwhile.
+const AHEAD: usize = 6;
 
 /// What came of a key.
 type Found = Result<Option<PinnedSlice>>;
+
+/// A value that the index of a generation knows.
+struct Indexed<'a> {
+    memtable: &'a Arc<Memtable>,
+    /// In the arena of that memtable.
+    value: &'a [u8],
+}
+
+impl Indexed<'_> {
+    #[inline]
+    fn pin(self) -> PinnedSlice {
+        // SAFETY: the bytes live in the memtable's arena, where entries never change, until the last Arc goes.
+        unsafe { PinnedSlice::new(self.memtable.clone(), self.value) }
+    }
+}
 
 impl Engine {
     pub(crate) fn multi_get(
@@ -34,10 +52,14 @@ impl Engine {
         keys: &[&[u8]],
         snapshot: Option<SequenceNumber>,
         fill_cache: bool,
-    ) -> Vec<Found> {
-        self.search(keyspace, keys, snapshot, |searches, results| {
-            self.search_tables(searches, fill_cache, results);
-        })
+    ) -> Result<Vec<Found>> {
+        let (view, sequence) = self.current.read(snapshot);
+        let mut results: Vec<Found> = keys.iter().map(|_| Ok(None)).collect();
+        let take = |index, value: Indexed<'_>| results[index] = Ok(Some(value.pin()));
+        let mut searches = self.search_memory(&view, keyspace, keys, sequence, take)?;
+        self.search_tables(&mut searches, fill_cache);
+        decided(&mut searches).for_each(|(index, found)| results[index] = found);
+        Ok(results)
     }
 
     pub(crate) fn multi_get_cached(
@@ -45,40 +67,59 @@ impl Engine {
         keyspace: KeyspaceId,
         keys: &[&[u8]],
         snapshot: Option<SequenceNumber>,
-    ) -> Vec<Result<Cached>> {
-        let mut unknown = Vec::new();
-        let results = self.search(keyspace, keys, snapshot, |searches, results| {
-            searches.chunks_mut(STRIDE).for_each(|stride| advance_together(stride, results));
-            let waiting = searches.iter().filter(|search| search.wanted().is_some());
-            unknown.extend(waiting.map(|search| search.index));
-        });
-        let known = |found: Found| Ok(found?.map_or(Cached::Nothing, Cached::Value));
-        let mut results: Vec<Result<Cached>> = results.into_iter().map(known).collect();
-        unknown.into_iter().for_each(|index| results[index] = Ok(Cached::Unknown));
-        results
+    ) -> Result<Vec<Result<Cached>>> {
+        let (view, sequence) = self.current.read(snapshot);
+        let mut results: Vec<Result<Cached>> = keys.iter().map(|_| Ok(Cached::Unknown)).collect();
+        let take = |index, value: Indexed<'_>| results[index] = Ok(Cached::Value(value.pin()));
+        let mut searches = self.search_memory(&view, keyspace, keys, sequence, take)?;
+        searches.chunks_mut(STRIDE).for_each(advance_together);
+        for (index, found) in decided(&mut searches) {
+            results[index] = found.map(|value| value.map_or(Cached::Nothing, Cached::Value));
+        }
+        Ok(results)
     }
 
-    /// Looks for the keys in the memtables, and leaves the searches to `in_tables`.
-    fn search(
+    pub(crate) fn visit_cached(
         &self,
         keyspace: KeyspaceId,
         keys: &[&[u8]],
         snapshot: Option<SequenceNumber>,
-        in_tables: impl FnOnce(&mut [Search<'_>], &mut [Found]),
-    ) -> Vec<Found> {
-        if let Err(closed) = self.health.check_open() {
-            return keys.iter().map(|_| Err(closed.clone())).collect();
-        }
+        visit: &mut dyn FnMut(usize, Option<&[u8]>),
+    ) -> Result<()> {
         let (view, sequence) = self.current.read(snapshot);
-        let Some(shape) = view.shape(keyspace) else {
-            return keys.iter().map(|_| Err(self.dropped(keyspace))).collect();
+        let take = |index, indexed: Indexed<'_>| visit(index, Some(indexed.value));
+        let mut searches = self.search_memory(&view, keyspace, keys, sequence, take)?;
+        for stride in searches.chunks_mut(STRIDE) {
+            advance_together(stride);
+            for (index, found) in decided(stride) {
+                visit(index, found?.as_deref());
+            }
+        }
+        Ok(())
+    }
+
+    /// Hands the values that an index knows to `take`. The other keys get searches, which have been through the memtables.
+    fn search_memory<'a>(
+        &self,
+        view: &'a View,
+        keyspace: KeyspaceId,
+        keys: &[&'a [u8]],
+        sequence: SequenceNumber,
+        mut take: impl FnMut(usize, Indexed<'a>),
+    ) -> Result<Vec<Search<'a>>> {
+        self.health.check_open()?;
+        let shape = view.shape(keyspace).ok_or_else(|| self.dropped(keyspace))?;
+        let approached = approach(view, keyspace, keys);
+        let prefetch = |index: usize| {
+            if let Some((hash, Some(generation))) = approached.get(index) {
+                generation.prefetch_entry(keyspace, *hash);
+            }
         };
-        let mut results: Vec<Found> = Vec::with_capacity(keys.len());
-        let mut searches = Vec::with_capacity(keys.len());
-        let approached = keys.iter().zip(approach(&view, keyspace, keys));
-        for (index, (key, (hash, generation))) in approached.enumerate() {
+        (0..AHEAD).for_each(prefetch);
+        let mut searches = Vec::new();
+        for (index, (&key, &(hash, generation))) in keys.iter().zip(&approached).enumerate() {
+            prefetch(index + AHEAD);
             let deleted = view.deleted(keyspace, key, sequence);
-            // What the index knows to be a value needs no search.
             if let Some(generation) = generation
                 && let Some((tag, value)) = generation.get_indexed(keyspace, key, hash, sequence)
                 && tag.kind() == Kind::Put
@@ -86,25 +127,24 @@ impl Engine {
                 && let Some(memtable) = generation.memtable(keyspace)
             {
                 perf::count(|counts| counts.memtables_searched += 1);
-                // SAFETY: the bytes live in the memtable's arena, where entries never change, until the last Arc goes.
-                results.push(Ok(Some(unsafe { PinnedSlice::new(memtable.clone(), value) })));
+                take(index, Indexed { memtable, value });
                 continue;
             }
-            results.push(Ok(None));
             let (gather, candidates) =
                 (Gather::new(sequence, deleted), Candidates::new(shape, key, deleted));
-            searches.push(Search { index, key, hash, candidates, gather, step: Step::Choose });
+            let (step, found) = (Step::Choose, None);
+            searches.reserve_exact(keys.len() - index);
+            searches.push(Search { index, key, hash, candidates, gather, step, found });
         }
         for generation in view.generations() {
-            search_memtable(generation, keyspace, &mut searches, &mut results);
+            search_memtable(generation, keyspace, &mut searches);
         }
-        in_tables(&mut searches, &mut results);
-        results
+        Ok(searches)
     }
 
     /// Takes every search to its end. Blocks that are not cached are read through one queue: the first reads are with the
     /// device while later keys still look, and a search that its block sends on asks for the next one at once.
-    fn search_tables(&self, searches: &mut [Search<'_>], fill_cache: bool, results: &mut [Found]) {
+    fn search_tables(&self, searches: &mut [Search<'_>], fill_cache: bool) {
         let mut reads: Option<BlockReads> = None;
         let mut next = 0;
         while next < searches.len() {
@@ -115,7 +155,7 @@ impl Engine {
             };
             let stride = next..searches.len().min(next + count);
             next = stride.end;
-            advance_together(&mut searches[stride.clone()], results);
+            advance_together(&mut searches[stride.clone()]);
             for at in stride {
                 let Some((reader, handle)) = searches[at].wanted() else { continue };
                 reads
@@ -128,14 +168,19 @@ impl Engine {
             }
             // What has come meanwhile, so that a call with very many keys does not hold all their buffers at once.
             while let Some(answer) = reads.take_ready() {
-                take_answer(answer, searches, reads, fill_cache, results);
+                take_answer(answer, searches, reads, fill_cache);
             }
         }
         let Some(mut reads) = reads else { return };
         while let Some(answer) = reads.wait() {
-            take_answer(answer, searches, &mut reads, fill_cache, results);
+            take_answer(answer, searches, &mut reads, fill_cache);
         }
     }
+}
+
+/// Takes what came of the searches that are done, with the places of their keys.
+fn decided(searches: &mut [Search<'_>]) -> impl Iterator<Item = (usize, Found)> {
+    searches.iter_mut().filter_map(|search| Some((search.index, search.found.take()?)))
 }
 
 /// Hands a block that was read to the searches that wait for it, and lets them go on.
@@ -144,23 +189,22 @@ fn take_answer(
     searches: &mut [Search<'_>],
     reads: &mut BlockReads,
     fill_cache: bool,
-    results: &mut [Found],
 ) {
-    let Answer { completion, waiters } = answer;
-    let Some((reader, handle)) = searches[waiters[0]].wanted() else { return };
+    let Answer { completion, waiters: Waiters { first, others } } = answer;
+    let Some((reader, handle)) = searches[first].wanted() else { return };
     let block = reader.admit(handle, completion, fill_cache);
     reads.done(reader, handle);
-    for at in waiters {
+    for at in std::iter::once(first).chain(others) {
         let search = &mut searches[at];
-        search.take(block.as_ref().map_err(Error::clone), results);
-        advance_together(std::slice::from_mut(search), results);
+        search.take(block.as_ref().map_err(Error::clone));
+        advance_together(std::slice::from_mut(search));
         if let Some((reader, handle)) = search.wanted() {
             reads.want(reader, handle, at);
         }
     }
 }
 
-/// By key its hash and the newest generation that may hold it; what the index has there is on its way into the CPU's cache.
+/// By key its hash and the newest generation that may hold it; its slot in that one's index is on its way into the CPU's cache.
 fn approach<'a>(
     view: &'a View,
     keyspace: KeyspaceId,
@@ -176,19 +220,11 @@ fn approach<'a>(
         *newest = view.generations().find(|generation| generation.may_hold(keyspace, *hash));
         newest.inspect(|generation| generation.prefetch_slot(keyspace, *hash));
     }
-    for (hash, newest) in &approached {
-        newest.inspect(|generation| generation.prefetch_entry(keyspace, *hash));
-    }
     approached
 }
 
 /// Takes the searches through a memtable.
-fn search_memtable(
-    generation: &Generation,
-    keyspace: KeyspaceId,
-    searches: &mut [Search<'_>],
-    results: &mut [Found],
-) {
+fn search_memtable(generation: &Generation, keyspace: KeyspaceId, searches: &mut [Search<'_>]) {
     let Some(memtable) = generation.memtable(keyspace) else { return };
     let open = searches.iter_mut().filter(|search| !matches!(search.step, Step::Done));
     let begun = open.filter_map(|search| {
@@ -207,18 +243,18 @@ fn search_memtable(
             // SAFETY: the lookup is of this memtable.
             let found =
                 unsafe { search.gather.take_memtable(memtable, search.key, lookup.finish()) };
-            search.go_on(found, results);
+            search.go_on(found);
         }
     }
 }
 
 /// Takes every search on to its end or to a block that is not cached, all of them one step at a time. Each step asks the CPU for what the
 /// next one looks at, so that the misses of many keys run at once: a lone search waits for one after the other.
-fn advance_together(searches: &mut [Search<'_>], results: &mut [Found]) {
+fn advance_together(searches: &mut [Search<'_>]) {
     loop {
         let mut moved = false;
         for search in searches.iter_mut() {
-            moved |= search.advance(results);
+            moved |= search.advance();
         }
         if !moved {
             return;
@@ -236,6 +272,8 @@ struct Search<'a> {
     candidates: Candidates<'a>,
     gather: Gather,
     step: Step<'a>,
+    /// Once it is done.
+    found: Option<Found>,
 }
 
 /// What a search does next.
@@ -271,16 +309,16 @@ impl<'a> Search<'a> {
 
     /// Goes on by one step; false if there is none without a block that must be read.
     #[inline]
-    fn advance(&mut self, results: &mut [Found]) -> bool {
+    fn advance(&mut self) -> bool {
         let next = match &self.step {
             Step::Wait(..) | Step::Done => return false,
             Step::Find(block) => {
                 let block = Arc::clone(block);
-                self.take(Ok(&block), results);
+                self.take(Ok(&block));
                 return true;
             }
             Step::End => {
-                results[self.index] = self.end(None);
+                self.found = Some(self.end(None));
                 Ok(Step::Done)
             }
             Step::Choose => self.choose(),
@@ -310,7 +348,7 @@ impl<'a> Search<'a> {
             },
         };
         self.step = next.unwrap_or_else(|error| {
-            results[self.index] = Err(error);
+            self.found = Some(Err(error));
             Step::Done
         });
         true
@@ -324,21 +362,21 @@ impl<'a> Search<'a> {
     }
 
     /// Takes what a block says about the key.
-    fn take(&mut self, block: Result<&Arc<Block>>, results: &mut [Found]) {
+    fn take(&mut self, block: Result<&Arc<Block>>) {
         let (key, hash, gather) = (self.key, self.hash, &mut self.gather);
         let found =
             block.and_then(|block| gather.take(|bound| TableReader::find(block, key, hash, bound)));
-        self.go_on(found, results);
+        self.go_on(found);
     }
 
     /// Ends the search if a source has decided it.
     #[inline]
-    fn go_on(&mut self, found: Result<Option<Base>>, results: &mut [Found]) {
+    fn go_on(&mut self, found: Result<Option<Base>>) {
         self.step = Step::Done;
         match found {
             Ok(None) => self.step = Step::Choose,
-            Ok(Some(base)) => results[self.index] = self.end(base),
-            Err(error) => results[self.index] = Err(error),
+            Ok(Some(base)) => self.found = Some(self.end(base)),
+            Err(error) => self.found = Some(Err(error)),
         }
     }
 

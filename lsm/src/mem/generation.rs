@@ -213,7 +213,7 @@ mod tests {
         // Keys share slots, with each other and with other keyspaces, and some have theirs behind the end.
         let draw = |random: &mut Random| {
             let (keyspace, number) = (KeyspaceId(random.below(3) as u32), random.below(12));
-            (keyspace, number.to_be_bytes(), u64::MAX - (number << 52))
+            (keyspace, number.to_be_bytes(), u64::MAX - (number << 52) - ((number % 3) << 30))
         };
         let mut known_count = 0;
         for sequence in 1..1000_u64 {

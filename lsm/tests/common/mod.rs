@@ -13,7 +13,8 @@ use std::sync::Arc;
 use treering_lsm::base::clock::SystemClock;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{
-    Background, Compression, Db, Environment, FilterPolicy, KeyspaceOptions, Options,
+    Background, Cached, Compression, Db, Environment, FilterPolicy, Keyspace, KeyspaceOptions,
+    Options, ReadOptions,
 };
 
 /// SplitMix64: the same seed gives the same test.
@@ -77,4 +78,23 @@ pub fn threaded(disk: &SimDisk, options: &Options) -> Db {
 pub fn open(disk: &SimDisk, options: &Options) -> treering_lsm::Result<Db> {
     let disk: Arc<SimDisk> = Arc::new(disk.clone());
     Db::open_in(Environment::manual(disk), "/db", options.clone())
+}
+
+/// Memory tells of a key what a get finds, or nothing.
+pub fn assert_memory_agrees(keyspace: &Keyspace, keys: &[&[u8]], options: &ReadOptions) {
+    let mut visited = vec![None; keys.len()];
+    let visit = |at: usize, value: Option<&[u8]>| {
+        assert_eq!(visited[at].replace(value.map(<[u8]>::to_vec)), None, "visited twice");
+    };
+    keyspace.visit_cached(keys, options, visit).unwrap();
+    let taken = keyspace.multi_get_cached(keys, options);
+    for ((key, visited), taken) in keys.iter().zip(visited).zip(taken) {
+        let taken = match taken.unwrap() {
+            Cached::Value(value) => Some(Some(value.to_vec())),
+            Cached::Nothing => Some(None),
+            Cached::Unknown => None,
+        };
+        let found = keyspace.get_with(key, options).unwrap().map(|value| value.to_vec());
+        assert!([visited, taken].into_iter().flatten().all(|told| told == found), "{key:?}");
+    }
 }
