@@ -15,23 +15,27 @@ pub fn put_varint(bytes: &mut Vec<u8>, number: u64) {
     }
 }
 
-fn put_long_varint(bytes: &mut Vec<u8>, mut number: u64) {
-    if number < 1 << 56 {
-        // Up to 8 bytes at once.
-        let word = (number & 0x0fff_ffff) | ((number & 0x00ff_ffff_f000_0000) << 4);
-        let word = (word & 0x0000_3fff_0000_3fff) | ((word & 0x0fff_c000_0fff_c000) << 2);
-        let word = (word & 0x007f_007f_007f_007f) | ((word & 0x3f80_3f80_3f80_3f80) << 1);
-        let last = (63 - word.leading_zeros()) / 8;
-        let word = word | (GOES_ON & ((1 << (8 * last)) - 1));
-        let end = bytes.len() + last as usize + 1;
-        bytes.extend_from_slice(&word.to_le_bytes());
-        return bytes.truncate(end);
+/// The first 8 bytes of a varint, all at once, and how many of them belong to it. From 2^56 on the varint of `number >> 56` follows.
+#[inline(always)]
+pub fn varint_front(number: u64) -> ([u8; 8], usize) {
+    let word = (number & 0x0fff_ffff) | ((number & 0x00ff_ffff_f000_0000) << 4);
+    let word = (word & 0x0000_3fff_0000_3fff) | ((word & 0x0fff_c000_0fff_c000) << 2);
+    let word = (word & 0x007f_007f_007f_007f) | ((word & 0x3f80_3f80_3f80_3f80) << 1);
+    if number >> 56 != 0 {
+        return ((word | GOES_ON).to_le_bytes(), 8);
     }
-    while number >= 0x80 {
-        bytes.push(number as u8 | 0x80);
-        number >>= 7;
+    let last = (word | 1).ilog2() / 8;
+    ((word | (GOES_ON & ((1 << (8 * last)) - 1))).to_le_bytes(), last as usize + 1)
+}
+
+fn put_long_varint(bytes: &mut Vec<u8>, number: u64) {
+    let (front, length) = varint_front(number);
+    let end = bytes.len() + length;
+    bytes.extend_from_slice(&front);
+    bytes.truncate(end);
+    if number >> 56 != 0 {
+        put_varint(bytes, number >> 56);
     }
-    bytes.push(number as u8);
 }
 
 /// Takes a varint off the front. One that is longer than it must be is refused, so that a number has one encoding.
@@ -41,8 +45,12 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
         *bytes = rest;
         return Some(u64::from(*byte));
     }
+    if let [low, high @ 1..0x80, rest @ ..] = *bytes {
+        *bytes = rest;
+        return Some(u64::from(*low & 0x7f) | u64::from(*high) << 7);
+    }
     match bytes.first_chunk::<8>().map(|word| u64::from_le_bytes(*word)) {
-        // Births, counters and lengths have 2 to 5 bytes: all at once.
+        // Births, counters and lengths have up to 5 bytes: all at once.
         Some(word) if word & GOES_ON != GOES_ON => {
             let length = (!word & GOES_ON).trailing_zeros() as usize / 8 + 1;
             let word = word & (u64::MAX >> (64 - 8 * length));

@@ -117,8 +117,20 @@ impl LsmStore {
         Ok(tables.entry(table).or_insert(keyspace).clone())
     }
 
+    /// Calls `visit` with the place and the value of the keys that memory alone can tell of, as [`Keyspace::visit_cached`].
+    pub fn visit_cached(
+        &self,
+        table: Table,
+        keys: &[&[u8]],
+        visit: impl FnMut(usize, Option<&[u8]>),
+    ) {
+        // What is left out for an error takes a `Call::Read`, which says why.
+        let _ =
+            self.table(table).and_then(|it| it.visit_cached(keys, &ReadOptions::default(), visit));
+    }
+
     /// What memory alone can tell of these keys, in their order. Of one that cannot be read it can tell nothing: a [`Call::Read`] says why.
-    pub fn read_cached(&self, table: Table, keys: &[&[u8]]) -> Vec<Cached> {
+    fn read_cached(&self, table: Table, keys: &[&[u8]]) -> Vec<Cached> {
         let Ok(keyspace) = self.table(table) else { return vec![Cached::Unknown; keys.len()] };
         let found = keyspace.multi_get_cached(keys, &ReadOptions::default());
         found.into_iter().map(|found| found.unwrap_or(Cached::Unknown)).collect()

@@ -1,7 +1,6 @@
 //! Reads that this replica answers alone and out of memory, many at a time: they begin and end on the thread that they came in on, while others do the same.
 
 use super::Driver;
-use treering_lsm::Cached;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::engine::Level;
 use treering_replication::store::{Key, Table};
@@ -9,8 +8,6 @@ use treering_replication::version::Glance;
 
 /// What is found here is copied. A larger record is left to the node, which hands it on where it lies.
 pub const DIRECT_BYTES_MAX: usize = 8 << 10;
-/// Keys that are looked up together: their records are still in the CPU's first cache when they are answered.
-const STRIDE: usize = 64;
 /// Room that is made for a key before it is known.
 const KEY_BYTES: usize = 48;
 
@@ -26,7 +23,7 @@ pub struct Get<'a> {
 }
 
 impl Driver {
-    /// Calls `answer` with the place of each read that needs no step of the node, and what it has found, in their order. For the others the node is to be asked, also for those that make no sense.
+    /// Calls `answer` with the place of each read that needs no step of the node, and what it has found, in any order. For the others the node is to be asked, also for those that make no sense.
     pub fn read_directly<'a>(
         &self,
         keyspace: KeyspaceId,
@@ -48,19 +45,14 @@ impl Driver {
             return;
         }
         let wall_ms = self.clock.now().wall_ms();
-        for begun in begun.chunks(STRIDE) {
-            let keys: Vec<&[u8]> = begun.iter().map(|(key, ..)| &stored[key.clone()]).collect();
-            let records = self.store.read_cached(Table::Records(keyspace), &keys);
-            for ((&(_, at, level, word), key), record) in begun.iter().zip(keys).zip(&records) {
-                let record = match record {
-                    Cached::Value(record) if record.len() <= DIRECT_BYTES_MAX => Some(&record[..]),
-                    Cached::Nothing => None,
-                    Cached::Value(_) | Cached::Unknown => continue,
-                };
-                if let Some(glance) = &reads.end(word, key, level, record, wall_ms) {
-                    answer(at, glance);
-                }
+        let keys: Vec<&[u8]> = begun.iter().map(|(key, ..)| &stored[key.clone()]).collect();
+        self.store.visit_cached(Table::Records(keyspace), &keys, |place, record| {
+            let (_, at, level, word) = begun[place];
+            if record.is_none_or(|record| record.len() <= DIRECT_BYTES_MAX)
+                && let Some(glance) = &reads.end(word, keys[place], level, record, wall_ms)
+            {
+                answer(at, glance);
             }
-        }
+        });
     }
 }

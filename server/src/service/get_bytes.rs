@@ -9,7 +9,7 @@ use super::{framing, question};
 use crate::base::wire::v1::ReadOptions;
 use crate::driver::Get;
 use prost::encoding::encoded_len_varint;
-use treering_replication::base::coding::{take_bytes, take_varint};
+use treering_replication::base::coding::{take_bytes, take_varint, varint_front};
 use treering_replication::version::{Glance, OperationId};
 
 /// Wire types of protobuf, the low bits of a field's first byte.
@@ -72,8 +72,8 @@ pub(super) fn put_found(bytes: &mut Vec<u8>, id: u64, glance: &Glance<'_>) {
     let times_bytes = number_bytes(written_ms) + number_bytes(expires_ms);
     let value = value.map(|value| (value, delimited_bytes(value.len()) + times_bytes));
     let operation = Some(operation).filter(|it| *it != OperationId::NONE);
-    let operation_bytes = operation.map_or(0, |it| encoded_len_varint(it.0));
-    let seen_bytes = encoded_len_varint(context.len() as u64) + context.len() + 1 + operation_bytes;
+    let operation_bytes = operation.map_or(0, |it| varint_bytes(it.0));
+    let seen_bytes = varint_bytes(context.len() as u64) + context.len() + 1 + operation_bytes;
     let found_bytes = value.map_or(0, |(_, length)| delimited_bytes(length))
         + delimited_bytes(seen_bytes)
         + number_bytes(1)
@@ -114,13 +114,22 @@ impl Room<'_> {
         self.0 = rest;
     }
 
+    /// May write up to 5 bytes beyond its end: a message ends with a field that is longer.
     #[inline(always)]
     fn varint(&mut self, mut number: u64) {
-        while number >= 0x80 {
-            self.put(&[number as u8 | 0x80]);
-            number >>= 7;
+        if number >= 1 << 14 {
+            let (front, length) = varint_front(number);
+            self.0[..front.len()].copy_from_slice(&front);
+            self.0 = &mut std::mem::take(&mut self.0)[length..];
+            number >>= 56;
+            if number == 0 {
+                return;
+            }
         }
-        self.put(&[number as u8]);
+        match number {
+            0..0x80 => self.put(&[number as u8]),
+            _ => self.put(&[number as u8 | 0x80, (number >> 7) as u8]),
+        }
     }
 
     /// Begins a field of so many bytes.
@@ -139,12 +148,22 @@ impl Room<'_> {
     }
 }
 
+/// Lengths are small, and each is made of the one before: a branch that is foreseen holds up nothing.
+#[inline(always)]
+fn varint_bytes(number: u64) -> usize {
+    match number {
+        0..0x80 => 1,
+        0x80..0x4000 => 2,
+        _ => encoded_len_varint(number),
+    }
+}
+
 fn number_bytes(number: u64) -> usize {
-    if number == 0 { 0 } else { 1 + encoded_len_varint(number) }
+    if number == 0 { 0 } else { 1 + varint_bytes(number) }
 }
 
 fn delimited_bytes(length: usize) -> usize {
-    1 + encoded_len_varint(length as u64) + length
+    1 + varint_bytes(length as u64) + length
 }
 
 #[cfg(test)]
@@ -193,7 +212,9 @@ mod tests {
     #[test]
     fn an_answer_is_what_a_call_would_have_got_whatever_its_length() {
         let values = (0..300).map(|length| Some(&[7; 300][..length])).chain([None]);
-        for (value, number) in values.flat_map(|it| [0, 1, 1 << 40, u64::MAX].map(|n| (it, n))) {
+        let numbers =
+            (0..64).step_by(7).flat_map(|bits| [(1 << bits) - 1, 1 << bits]).chain([u64::MAX]);
+        for (value, number) in values.flat_map(|it| numbers.clone().map(move |n| (it, n))) {
             let mut glance = Glance::plain(value);
             (glance.time, glance.expires) = (Timestamp(number), (number > 0).then_some(number));
             (glance.context, glance.operation) = (value.unwrap_or(&[0]), OperationId(number));
