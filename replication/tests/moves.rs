@@ -185,3 +185,26 @@ fn a_tablet_is_dropped_only_when_the_store_has_the_epoch_that_takes_it_away() {
         mini.failing.clear();
     }
 }
+
+/// Guards: a source that loses the move with the power, and takes writes behind the copy as if nothing moved.
+#[test]
+fn a_copy_ends_only_when_its_source_has_the_move_on_its_device_or_cannot_write() {
+    for is_failing in [false, true] {
+        let mut mini = MiniCluster::new(make_engine, 2);
+        weigh(&mut mini, 2, 0);
+        let keyspace = mini.create("quorum", 1, 1);
+        if is_failing {
+            mini.failing.insert(NodeId(1), |call| {
+                matches!(call, Call::Write { .. }).then_some(StoreError::Failed)
+            });
+        } else {
+            mini.stuck
+                .insert(NodeId(1), |call| matches!(call, Call::Write { is_synced: true, .. }));
+        }
+        weigh(&mut mini, 2, 100);
+        weigh(&mut mini, 1, 0);
+        mini.pass_time(2_000_000);
+        let phase = if is_failing { Phase::Switched } else { Phase::Copying };
+        assert_eq!(members(&mini, keyspace).0, phase);
+    }
+}

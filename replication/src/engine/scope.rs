@@ -166,6 +166,8 @@ pub struct Scope<'a> {
     pub(crate) keyspace: &'a Keyspace,
     /// The newest epoch that the store has: whatever is written from now on comes back with it, or not at all.
     pub(crate) saved: Epoch,
+    /// The newest epoch with a move that is on the device, or was refused there for lack of room.
+    pub(crate) kept: Epoch,
     pub(crate) timers: &'a mut Timers,
     pub(crate) chunk: &'a mut Chunk,
     pub(crate) actions: &'a mut Vec<Action>,
@@ -186,6 +188,12 @@ impl<'a> Scope<'a> {
     /// But a late floor, taken by a node that has left and come back without its records, would have it call all of them deleted.
     pub fn is_current(&self, tablet: TabletId, epoch: Epoch) -> bool {
         epoch >= self.members(tablet).since
+    }
+
+    /// True if `node` copies the tablet, and a loss of power could make this one forget that.
+    pub(crate) fn may_forget_copy(&self, tablet: TabletId, node: NodeId) -> bool {
+        !self.is_current(tablet, self.kept)
+            && self.keyspace.tablet(tablet).copying().any(|it| it == node)
     }
 
     /// True if the node can be reached from here; this one always can, one that has left the cluster never.

@@ -116,13 +116,11 @@ pub struct Node {
     early: [Option<Cluster>; 2],
     /// Keyspaces that are no more, of which the store still has something.
     dropped: Vec<KeyspaceId>,
-    /// So many of them go with the write that saves the cluster now, if there is one.
-    saving: Option<usize>,
+    /// The write that saves the cluster now, if there is one.
+    saving: Option<Saving>,
     /// There is more to be saved than that.
     is_unsaved: bool,
-    /// The epoch of that write, and whether it is synced.
-    saving_epoch: (Epoch, bool),
-    /// The newest one that the store has.
+    /// The newest epoch that the store has.
     saved: Epoch,
     /// The newest one that it may confirm: on the device, or refused there for lack of room.
     kept: Epoch,
@@ -131,6 +129,15 @@ pub struct Node {
     is_loaded: bool,
     is_being_born: bool,
     chunk: Chunk,
+}
+
+/// A write of the cluster to the store.
+#[derive(Clone, Copy, Debug)]
+struct Saving {
+    epoch: Epoch,
+    is_synced: bool,
+    /// So many of the dropped keyspaces go with it.
+    dropped_count: usize,
 }
 
 impl std::fmt::Debug for Node {
@@ -167,7 +174,6 @@ impl Node {
             dropped: Vec::new(),
             saving: None,
             is_unsaved: false,
-            saving_epoch: (Epoch(0), false),
             saved: Epoch(0),
             kept: Epoch(0),
             told: BTreeMap::new(),
@@ -335,6 +341,7 @@ impl Node {
             moments: &mut self.moments,
             keyspace,
             saved: self.saved,
+            kept: self.kept,
             timers: &mut self.timers,
             chunk: &mut self.chunk,
             actions,
@@ -416,7 +423,7 @@ impl Node {
         if self.saving.is_some() {
             return;
         }
-        (self.is_unsaved, self.saving) = (false, Some(self.dropped.len()));
+        self.is_unsaved = false;
         let cluster = Bytes::from(self.cluster.encode());
         let mut changes =
             vec![Change::Put(Table::System, Bytes::from_static(CLUSTER_KEY), cluster)];
@@ -427,8 +434,8 @@ impl Node {
             let saved = crate::quorum::saved_spans(id);
             changes.extend(saved.map(|span| Change::DeleteSpan(Table::System, span)));
         }
-        let is_synced = self.cluster.is_moving();
-        self.saving_epoch = (self.cluster.epoch(), is_synced);
+        let (epoch, is_synced) = (self.cluster.epoch(), self.cluster.is_moving());
+        self.saving = Some(Saving { epoch, is_synced, dropped_count: self.dropped.len() });
         self.ask_store(SAVED, Call::Write { changes, is_synced }, actions);
     }
 
@@ -501,8 +508,9 @@ impl Node {
             }
             (BORN, Err(_)) => self.set_timer(now.steady_us + HEARTBEAT_US, BORN),
             (SAVED, reply) => {
-                let dropped_count = self.saving.take().unwrap_or(0);
-                let (epoch, is_synced) = self.saving_epoch;
+                let Some(Saving { epoch, is_synced, dropped_count }) = self.saving.take() else {
+                    return;
+                };
                 // A full disk cannot be waited for: it gets room when tablets have left it.
                 if is_synced && matches!(reply, Ok(_) | Err(StoreError::NoSpace)) {
                     self.kept = epoch;

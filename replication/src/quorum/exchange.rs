@@ -87,6 +87,17 @@ impl Exchange {
     }
 }
 
+/// A [`Message::Digest`] that waits for its answer.
+#[derive(Debug)]
+pub(super) struct Digest {
+    pub(super) from: NodeId,
+    pub(super) epoch: Epoch,
+    pub(super) id: u64,
+    pub(super) tablet: TabletId,
+    pub(super) firsts: Vec<u16>,
+    pub(super) width: u16,
+}
+
 impl Quorum {
     pub(super) fn begin_exchange(
         &mut self,
@@ -351,24 +362,31 @@ impl Quorum {
         }
     }
 
-    #[expect(clippy::too_many_arguments, reason = "the fields of one message")]
-    pub(super) fn take_digest(
-        &mut self,
-        scope: &mut Scope<'_>,
-        to: NodeId,
-        epoch: Epoch,
-        id: u64,
-        tablet: TabletId,
-        firsts: Vec<u16>,
-        width: u16,
-    ) {
-        let is_possible = firsts.len() <= LEAVES_PER_TABLET as usize;
-        if is_possible && self.is_asked_rightly(scope, tablet, epoch) {
-            let call = scan_sums(scope, tablet);
-            let floor = self.floor(tablet);
-            let purpose = Purpose::Digest { to, id, firsts, width, tablet, floor };
-            self.ask_store(scope, purpose, call);
+    /// A new member is answered once its move is on the device: a source that forgot the move would take writes behind the copy that are not sent there.
+    pub(super) fn take_digest(&mut self, scope: &mut Scope<'_>, digest: Digest) {
+        let is_possible = digest.firsts.len() <= LEAVES_PER_TABLET as usize;
+        if !is_possible || !self.is_asked_rightly(scope, digest.tablet, digest.epoch) {
+            return;
         }
+        if scope.may_forget_copy(digest.tablet, digest.from) {
+            let sync = Call::Write { changes: Vec::new(), is_synced: true };
+            return self.ask_store(scope, Purpose::DigestSync(digest), sync);
+        }
+        self.read_digest(scope, digest);
+    }
+
+    /// If the sync came too early, the question comes again. A device that fails is not waited for: its tablets have to get away from it.
+    pub(super) fn digest_synced(&mut self, scope: &mut Scope<'_>, digest: Digest, is_ok: bool) {
+        if self.is_asked_rightly(scope, digest.tablet, digest.epoch)
+            && !(is_ok && scope.may_forget_copy(digest.tablet, digest.from))
+        {
+            self.read_digest(scope, digest);
+        }
+    }
+
+    fn read_digest(&mut self, scope: &mut Scope<'_>, digest: Digest) {
+        let (call, floor) = (scan_sums(scope, digest.tablet), self.floor(digest.tablet));
+        self.ask_store(scope, Purpose::Digest(digest, floor), call);
     }
 
     pub(super) fn take_compare(
@@ -410,17 +428,13 @@ impl Quorum {
     }
 }
 
-#[expect(clippy::too_many_arguments, reason = "a question and its answer")]
 pub(super) fn answer_digest(
     scope: &mut Scope<'_>,
-    to: NodeId,
-    id: u64,
-    firsts: &[u16],
-    width: u16,
-    tablet: TabletId,
+    digest: &Digest,
     floor: Floor,
     reply: Result<Reply, StoreError>,
 ) {
+    let Digest { from, id, tablet, ref firsts, width, .. } = *digest;
     let Ok(Reply::Page { entries, .. }) = reply else { return };
     let own = sums(tablet, &entries);
     let sum = |first: &u16| {
@@ -428,7 +442,7 @@ pub(super) fn answer_digest(
         leaves.fold(0u64, |sum, leaf| sum.wrapping_add(*leaf))
     };
     let sums = firsts.iter().map(sum).collect();
-    scope.send(to, &Message::Digested { id, sums, floor }.encode());
+    scope.send(from, &Message::Digested { id, sums, floor }.encode());
 }
 
 pub(super) fn answer_compare(

@@ -102,7 +102,9 @@ enum Purpose {
     /// The records that hints speak of.
     HintedRecords(NodeId, hinting::Page),
     /// Another node's question for sums of leaves.
-    Digest { to: NodeId, id: u64, firsts: Vec<u16>, width: u16, tablet: TabletId, floor: Floor },
+    Digest(exchange::Digest, Floor),
+    /// The sync that such a question of a new member waits for.
+    DigestSync(exchange::Digest),
     /// Another node's question for what differs.
     Compare { to: NodeId, id: u64, versions: Vec<(Bytes, u64)>, tablet: TabletId, floor: Floor },
     /// A step of an exchange.
@@ -274,9 +276,8 @@ impl Quorum {
             Purpose::DeferredPage => self.pass_on_deferred(scope, reply),
             Purpose::Hints(node) => self.hints_found(scope, node, reply),
             Purpose::HintedRecords(node, page) => self.deliver_hints(scope, node, page, reply),
-            Purpose::Digest { to, id, firsts, width, tablet, floor } => {
-                exchange::answer_digest(scope, to, id, &firsts, width, tablet, floor, reply);
-            }
+            Purpose::Digest(digest, floor) => exchange::answer_digest(scope, &digest, floor, reply),
+            Purpose::DigestSync(digest) => self.digest_synced(scope, digest, reply.is_ok()),
             Purpose::Compare { to, id, versions, floor, .. } => {
                 exchange::answer_compare(scope, to, id, &versions, floor, reply);
             }
@@ -318,7 +319,7 @@ impl Quorum {
             Purpose::Exchange(id, _) => Some(self.exchanges.get(id)?.tablet()),
             Purpose::Fetch { tablet, .. }
             | Purpose::Compare { tablet, .. }
-            | Purpose::Digest { tablet, .. } => Some(*tablet),
+            | Purpose::Digest(exchange::Digest { tablet, .. }, _) => Some(*tablet),
             Purpose::Graves(burial) => Some(burial.tablet),
             Purpose::Scrub(tablet) | Purpose::Left(tablet) => Some(*tablet),
             _ => None,
@@ -422,7 +423,10 @@ impl Engine for Quorum {
                 }
             }
             Message::Digest { id, tablet, firsts, width } => {
-                self.take_digest(scope, from, epoch, id, tablet, firsts, width);
+                self.take_digest(
+                    scope,
+                    exchange::Digest { from, epoch, id, tablet, firsts, width },
+                );
             }
             Message::Digested { id, sums, floor } => {
                 self.answered(scope, from, id, asking::Reply::Sums(sums, floor));

@@ -222,7 +222,10 @@ impl Quorum {
             self.transfers.copies.remove(&tablet);
             self.recovered(scope, tablet);
         }
-        if scope.keyspace().tablet(tablet).copying().any(|copying| copying == node) {
+        // It may have been one of its own sources.
+        if scope.keyspace().tablet(tablet).copying().any(|copying| copying == node)
+            && !scope.may_forget_copy(tablet, node)
+        {
             scope.propose(Command::Copied { keyspace, tablet, node, since });
         }
     }
