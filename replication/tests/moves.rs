@@ -208,3 +208,20 @@ fn a_copy_ends_only_when_its_source_has_the_move_on_its_device_or_cannot_write()
         assert_eq!(members(&mini, keyspace).0, phase);
     }
 }
+
+/// Guards: a copy that asks the same source for ever, though a majority has answered or would.
+#[test]
+fn a_node_whose_device_hangs_can_be_drained() {
+    for hanging in 1..=3 {
+        let mut mini = MiniCluster::new(make_engine, 4);
+        weigh(&mut mini, 4, 0);
+        let keyspace = mini.create("quorum", 3, 1);
+        mini.stuck
+            .insert(NodeId(hanging), |call| matches!(call, Call::Write { is_synced: true, .. }));
+        weigh(&mut mini, 4, 100);
+        weigh(&mut mini, hanging, 0);
+        mini.pass_time(60_000_000);
+        let (phase, members) = members(&mini, keyspace);
+        assert!(phase == Phase::Settled && !members.contains(&hanging), "{phase:?} on {members:?}");
+    }
+}

@@ -368,11 +368,15 @@ impl Quorum {
         if !is_possible || !self.is_asked_rightly(scope, digest.tablet, digest.epoch) {
             return;
         }
-        if scope.may_forget_copy(digest.tablet, digest.from) {
-            let sync = Call::Write { changes: Vec::new(), is_synced: true };
-            return self.ask_store(scope, Purpose::DigestSync(digest), sync);
+        if !scope.may_forget_copy(digest.tablet, digest.from) {
+            return self.read_digest(scope, digest);
         }
-        self.read_digest(scope, digest);
+        // However often it asks while the device hangs.
+        let is_same = |it: &Digest| (it.from, it.tablet) == (digest.from, digest.tablet);
+        if !self.purposes.values().any(|it| matches!(it, Purpose::DigestSync(it) if is_same(it))) {
+            let sync = Call::Write { changes: Vec::new(), is_synced: true };
+            self.ask_store(scope, Purpose::DigestSync(digest), sync);
+        }
     }
 
     /// If the sync came too early, the question comes again. A device that fails is not waited for: its tablets have to get away from it.

@@ -1,6 +1,6 @@
 //! Tablets that come and go.
 //!
-//! A new member copies the records of one old member in large pages, then makes itself equal to every old member that can be reached, and at least to a majority of them and of those in its own datacenter, by exchanges, which
+//! A new member copies the records of one old member in large pages, then makes itself equal to every old member that answers, and at least to a majority of them and of those in its own datacenter, by exchanges, which
 //! cost little where the copy was good. A majority, because an acknowledged write may be missing on any one member. All old members serve nothing to those who do not know of the move, so nothing is added behind the copy but what is
 //! also sent here. Then it tells the cluster.
 //!
@@ -23,6 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const PAGE_BYTES: u32 = 256 << 10;
 /// After a step that failed, and between two reports of the same success.
 const RETRY_US: u64 = 500_000;
+/// A source with which so many exchanges have failed is not waited for, if the others are enough: a node whose device hangs can still be reached.
+const FAILURE_COUNT_MAX: u64 = 3;
 
 #[derive(Debug)]
 struct Copying {
@@ -39,6 +41,8 @@ struct Copying {
     rest: Option<Span>,
     /// Sources that have nothing that is not here.
     equal: Vec<NodeId>,
+    /// Exchanges that have failed, by source.
+    failure_counts: BTreeMap<NodeId, u64>,
     is_busy: bool,
     next_us: u64,
 }
@@ -128,6 +132,7 @@ impl Quorum {
                     needed_near: needed(near_count),
                     rest: (!has_own).then(|| Span::tablet(tablets, id)),
                     equal: Vec::new(),
+                    failure_counts: BTreeMap::new(),
                     is_busy: false,
                     next_us: 0,
                 }
@@ -142,7 +147,6 @@ impl Quorum {
         let can_be_asked =
             |node: &&NodeId| scope.is_reachable(**node) && !copying.equal.contains(node);
         let is_enough = planted(Bug::CopiedFromOne) && !copying.equal.is_empty();
-        let next = copying.sources.iter().filter(|_| !is_enough).find(can_be_asked);
         // What only members had that are gone for good is gone with them: nobody waits for it.
         let is_left = |node: &&NodeId| scope.cluster.node(**node).is_some();
         let is_near = |node: &&NodeId| scope.is_near(**node);
@@ -151,6 +155,10 @@ impl Quorum {
         let needed_near = copying.needed_near.min(left.filter(is_near).count());
         let has_enough = copying.equal.len() >= needed
             && copying.equal.iter().filter(is_near).count() >= needed_near;
+        let failure_count = |node: &&NodeId| copying.failure_counts.get(node).copied().unwrap_or(0);
+        let next = copying.sources.iter().filter(can_be_asked).min_by_key(failure_count);
+        let is_given_up = |node: &&NodeId| has_enough && failure_count(node) >= FAILURE_COUNT_MAX;
+        let next = next.filter(|node| !is_enough && !is_given_up(node));
         copying.next_us = scope.now.steady_us + RETRY_US;
         match (&copying.rest, next.copied()) {
             (Some(rest), Some(source)) => {
@@ -245,6 +253,8 @@ impl Quorum {
                 self.counts.tablets_copied += 1;
             }
             self.copy_on(scope, tablet);
+        } else {
+            *copying.failure_counts.entry(source).or_default() += 1;
         }
     }
 
