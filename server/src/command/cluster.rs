@@ -214,7 +214,7 @@ impl ClusterCall {
                     return match compared.is_equal() {
                         true => Ok(()),
                         false => Err(Error::Refused(
-                            "some replicas differ: anti-entropy makes them equal, unless a node is away; --wait waits for it".to_owned(),
+                            "some replicas differ or are silent: anti-entropy makes them equal, unless a node is away; --wait waits for it".to_owned(),
                         )),
                     };
                 }

@@ -7,11 +7,18 @@ use std::fmt;
 /// Tablets that are named one by one.
 const NAMED_COUNT_MAX: usize = 8;
 
-/// A tablet whose members do not all hold the same.
+/// A tablet whose members are not known to hold the same.
 struct Difference {
     tablet: usize,
     /// By root who has it; `None` for those who did not say.
     groups: Vec<(Option<u64>, Vec<u64>)>,
+}
+
+impl Difference {
+    /// False if all that have said something agree.
+    fn is_certain(&self) -> bool {
+        self.groups.iter().filter(|(root, _)| root.is_some()).count() > 1
+    }
 }
 
 struct Keyspace {
@@ -83,7 +90,12 @@ impl fmt::Display for Compared {
                 writeln!(f, "{name}: the replicas of all {tablet_count} tablets are equal")?;
                 continue;
             }
-            writeln!(f, "{name}: {} of {tablet_count} tablets differ", differences.len())?;
+            let differ_count = differences.iter().filter(|it| it.is_certain()).count();
+            write!(f, "{name}: {differ_count} of {tablet_count} tablets differ")?;
+            match differences.len() - differ_count {
+                0 => writeln!(f)?,
+                count => writeln!(f, ", and {count} more have a replica that is silent")?,
+            }
             for Difference { tablet, groups } in differences.iter().take(NAMED_COUNT_MAX) {
                 let groups = groups.iter().map(|(root, nodes)| {
                     let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();

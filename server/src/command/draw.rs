@@ -49,7 +49,7 @@ pub(super) fn status(status: &StatusResponse) -> String {
     );
     let _ = writeln!(
         text,
-        "  node  state   address                 place          weight  share  in tables  up       verified"
+        "  node  state   address                 place          weight  share  in tables  up       unverified for"
     );
     let slots: usize =
         status.keyspaces.iter().flat_map(|it| &it.tablets).map(|it| it.members.len()).sum();
@@ -64,14 +64,14 @@ pub(super) fn status(status: &StatusResponse) -> String {
         let share = 100.0 * held as f64 / slots.max(1) as f64;
         let leads = if status.leader == node.id { "*" } else { " " };
         let place = format!("{}/{}", node.datacenter, node.rack);
-        let verified = gauge(node, "oldest tablet not verified, ms", u64::max) / 1000;
-        let (up, verified) = match node.is_down {
+        let unverified = gauge(node, "oldest tablet not verified, ms", u64::max) / 1000;
+        let (up, unverified) = match node.is_down {
             true => ("-".to_owned(), "-".to_owned()),
-            false => (duration(node.uptime_s), format!("{} ago", duration(verified))),
+            false => (duration(node.uptime_s), duration(unverified)),
         };
         let _ = writeln!(
             text,
-            "  {:>3}{leads}  {state:<7} {:<23} {place:<14} {:>6}  {share:>4.0}%  {:>9}  {up:<7}  {verified}",
+            "  {:>3}{leads}  {state:<7} {:<23} {place:<14} {:>6}  {share:>4.0}%  {:>9}  {up:<7}  {unverified}",
             node.id,
             node.address,
             node.weight,
@@ -111,7 +111,7 @@ pub(super) fn status(status: &StatusResponse) -> String {
         let wins = if keyspace.last_writer_wins { ", last writer wins" } else { "" };
         let _ = writeln!(
             text,
-            "  keyspace {:?}: {} replicas, engine {}, {} tablets{moves}{wins}",
+            "  keyspace {:?}: factor {}, engine {}, {} tablets{moves}{wins}",
             keyspace.name,
             replicas,
             keyspace.engine,
