@@ -7,7 +7,7 @@
 //! Two things move the price beside that. While readers are about, the soft limit of L0 is nearer, for each of its tables costs every read
 //! a filter and its merging takes the readers' cores. And with the last memtable in use, a byte costs what it takes to flush
 //! one: writers who go on at full speed would fill it and then stand still until the flush is done. A flush can take longer than the last one did, so in the last quarter the price doubles whenever
-//! half of what is left there is used up: a hundred puts that take a millisecond more are better than one that takes a hundred.
+//! half of what is left there is used up: fifty puts that take two milliseconds more are better than one that takes a hundred.
 //!
 //! Owed time is collected and slept off in pieces of at least [`PIECE`], outside all locks.
 
@@ -15,8 +15,9 @@ use crate::base::options::MEMTABLE_COUNT_MAX;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Shortest sleep that is worth a system call.
-pub const PIECE: Duration = Duration::from_millis(1);
+/// Shortest sleep. It trades how many puts are slow for how slow they are: overwriting at full speed, p99.9 was 6 to 18 us and p99.99 1.1 ms with
+/// pieces of 1 ms, and 6 us and 2.1 ms with these, at the same throughput.
+pub const PIECE: Duration = Duration::from_millis(2);
 /// Longest sleep of one write.
 pub const SLEEP_MAX: Duration = Duration::from_millis(5);
 /// Delay per byte at the hard limit: 1 MiB/s.
@@ -183,7 +184,7 @@ mod tests {
     fn a_late_flush_makes_writers_slower_and_slower() {
         // Guards: writers who fill the last memtable at the price of the last flush, and then stand still until this one is done.
         let pacer = Pacer::default();
-        pacer.flushed(8 << 20, Duration::from_millis(80), 1);
+        pacer.flushed(8 << 20, 80 * PIECE, 1);
         pacer.set_waiting_memtables(2);
         let mut slept = Vec::new();
         let all = 8 << 20;
@@ -193,7 +194,7 @@ mod tests {
             slept.push((0..puts).filter_map(charge).sum::<Duration>());
         }
         assert!(slept.is_sorted(), "{slept:?}");
-        assert!(slept[0] < Duration::from_millis(6) && slept[15] > 8 * slept[0], "{slept:?}");
+        assert!(slept[0] < 6 * PIECE && slept[15] > 8 * slept[0], "{slept:?}");
         // Where another one is free, nobody cares how full this one is.
         pacer.update(&Backlog { debt_bytes: 4, debt_soft_bytes: 1, ..Backlog::default() });
         pacer.set_waiting_memtables(1);
