@@ -78,6 +78,10 @@ fn head(out: &mut String, document: &Document, rows: &[Row], charts: &str) {
         true => say!(out, "No peer is faster in any row.\n"),
         false => say!(out, "Where a peer is faster: {}.\n", behind.join(", ")),
     }
+    say!(
+        out,
+        "This is the engine alone; the server, also beside etcd and Redis, is in [CLUSTER.md](CLUSTER.md).\n"
+    );
     say!(out, "![Throughput as a multiple of RocksDB's]({charts}/ratios.svg)\n");
     if !document.rounds_of("overwrite_long", "treering").is_empty() {
         say!(out, "![Latency of puts at full speed]({charts}/latency.svg)\n");
