@@ -39,8 +39,7 @@ const TAIL: &str = "\n## What the figures do not say\n\n\
   not draw. Neither knows the memory model of the hardware.\n\
 - The planted bugs are ours. That all are caught says that the rows see these kinds, not that they see every kind.\n\
 - Each row was run at the commit that its line names, not all at the newest; small budgets of all rows are run for every change.\n\
-- The clusters of row 14 were run in 13 parts, two or three at a time; its line is their sum.\n\
-- All runs were made on the machine named above, several at a time, so `n` in its time says nothing about speed; nothing ran for weeks.\n";
+- All runs were made on the machines named above, several at a time, so `n` in its time says nothing about speed; nothing ran for weeks.\n";
 
 fn path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../RELIABILITY.md")
