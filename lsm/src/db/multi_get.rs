@@ -24,8 +24,9 @@ const STRIDE: usize = 32;
 const COLD_STRIDE: usize = 8;
 /// The same in a memtable, where each of them asks for a whole leaf.
 const MEMTABLE_STRIDE: usize = 16;
-/// So many keys before its turn an entry of the index is asked for. All at once would be more than a CPU has under way, and it would do nothing meanwhile.
-const AHEAD: usize = 6;
+/// Keys whose entries are asked for together, while the group before them has its turn. One by one each would wait for its page to be looked up;
+/// all at once would be more than a CPU has under way.
+const GROUP: usize = 8;
 
 /// What came of a key.
 type Found = Result<Option<PinnedSlice>>;
@@ -110,15 +111,23 @@ impl Engine {
         self.health.check_open()?;
         let shape = view.shape(keyspace).ok_or_else(|| self.dropped(keyspace))?;
         let approached = approach(view, keyspace, keys);
-        let prefetch = |index: usize| {
-            if let Some((hash, Some(generation))) = approached.get(index) {
-                generation.prefetch_entry(keyspace, *hash);
-            }
+        let group = |first: usize| {
+            let group = approached.iter().skip(first).take(GROUP);
+            group.filter_map(|&(hash, generation)| Some((hash, generation?)))
         };
-        (0..AHEAD).for_each(prefetch);
+        let prefetch_slots =
+            |first| group(first).for_each(|(hash, it)| it.prefetch_slot(keyspace, hash));
+        let prefetch = |first| {
+            prefetch_slots(first + GROUP);
+            group(first).for_each(|(hash, it)| it.prefetch_entry(keyspace, hash));
+        };
+        prefetch_slots(0);
+        prefetch(0);
         let mut searches = Vec::new();
         for (index, (&key, &(hash, generation))) in keys.iter().zip(&approached).enumerate() {
-            prefetch(index + AHEAD);
+            if index.is_multiple_of(GROUP) {
+                prefetch(index + GROUP);
+            }
             let deleted = view.deleted(keyspace, key, sequence);
             if let Some(generation) = generation
                 && let Some((tag, value)) = generation.get_indexed(keyspace, key, hash, sequence)
@@ -204,7 +213,7 @@ fn take_answer(
     }
 }
 
-/// By key its hash and the newest generation that may hold it; its slot in that one's index is on its way into the CPU's cache.
+/// By key its hash and the newest generation that may hold it.
 fn approach<'a>(
     view: &'a View,
     keyspace: KeyspaceId,
@@ -218,7 +227,6 @@ fn approach<'a>(
     let mut approached: Vec<_> = hashed.collect();
     for (hash, newest) in &mut approached {
         *newest = view.generations().find(|generation| generation.may_hold(keyspace, *hash));
-        newest.inspect(|generation| generation.prefetch_slot(keyspace, *hash));
     }
     approached
 }

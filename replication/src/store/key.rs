@@ -40,7 +40,7 @@ impl Key {
     ///
     /// # Errors
     /// As [`Key::new`]; nothing is appended then.
-    #[inline]
+    #[inline(always)]
     pub fn put(partition: &[u8], sort: &[u8], bytes: &mut Vec<u8>) -> Result<()> {
         let length = partition.len() + sort.len();
         if partition.is_empty() || length > KEY_BYTES_MAX {
@@ -55,7 +55,10 @@ impl Key {
         bytes.extend_from_slice(&Token::of(partition).to_bytes());
         put_varint(bytes, partition.len() as u64);
         bytes.extend_from_slice(partition);
-        bytes.extend_from_slice(sort);
+        // Most keys have none, and to copy nothing is a call, too.
+        if !sort.is_empty() {
+            bytes.extend_from_slice(sort);
+        }
         Ok(())
     }
 

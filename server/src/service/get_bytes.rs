@@ -66,6 +66,7 @@ impl<'a> Fields<'a> {
 }
 
 /// Appends the `PipeResponse` of a read that this replica has answered alone, with its prefix.
+#[inline(always)]
 pub(super) fn put_found(bytes: &mut Vec<u8>, id: u64, glance: &Glance<'_>) {
     let Glance { value, time, expires, context, operation } = *glance;
     let (written_ms, expires_ms) = (time.millis(), expires.unwrap_or(0));
@@ -97,8 +98,8 @@ pub(super) fn put_found(bytes: &mut Vec<u8>, id: u64, glance: &Glance<'_>) {
     room.put(context);
     room.put(&[operation.is_some().into()]);
     operation.into_iter().for_each(|operation| room.varint(operation.0));
-    room.number(3, 1);
-    room.put(&[5 << 3 | FIXED_64]);
+    // One replica was heard; then the time.
+    room.put(&[3 << 3 | VARINT, 1, 5 << 3 | FIXED_64]);
     room.put(&time.0.to_le_bytes());
     debug_assert!(room.0.is_empty());
 }
@@ -135,8 +136,15 @@ impl Room<'_> {
     /// Begins a field of so many bytes.
     #[inline(always)]
     fn begin(&mut self, field: u8, length: usize) {
-        self.put(&[field << 3 | DELIMITED]);
-        self.varint(length as u64);
+        let tag = field << 3 | DELIMITED;
+        match length {
+            0..0x80 => self.put(&[tag, length as u8]),
+            0x80..0x4000 => self.put(&[tag, length as u8 | 0x80, (length >> 7) as u8]),
+            _ => {
+                self.put(&[tag]);
+                self.varint(length as u64);
+            }
+        }
     }
 
     #[inline(always)]
@@ -211,7 +219,10 @@ mod tests {
 
     #[test]
     fn an_answer_is_what_a_call_would_have_got_whatever_its_length() {
-        let values = (0..300).map(|length| Some(&[7; 300][..length])).chain([None]);
+        let values = (0..300)
+            .chain([0x3fff, 0x4000])
+            .map(|length| Some(&[7; 0x4000][..length]))
+            .chain([None]);
         let numbers =
             (0..64).step_by(7).flat_map(|bits| [(1 << bits) - 1, 1 << bits]).chain([u64::MAX]);
         for (value, number) in values.flat_map(|it| numbers.clone().map(move |n| (it, n))) {

@@ -250,9 +250,12 @@ impl Reader {
     /// A stream that breaks off takes nothing with it: what was asked for is done.
     async fn read(&mut self, mut bursts: Bursts<Body>) -> Result<(), Status> {
         while let Some(burst) = self.asking.wait(poll_fn(|it| bursts.poll_next(it))).await? {
-            let is_answered = self.read_directly(&burst).await;
+            let is_left = self.read_directly(&burst).await;
+            if is_left == [false; BURST_COUNT_MAX] {
+                continue;
+            }
             let began = self.service.metrics.begin();
-            for (message, _) in framing::messages(&burst).zip(is_answered).filter(|it| !it.1) {
+            for (message, _) in framing::messages(&burst).zip(is_left).filter(|it| it.1) {
                 let hold = self.asking.wait(self.window.enter(message.len())).await;
                 if self.answers.is_closed() {
                     return Ok(());
@@ -264,16 +267,18 @@ impl Reader {
         Ok(())
     }
 
-    /// Answers the reads that need no step of the node, and says by message whether it was one.
+    /// Answers the reads that need no step of the node, and says by message whether it is left to the node.
     async fn read_directly(&mut self, burst: &[u8]) -> [bool; BURST_COUNT_MAX] {
-        let mut is_answered = [false; BURST_COUNT_MAX];
+        let mut is_left = [false; BURST_COUNT_MAX];
         let mut gets = Vec::with_capacity(BURST_COUNT_MAX.min(burst.len() / GET_BYTES_MIN));
         for (at, message) in framing::messages(burst).enumerate() {
+            is_left[at] = true;
             if let Some(get) = PipeGet::take(message) {
                 gets.push((get, at));
             }
         }
-        for gets in gets.chunk_by(|one, next| one.0.keyspace == next.0.keyspace) {
+        // Byte by byte: names are too short for a call of memcmp.
+        for gets in gets.chunk_by(|one, next| one.0.keyspace.iter().eq(next.0.keyspace)) {
             let room = self.window.enter(gets.len() * OPERATION_BYTES_MIN as usize);
             let mut hold = self.asking.wait(room).await;
             let name = str::from_utf8(gets[0].0.keyspace).ok();
@@ -287,7 +292,7 @@ impl Reader {
                 }
                 let (read, at) = &gets[place];
                 put_found(&mut bytes, read.id, glance);
-                is_answered[*at] = true;
+                is_left[*at] = false;
                 count += 1;
             });
             if count > 0 {
@@ -297,7 +302,7 @@ impl Reader {
                 let _ = self.answers.send(Ready::Encoded(bytes, hold));
             }
         }
-        is_answered
+        is_left
     }
 
     fn ask_node(&mut self, request: PipeRequest, hold: Hold, began: Duration) {
