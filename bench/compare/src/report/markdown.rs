@@ -80,7 +80,7 @@ fn head(out: &mut String, document: &Document, rows: &[Row], charts: &str) {
     }
     say!(
         out,
-        "This is the engine alone; the server, also beside etcd and Redis, is in [CLUSTER.md](CLUSTER.md).\n"
+        "This is the engine alone; the server, also beside etcd and Redis, is in `bench/CLUSTER.md`.\n"
     );
     say!(out, "![Throughput as a multiple of RocksDB's]({charts}/ratios.svg)\n");
     if !document.rounds_of("overwrite_long", "treering").is_empty() {
