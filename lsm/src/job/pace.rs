@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Shortest sleep. It trades how many puts are slow for how slow they are: overwriting at full speed, p99.9 was 6 to 18 us and p99.99 1.1 ms with
-/// pieces of 1 ms, and 6 us and 2.1 ms with these, at the same throughput.
+/// pieces of 1 ms, and 6 to 9 us and 2.1 ms with these, at the same throughput.
 pub const PIECE: Duration = Duration::from_millis(2);
 /// Longest sleep of one write.
 pub const SLEEP_MAX: Duration = Duration::from_millis(5);
