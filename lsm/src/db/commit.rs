@@ -205,7 +205,9 @@ impl Engine {
         let room = || {
             let view = self.current.view();
             let all = view.active.capacity();
-            (all.saturating_sub(view.active.used()), all)
+            // Without threads no flush ends while a writer sleeps: there is no time to be won.
+            let used = if self.is_manual() { 0 } else { view.active.used() };
+            (all.saturating_sub(used), all)
         };
         if let Some(sleep) = self.pacer.charge(bytes as u64, room) {
             self.environment.clock.sleep(sleep);
@@ -259,8 +261,7 @@ impl Engine {
             crate::version::view::View { active: next, frozen, shapes: view.shapes.clone() }
         });
         self.events.raise(|| LogSegmentStarted { lsn }.into());
-        let waiting = self.schedule.add_frozen(Frozen { generation: old, lsn, since });
-        self.pacer.set_waiting_memtables(waiting as u64);
+        self.schedule.add_frozen(Frozen { generation: old, lsn, since }, &self.pacer);
         self.tell_pace();
         Ok(())
     }

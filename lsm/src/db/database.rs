@@ -475,6 +475,20 @@ impl Db {
         self.engine().health_report()
     }
 
+    /// True if a write may have to sleep now, because compaction is behind or the last memtable is in use. It takes no lock, so an event loop can ask
+    /// before each write, and leave that to a thread which may wait. It is advice: the answer can change at any time.
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// let db = treering_lsm::Db::open(directory.path(), Default::default())?;
+    /// assert!(!db.is_slowing_writes());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[inline]
+    pub fn is_slowing_writes(&self) -> bool {
+        self.engine().pacer.is_slowing()
+    }
+
     /// Does `work` and says what its operations did, as far as the calling thread did it: why a get was slow.
     ///
     /// Counts operations on any database. Without it counting costs nothing that could be measured; with it some nanoseconds a count, and

@@ -68,7 +68,7 @@ pub struct HealthReport {
     pub state: HealthState,
     /// Bytes that compaction has to move to bring all levels into shape. Some are normal.
     pub debt_bytes: u64,
-    /// Nanoseconds that a written byte costs now; 0 is full speed.
+    /// Nanoseconds that a written byte costs now; 0 is full speed. In the last eighth of the last memtable it costs more.
     pub pace_nanos_per_byte: f64,
     /// Memtables that are free beside the one that takes writes: 2 to 0.
     pub memtables_free: u64,

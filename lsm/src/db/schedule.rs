@@ -5,6 +5,7 @@ use crate::base::key::SequenceNumber;
 use crate::base::sync::atomic::AtomicBool;
 use crate::base::sync::{Condvar, Mutex};
 use crate::db::setbacks::Setbacks;
+use crate::job::pace::Pacer;
 use crate::mem::generation::Generation;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -64,15 +65,15 @@ impl Schedule {
         self.state.lock().frozen.len()
     }
 
-    /// Has a generation flushed; returns how many wait now.
-    pub(crate) fn add_frozen(&self, frozen: Frozen) -> usize {
-        let waiting = {
+    /// Has a generation flushed.
+    pub(crate) fn add_frozen(&self, frozen: Frozen, pacer: &Pacer) {
+        {
             let mut state = self.state.lock();
             state.frozen.push_back(frozen);
-            state.frozen.len()
-        };
+            // Under the lock, as a flush does: the last word must be the true one.
+            pacer.set_waiting_memtables(state.frozen.len() as u64);
+        }
         self.wake();
-        waiting
     }
 
     /// Tells the threads that something changed.

@@ -6,8 +6,8 @@
 //!
 //! Two things move the price beside that. While readers are about, the soft limit of L0 is nearer, for each of its tables costs every read
 //! a filter and its merging takes the readers' cores. And with the last memtable in use, a byte costs what it takes to flush
-//! one: writers who go on at full speed would fill it and then stand still until the flush is done. A flush can take longer than the last one did, so in the last quarter the price doubles whenever
-//! half of what is left there is used up: fifty puts that take two milliseconds more are better than one that takes a hundred.
+//! one: writers who go on at full speed would fill it and then stand still until the flush is done. A flush can take longer than the last one did, so from the last eighth on that price grows fourfold whenever
+//! half of what is left there is used up: each half lasts twice as long as the one before, until every write sleeps. Fifty puts that take two milliseconds more are better than one that takes a hundred.
 //!
 //! Owed time is collected and slept off in pieces of at least [`PIECE`], outside all locks.
 
@@ -22,6 +22,8 @@ pub const PIECE: Duration = Duration::from_millis(2);
 pub const SLEEP_MAX: Duration = Duration::from_millis(5);
 /// Delay per byte at the hard limit: 1 MiB/s.
 const NANOS_PER_BYTE_MAX: f64 = 1000.0;
+/// No higher price of a flush is multiplied by the urgency: that of a tiny one says nothing, and writers hear of a flush that keeps failing only once the memtable is full.
+const URGENT_PICOS_MAX: u64 = 20_000;
 
 /// How far compaction is behind.
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,16 +52,14 @@ pub fn nanos_per_byte(backlog: &Backlog) -> f64 {
     pressure * pressure * NANOS_PER_BYTE_MAX
 }
 
-/// How many times the price counts in the last memtable: 1 until three quarters of it are used up.
+/// How many times the price of a flush counts in the last memtable: 1 until seven eighths of it are used up.
 fn urgency((left, all): (usize, usize)) -> u64 {
-    (all / 4 / left.max(1)).max(1) as u64
+    ((all / 4 / left.max(1)).max(1) as u64).saturating_pow(2)
 }
 
 /// The current price of a byte, and who owes what.
 #[derive(Debug, Default)]
 pub struct Pacer {
-    /// The price: the higher of the next two.
-    picos_per_byte: AtomicU64,
     /// What compaction asks for.
     backlog_picos: AtomicU64,
     /// What it takes to flush a byte, and whether a memtable is left.
@@ -74,14 +74,12 @@ impl Pacer {
     /// Sets the price from the backlog; called after every change of a shape.
     pub fn update(&self, backlog: &Backlog) {
         self.backlog_picos.store((nanos_per_byte(backlog) * 1000.0) as u64, Ordering::Relaxed);
-        self.set_price();
     }
 
     /// Says how many memtables wait for their flush.
     pub fn set_waiting_memtables(&self, waiting: u64) {
         let is_last = waiting >= MEMTABLE_COUNT_MAX - 1;
         self.is_last_memtable.store(is_last, Ordering::Relaxed);
-        self.set_price();
     }
 
     /// Says that `bytes` were flushed in `time`, and how many memtables still wait.
@@ -92,35 +90,41 @@ impl Pacer {
         self.set_waiting_memtables(waiting);
     }
 
-    fn set_price(&self) {
+    /// True while the last memtable is in use, or a byte has a price.
+    #[inline]
+    pub fn is_slowing(&self) -> bool {
+        self.is_last_memtable.load(Ordering::Relaxed) || self.price_picos() > 0
+    }
+
+    #[inline]
+    fn price_picos(&self) -> u64 {
         let flush = match self.is_last_memtable.load(Ordering::Relaxed) {
             true => self.flush_picos.load(Ordering::Relaxed),
             false => 0,
         };
-        let price = flush.max(self.backlog_picos.load(Ordering::Relaxed));
-        self.picos_per_byte.store(price, Ordering::Relaxed);
+        flush.max(self.backlog_picos.load(Ordering::Relaxed))
     }
 
     /// Charges a write of `bytes`; returns what the caller should sleep now, if it has come to a piece. `room` says how many bytes are left in the memtable
     /// in use, and how many it has.
     #[inline]
     pub fn charge(&self, bytes: u64, room: impl FnOnce() -> (usize, usize)) -> Option<Duration> {
-        let price = self.picos_per_byte.load(Ordering::Relaxed);
+        let price = self.price_picos();
         if price == 0 {
             return None;
         }
         let urgency = match self.is_last_memtable.load(Ordering::Relaxed) {
             true => urgency(room()),
-            false => 1,
+            false => 0,
         };
         self.charge_slow(bytes, price, urgency)
     }
 
     #[cold]
     fn charge_slow(&self, bytes: u64, price: u64, urgency: u64) -> Option<Duration> {
-        let price_max = price.max((NANOS_PER_BYTE_MAX * 1000.0) as u64);
-        let price = price.saturating_mul(urgency).min(price_max);
-        let owes = bytes.saturating_mul(price) / 1000;
+        let flush = self.flush_picos.load(Ordering::Relaxed).min(URGENT_PICOS_MAX);
+        let owes = bytes.saturating_mul(price.max(flush.saturating_mul(urgency))) / 1000;
+        let owes = owes.min(SLEEP_MAX.as_nanos() as u64);
         let total = self.owed_nanos.fetch_add(owes, Ordering::Relaxed).saturating_add(owes);
         if total < PIECE.as_nanos() as u64 {
             return None;
@@ -132,9 +136,9 @@ impl Pacer {
         Some(sleep)
     }
 
-    /// Nanoseconds that a byte costs now.
+    /// Nanoseconds that a byte costs now, but for the end of the last memtable.
     pub fn price_nanos(&self) -> f64 {
-        self.picos_per_byte.load(Ordering::Relaxed) as f64 / 1000.0
+        self.price_picos() as f64 / 1000.0
     }
 
     /// Time slept so far, and how often.
@@ -199,6 +203,17 @@ mod tests {
         pacer.update(&Backlog { debt_bytes: 4, debt_soft_bytes: 1, ..Backlog::default() });
         pacer.set_waiting_memtables(1);
         assert!(pacer.price_nanos() > 0.0 && pacer.charge(1, || panic!("who asks?")).is_none());
+    }
+
+    #[test]
+    fn the_last_memtable_outlasts_a_device_that_stands_still_but_not_for_long() {
+        let (pacer, all) = (Pacer::default(), 16 << 20);
+        for flushed_bytes in [all as u64, 1000] {
+            pacer.flushed(flushed_bytes, Duration::from_millis(50), 2);
+            let left = (0..all / 4).step_by(160).rev();
+            let slept: Duration = left.filter_map(|left| pacer.charge(120, || (left, all))).sum();
+            assert!((1..10).contains(&slept.as_secs()), "{slept:?}");
+        }
     }
 
     #[test]
