@@ -3,6 +3,7 @@
 pub mod bounds;
 pub mod change_file;
 pub mod copy;
+pub(crate) mod drop_behind;
 pub mod manifest;
 pub mod name;
 pub mod table_cursor;

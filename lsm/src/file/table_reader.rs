@@ -27,6 +27,7 @@ use crate::base::options::Compression;
 use crate::base::perf::{self, PerfContext};
 use crate::base::slice::PinnedSlice;
 use crate::file::bounds::Bounds;
+use crate::file::drop_behind::DropBehind;
 use crate::file::table_cursor::{TableCursor, TableCursorOptions};
 use crate::format::block::{Block, frame};
 use crate::format::compression::{BLOCK_BYTES_MAX, decompress, stated_bytes};
@@ -35,7 +36,9 @@ use crate::format::footer::{FOOTER_BYTES, Footer, TABLE_BYTES_MAX};
 use crate::format::index::Index;
 use crate::format::properties::Properties;
 use crate::format::table_info::TableInfo;
-use crate::io::{AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, read_full};
+use crate::io::{
+    Advice, AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, read_full,
+};
 use crate::mem::budget::{Charge, MemoryBudget, Use};
 use crate::mem::cache::{BlockCache, spares};
 use std::cell::RefCell;
@@ -89,11 +92,11 @@ fn give_back(buffer: AlignedBuffer) {
 const SAMPLES: usize = 64;
 
 /// What a table is opened for.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(crate) enum Purpose {
     Anything,
-    /// To be read from end to end: its filter is not kept.
-    Stream,
+    /// To be read from end to end by its compaction: its filter is not kept, nor are its pages.
+    Stream(Arc<DropBehind>),
 }
 
 /// An open table. Any number of threads may use it at once.
@@ -101,6 +104,7 @@ pub(crate) enum Purpose {
 pub struct TableReader {
     disk: Arc<dyn Disk>,
     file: Arc<dyn File>,
+    purpose: Purpose,
     /// What the places and lengths of its reads are multiples of.
     read_unit: u64,
     table_id: u64,
@@ -178,7 +182,7 @@ impl TableReader {
         let range = tail.part(&footer, &footer.index, path)?;
         let (filter, kept, range) = match purpose {
             Purpose::Anything => (filter, Arc::clone(&tail.bytes), range),
-            Purpose::Stream => {
+            Purpose::Stream(_) => {
                 let index = &tail.bytes[range];
                 (Filter::none(), Arc::new(AlignedBuffer::copy_of(index)), 0..index.len())
             }
@@ -205,6 +209,7 @@ impl TableReader {
             disk: Arc::clone(disk),
             read_unit: file.read_unit() as u64,
             file,
+            purpose,
             table_id: info.table_id,
             context: info.checksum_context(),
             sequence: info.ingested.map(|ingested| ingested.sequence),
@@ -608,6 +613,17 @@ impl TableReader {
 
     pub(crate) fn file(&self) -> &Arc<dyn File> {
         &self.file
+    }
+
+    /// A stream has read what lies before `offset`.
+    #[inline]
+    pub(in crate::file) fn streamed_to(&self, offset: u64) {
+        if let Purpose::Stream(drop_behind) = &self.purpose
+            && !self.file.direct()
+            && let Some(read) = drop_behind.pass(offset)
+        {
+            self.file.advise(read.start, read.end - read.start, Advice::DontNeed);
+        }
     }
 
     pub(crate) fn read_unit(&self) -> u64 {

@@ -103,6 +103,15 @@ pub trait Disk: Send + Sync + Debug {
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
 }
 
+/// What [`File::advise`] says, as `posix_fadvise` names it.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Advice {
+    /// They will be read soon.
+    WillNeed,
+    /// They will not be read again.
+    DontNeed,
+}
+
 /// An open file. All methods take offsets, so any number of threads may use it at once.
 /// (`Any`, so that a queue knows the files of its own disk again.)
 pub trait File: Any + Send + Sync + Debug {
@@ -125,6 +134,8 @@ pub trait File: Any + Send + Sync + Debug {
     fn check_writeback(&self) -> io::Result<()> {
         Ok(())
     }
+    /// Tells the page cache what is to become of these bytes. It changes nothing that is read or durable. Nothing by default.
+    fn advise(&self, _offset: u64, _length: u64, _advice: Advice) {}
     /// Size in bytes.
     fn size(&self) -> io::Result<u64>;
     /// Cuts or extends with zeros.

@@ -35,6 +35,8 @@ const READ_AHEAD_BYTES: u64 = 8 << 20;
 const CACHED_READ_AHEAD_BYTES: u64 = 2 << 20;
 /// Buffers of a source at most.
 const SOURCE_BUFFERS: u64 = 3;
+/// Keys between two looks at whether somebody has begun to read the inputs.
+const LOOK_FOR_READERS_EVERY: u64 = 4096;
 
 /// What a compaction has made.
 #[derive(Debug)]
@@ -81,7 +83,14 @@ pub fn compact(
     let mut output = output.warm(is_hot(plan)).applied(retain.applied(known));
     let mut cuts = Cuts::new(plan);
     let mut cursor = MergeCursor::new(sources(plan, context.direct)?);
-    let cut_before = |key: &[u8], table_bytes| cuts.due(key, table_bytes);
+    let mut key_count = 0_u64;
+    let cut_before = |key: &[u8], table_bytes| {
+        key_count += 1;
+        if key_count.is_multiple_of(LOOK_FOR_READERS_EVERY) {
+            plan.inputs.iter().for_each(|(_, table)| table.recache_if_read());
+        }
+        cuts.due(key, table_bytes)
+    };
     let below = |key: &[u8]| covered_below(plan, key);
     let questions = Questions { cut_before, covers_below: below };
     let operator = plan.shape.operator().cloned();

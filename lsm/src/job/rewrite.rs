@@ -12,7 +12,7 @@ use crate::job::output::{JobContext, Output};
 use crate::job::retain::{Retain, Verdict};
 use std::sync::Arc;
 
-/// Entries between two looks at whether the database is closing.
+/// Entries between two looks at whether the database is closing: about a millisecond.
 const CHECK_EVERY: u64 = 4096;
 
 /// What a rewrite asks about a key.
@@ -122,6 +122,8 @@ pub fn rewrite(
         work.keys_in += 1;
         if work.keys_in.is_multiple_of(CHECK_EVERY) {
             context.check_open()?;
+            // A caller's thread that waits for this core would else get it at a tick of the system: 1 to 4 puts of 40 M took over 6 ms, not 22 to 30.
+            std::thread::yield_now();
         }
         cursor.next()?;
     }

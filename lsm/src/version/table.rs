@@ -9,11 +9,12 @@ use crate::base::error::{Error, Result};
 use crate::base::key::FileNumber;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
+use crate::file::drop_behind::DropBehind;
 use crate::file::name;
 use crate::file::table_cursor::{ReadAhead, TableCursor, TableCursorOptions};
 use crate::file::table_reader::{Purpose, TableReader};
 use crate::format::table_info::TableInfo;
-use crate::io::Disk;
+use crate::io::{Advice, Disk};
 use crate::mem::budget::MemoryBudget;
 use crate::mem::cache::BlockCache;
 use std::fmt;
@@ -56,6 +57,7 @@ pub struct Table {
     context: Arc<TableContext>,
     reader: OnceLock<Arc<TableReader>>,
     opening: Mutex<()>,
+    drop_behind: Arc<DropBehind>,
     busy: AtomicBool,
     obsolete: AtomicBool,
 }
@@ -68,6 +70,7 @@ impl Table {
             context,
             reader: OnceLock::new(),
             opening: Mutex::new(()),
+            drop_behind: Arc::default(),
             busy: AtomicBool::new(false),
             obsolete: AtomicBool::new(false),
         }
@@ -111,7 +114,7 @@ impl Table {
     }
 
     /// A cursor over it. One that streams a table which nobody reads has a reader of its own, without the filter, that goes with it: a
-    /// compaction would otherwise hold the filters and indexes of all its inputs until it ends.
+    /// compaction would otherwise hold the filters and indexes of all its inputs until it ends. What that one has read leaves the page cache.
     ///
     /// # Errors
     /// As [`Table::reader`].
@@ -124,9 +127,18 @@ impl Table {
             return Ok(self.reader()?.cursor(options));
         }
         let (path, cache) = (name::table(directory, self.number()), Arc::clone(cache));
+        let purpose = Purpose::Stream(Arc::clone(&self.drop_behind));
         let reader =
-            TableReader::open_for(Purpose::Stream, disk, &path, &self.info, *direct, cache, budget);
+            TableReader::open_for(purpose, disk, &path, &self.info, *direct, cache, budget);
         Ok(reader?.cursor(options))
+    }
+
+    /// If somebody has begun to read it, brings back what its compaction has dropped from the page cache.
+    pub(crate) fn recache_if_read(&self) {
+        let Some(reader) = self.opened() else { return };
+        for dropped in self.drop_behind.undo() {
+            reader.file().advise(dropped.start, dropped.end - dropped.start, Advice::WillNeed);
+        }
     }
 
     /// Its reader, if somebody has opened it.

@@ -70,6 +70,7 @@ impl Stream {
         handle: BlockHandle,
     ) -> Result<&[u8]> {
         let start = u64::from(handle.offset);
+        table.streamed_to(start);
         while self.chunks.front().is_some_and(|chunk| chunk.end() <= start) {
             match self.chunks.pop_front() {
                 Some(Chunk { buffer: Some(buffer), .. }) => self.spare.push(buffer),

@@ -2,7 +2,7 @@
 
 use super::retry;
 use crate::base::limits::IO_ALIGN;
-use crate::io::{File, OpenMode};
+use crate::io::{Advice, File, OpenMode};
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -156,6 +156,21 @@ impl File for PosixFile {
     fn check_writeback(&self) -> io::Result<()> {
         // Whoever waits for one byte is told of the errors of all; behind any end there is none to wait for.
         self.sync_range(1 << 40, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE)
+    }
+
+    fn advise(&self, offset: u64, length: u64, advice: Advice) {
+        // A length of 0 would mean all the rest.
+        let (Ok(offset), Ok(length @ 1..)) = (offset.try_into(), libc::off_t::try_from(length))
+        else {
+            return;
+        };
+        let descriptor = self.file.as_raw_fd();
+        let advice = match advice {
+            Advice::WillNeed => libc::POSIX_FADV_WILLNEED,
+            Advice::DontNeed => libc::POSIX_FADV_DONTNEED,
+        };
+        // SAFETY: the descriptor is open, and the call takes no memory of ours.
+        let _only_advice = unsafe { libc::posix_fadvise(descriptor, offset, length, advice) };
     }
 
     fn size(&self) -> io::Result<u64> {
