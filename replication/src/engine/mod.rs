@@ -101,4 +101,9 @@ pub trait Engine: std::fmt::Debug {
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }
+
+    /// The same for numbers that only grow, for as long as this engine lives.
+    fn counters(&self) -> Vec<(&'static str, u64)> {
+        Vec::new()
+    }
 }

@@ -212,7 +212,15 @@ impl Node {
 
     /// Numbers for people and metrics, by keyspace.
     pub fn gauges(&self) -> Vec<(KeyspaceId, Vec<(&'static str, u64)>)> {
-        self.engines.iter().map(|(id, engine)| (*id, engine.gauges())).collect()
+        self.engines
+            .iter()
+            .map(|(id, engine)| (*id, [engine.gauges(), engine.counters()].concat()))
+            .collect()
+    }
+
+    /// Which of those only grow.
+    pub fn counter_names(&self) -> Vec<&'static str> {
+        self.engines.values().flat_map(|engine| engine.counters()).map(|(name, _)| name).collect()
     }
 
     /// Takes an event and says what is to be done, in this order.

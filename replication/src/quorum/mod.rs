@@ -527,17 +527,22 @@ impl Engine for Quorum {
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
-        let counts = &self.counts;
         vec![
             ("requests in work", self.request_count() as u64),
             ("records in work", self.replica.job_count() as u64),
+            ("oldest tablet not verified, ms", self.rounds.oldest_ms()),
+        ]
+    }
+
+    fn counters(&self) -> Vec<(&'static str, u64)> {
+        let counts = &self.counts;
+        vec![
             ("read repairs", counts.read_repairs),
             ("hints noted", counts.hints_noted),
             ("hints delivered", counts.hints_delivered),
             ("exchanges", counts.exchanges),
             ("entries exchanged", counts.entries_exchanged),
             ("rounds completed", counts.rounds),
-            ("oldest tablet not verified, ms", self.rounds.oldest_ms()),
             ("keys forgotten", counts.keys_forgotten),
             ("tablets copied", counts.tablets_copied),
             ("tablets begun anew after damage", counts.recoveries),

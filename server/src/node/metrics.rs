@@ -7,6 +7,7 @@ use crate::driver::Driver;
 use crate::meta::Meta;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text::encode};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -164,14 +165,13 @@ impl Collector for State {
             let descriptor = encoder.encode_descriptor(name, help, None, metric.metric_type())?;
             metric.encode(descriptor)?;
         }
-        let keyspaces = self.driver.look(|node| node.gauges());
+        let (keyspaces, counters) = self.driver.look(|node| (node.gauges(), node.counter_names()));
         let names: std::collections::BTreeSet<&str> =
             keyspaces.iter().flat_map(|(_, gauges)| gauges.iter().map(|(name, _)| *name)).collect();
         for name in names {
-            let (full, kind) = (
-                format!("replication_{}", metric_name(name)),
-                ConstGauge::new(0_i64).metric_type(),
-            );
+            let full = format!("replication_{}", metric_name(name));
+            let is_counter = counters.contains(&name);
+            let kind = if is_counter { MetricType::Counter } else { MetricType::Gauge };
             let mut family = encoder.encode_descriptor(&full, name, None, kind)?;
             for (id, gauges) in &keyspaces {
                 let keyspace = state
@@ -181,7 +181,11 @@ impl Collector for State {
                     .unwrap_or_else(|_| id.to_string());
                 for (_, value) in gauges.iter().filter(|(other, _)| *other == name) {
                     let labels = [("keyspace", keyspace.as_str())];
-                    ConstGauge::new(*value as i64).encode(family.encode_family(&labels)?)?;
+                    let metric = family.encode_family(&labels)?;
+                    match is_counter {
+                        true => ConstCounter::new(*value).encode(metric)?,
+                        false => ConstGauge::new(*value as i64).encode(metric)?,
+                    }
                 }
             }
         }

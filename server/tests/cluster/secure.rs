@@ -198,6 +198,9 @@ fn numbers_are_shown_to_who_may_read_everything() {
     let [watcher, shop] = secrets.each_ref().map(String::as_str);
     let shown = page(watcher);
     assert!(shown.starts_with("HTTP/1.1 200") && shown.contains("treering_uptime"), "{shown}");
+    for typed in ["read_repairs counter", "requests_in_work gauge"] {
+        assert!(shown.contains(&format!("# TYPE treering_replication_{typed}")), "{shown}");
+    }
     for header in ["", "Authorization: Bearer guess\r\n", shop] {
         let refused = page(header);
         assert!(refused.starts_with("HTTP/1.1 401"), "{refused}");
