@@ -23,6 +23,11 @@ impl Clock {
         Now { steady_us: self.elapsed().as_micros() as u64 + 1, wall_us: wall.as_micros() as u64 }
     }
 
+    /// The moment at which [`Clock::elapsed`] says this, for a timer. No clock is read.
+    pub fn at(&self, elapsed: Duration) -> tokio::time::Instant {
+        (self.began + elapsed).into()
+    }
+
     /// How long the process has been running.
     pub fn elapsed(&self) -> Duration {
         self.began.elapsed()

@@ -19,6 +19,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::time::timeout_at;
 use tonic::transport::Channel;
 use tonic_types::StatusExt;
 
@@ -250,11 +251,10 @@ impl Inner {
                 let entry = (self.clock.elapsed(), Arc::clone(&old));
                 self.routes.lock().insert(keyspace.to_owned(), entry);
                 let patience = self.options.timeout / 4;
-                let found =
-                    tokio::time::timeout(patience, Box::pin(self.find_routes(keyspace))).await;
+                let found = tokio::time::timeout(patience, self.find_routes(keyspace)).await;
                 Ok(found.ok().and_then(Result::ok).unwrap_or(old))
             }
-            None => Box::pin(self.find_first_routes(keyspace)).await,
+            None => self.find_first_routes(keyspace).await,
         }
     }
 
@@ -322,11 +322,12 @@ impl Inner {
         &self,
         node: &Node,
         operation: Operation,
+        now: Duration,
         tried_since: Option<Duration>,
     ) -> Result<Outcome, Failed> {
         let patience = self.options.hedge.min(self.options.timeout / 2).min(TRY / 2);
         let is_write = !matches!(operation, Operation::Get(_));
-        let working = node.begin(self.clock, patience, is_write);
+        let working = node.begin(self.clock, now, patience, is_write);
         let tried = self.ask(&node.address, operation, tried_since).await;
         match &tried {
             Ok(_) => working.praise_if_quick(),
@@ -375,7 +376,12 @@ impl Inner {
         }
         let began = self.clock.elapsed();
         let until = began + self.options.timeout;
-        let routes = self.routes(keyspace).await?;
+        // The clock is read again only after a wait: reading it was a seventh of what a read cost the client.
+        let known = self.routes.lock().get(keyspace).cloned();
+        let (routes, mut now) = match known {
+            Some((at, routes)) if began < at + ROUTES_LAST => (routes, began),
+            _ => (Box::pin(self.routes(keyspace)).await?, self.clock.elapsed()),
+        };
         if let Some(options) = write_options(&mut operation) {
             options.operation = self.new_operation();
             options.after = routes.told.load(Ordering::Relaxed);
@@ -387,7 +393,6 @@ impl Inner {
         // What was refused is no earlier try: of a write that was tried before a node must remember whether it was made, which it cannot for ever.
         let mut was_tried = false;
         for round in 0.. {
-            let now = self.clock.elapsed();
             let left = until.saturating_sub(now);
             if left.is_zero() || nodes.is_empty() {
                 break;
@@ -403,10 +408,13 @@ impl Inner {
                 true => left.min(TRY * (1 << round.min(10))),
                 false => left.min(write_patience),
             };
-            let trying = pin!(self.try_once(node, operation.clone(), was_tried.then_some(began)));
+            let trying =
+                pin!(self.try_once(node, operation.clone(), now, was_tried.then_some(began)));
             let tried = match is_read {
-                true if nodes.len() > 1 => self.hedge(trying, next, &operation, patience).await,
-                _ => tokio::time::timeout(patience, trying).await.unwrap_or_else(|_| {
+                true if nodes.len() > 1 => {
+                    self.hedge(trying, next, &operation, now, patience).await
+                }
+                _ => timeout_at(self.clock.at(now + patience), trying).await.unwrap_or_else(|_| {
                     Err(Failed::Silent(format!("{}: no answer", node.address)))
                 }),
             };
@@ -438,6 +446,7 @@ impl Inner {
             if pause > 0 {
                 tokio::time::sleep(Duration::from_millis(pause.into()).min(left)).await;
             }
+            now = self.clock.elapsed();
         }
         Err(last.into_error_after(was_tried))
     }
@@ -484,7 +493,7 @@ impl Inner {
         let routes = self.routes(keyspace).await?;
         let mut last = Error::Unreachable("no node is known".to_owned());
         for node in routes.of(&scan.key, self.clock.elapsed()) {
-            let working = node.begin(self.clock, self.options.timeout, false);
+            let working = node.begin(self.clock, self.clock.elapsed(), self.options.timeout, false);
             match self.scan_at(&routes, &node.address, scan.clone()).await {
                 Ok(entries) => {
                     working.praise();
@@ -507,11 +516,12 @@ impl Inner {
         mut trying: Pin<&mut impl Future<Output = Result<Outcome, Failed>>>,
         next: &Node,
         operation: &Operation,
+        began: Duration,
         patience: Duration,
     ) -> Result<Outcome, Failed> {
         self.reads.fetch_add(1, Ordering::Relaxed);
-        if let Ok(tried) = tokio::time::timeout(self.options.hedge.min(patience), &mut trying).await
-        {
+        let alone_until = self.clock.at(began + self.options.hedge.min(patience));
+        if let Ok(tried) = timeout_at(alone_until, &mut trying).await {
             return tried;
         }
         let late = || Err(Failed::Silent("no answer in time".to_owned()));
@@ -519,7 +529,8 @@ impl Inner {
             return tokio::time::timeout(patience, trying).await.unwrap_or_else(|_| late());
         }
         self.hedges.fetch_add(1, Ordering::Relaxed);
-        let mut second = Box::pin(self.try_once(next, operation.clone(), None));
+        let mut second =
+            Box::pin(self.try_once(next, operation.clone(), self.clock.elapsed(), None));
         let both = async {
             tokio::select! {
                 first = &mut trying => match first {

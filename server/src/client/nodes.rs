@@ -97,10 +97,15 @@ impl Drop for Working<'_> {
 }
 
 impl Node {
-    /// An operation is sent there. If nobody waits for the answer any more after as long as `patience`, or longer, there was none.
-    pub(super) fn begin(&self, clock: Clock, patience: Duration, is_write: bool) -> Working<'_> {
+    /// An operation is sent there, at the time `since`. If nobody waits for the answer any more after as long as `patience`, or longer, there was none.
+    pub(super) fn begin(
+        &self,
+        clock: Clock,
+        since: Duration,
+        patience: Duration,
+        is_write: bool,
+    ) -> Working<'_> {
         self.working.fetch_add(1, Ordering::Relaxed);
-        let since = clock.elapsed();
         Working { node: self, clock, since, patience, is_write, is_answered: false }
     }
 
@@ -221,7 +226,7 @@ mod tests {
         let mut working: Vec<Working<'_>> = Vec::new();
         for _ in 0..WORKING_COUNT {
             assert_eq!(first(&all, BEGIN), 0);
-            working.push(all[0].begin(clock, PATIENCE, true));
+            working.push(all[0].begin(clock, clock.elapsed(), PATIENCE, true));
         }
         assert_eq!(first(&all, BEGIN), 1);
         working.pop();
@@ -232,7 +237,7 @@ mod tests {
     fn a_node_without_answers_is_tried_by_one_operation_at_ever_longer_intervals() {
         let (all, clock) = (three(7), Clock::start());
         // They fail together, which counts as once.
-        let together = [(); 9].map(|()| all[0].begin(clock, NO_PATIENCE, true));
+        let together = [(); 9].map(|()| all[0].begin(clock, clock.elapsed(), NO_PATIENCE, true));
         drop(together);
         assert_eq!(first(&all, BEGIN), 1);
         let mut now = clock.elapsed() + PAUSE;
@@ -243,22 +248,22 @@ mod tests {
             assert_eq!(first(&all, now + pause / 2), 1, "{doubling}");
             now += pause;
         }
-        all[0].begin(clock, PATIENCE, false).praise();
+        all[0].begin(clock, clock.elapsed(), PATIENCE, false).praise();
         assert_eq!(first(&all, now - PAUSE), 1, "a read shows nothing");
-        all[0].begin(clock, PATIENCE, true).praise();
+        all[0].begin(clock, clock.elapsed(), PATIENCE, true).praise();
         assert_eq!([first(&all, now), first(&all, now)], [0, 0]);
     }
 
     #[test]
     fn who_is_busy_is_better_than_who_gives_no_answer() {
         let (all, clock) = (three(7), Clock::start());
-        all[0].begin(clock, PATIENCE, true).fail();
-        all[1].begin(clock, PATIENCE, true).put_off(PAUSE);
+        all[0].begin(clock, clock.elapsed(), PATIENCE, true).fail();
+        all[1].begin(clock, clock.elapsed(), PATIENCE, true).put_off(PAUSE);
         assert_eq!(first(&all, BEGIN), 2);
-        all[2].begin(clock, PATIENCE, true).put_off(PAUSE);
+        all[2].begin(clock, clock.elapsed(), PATIENCE, true).put_off(PAUSE);
         assert_eq!(first(&all, BEGIN), 1);
         // Who waited for a moment only says nothing.
-        drop(all[1].begin(clock, PATIENCE, true));
+        drop(all[1].begin(clock, clock.elapsed(), PATIENCE, true));
         assert_eq!(first(&all, BEGIN), 1);
     }
 
