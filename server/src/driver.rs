@@ -13,6 +13,7 @@
 //!
 //! A read that this replica can answer alone and out of memory does not need the node at all ([`Driver::read_directly`]).
 
+mod alarm;
 mod direct;
 mod sync;
 mod turn;
@@ -21,9 +22,10 @@ pub use direct::{DIRECT_BYTES_MAX, Get};
 
 use crate::base::clock::Clock;
 use crate::net::links::Links;
+use alarm::Alarm;
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -38,10 +40,6 @@ use treering_replication::node::{Event, Node};
 use treering_replication::store::{Call, LsmStore, Progress, Reply, StoreError};
 use turn::Turns;
 
-/// How often the engine is asked whether it slows writes down.
-const LOOK: Duration = Duration::from_millis(20);
-/// The node is told of the time at least so often.
-const TICK_MAX: Duration = Duration::from_millis(10);
 /// Commands of the node that wait for the metadata log; more are dropped, the node says them again.
 const PROPOSAL_COUNT_MAX: usize = 64;
 /// Behind so many inputs nothing new is taken: a tenth of a second's work.
@@ -80,12 +78,10 @@ pub struct Driver {
     scans: mpsc::Sender<Scan>,
     proposals: tokio::sync::mpsc::Sender<Command>,
     /// When the node wants to hear the time.
-    next_us: AtomicU64,
+    alarm: Arc<Alarm>,
     /// Bytes of messages that wait.
     received_bytes: AtomicUsize,
     is_draining: AtomicBool,
-    /// The engine slows writes down.
-    is_slowed: AtomicBool,
 }
 
 struct Running {
@@ -176,10 +172,9 @@ impl Driver {
             syncs,
             scans,
             proposals,
-            next_us: AtomicU64::new(0),
+            alarm: Arc::default(),
             received_bytes: AtomicUsize::new(0),
             is_draining: AtomicBool::new(false),
-            is_slowed: AtomicBool::new(false),
         });
         let relieving = Arc::downgrade(&driver);
         std::thread::Builder::new().name("treering-relief".to_owned()).spawn(move || {
@@ -200,18 +195,14 @@ impl Driver {
                 driver.submit([Input::Event(Event::Stored { ticket, reply })]);
             }
         })?;
-        let ticking = Arc::downgrade(&driver);
+        let (ticking, alarm) = (Arc::downgrade(&driver), Arc::clone(&driver.alarm));
         driver.runtime.spawn(async move {
-            loop {
-                let Some(driver) = ticking.upgrade() else { return };
-                driver.submit([Input::Event(Event::Time)]);
-                let next = Duration::from_micros(driver.next_us.load(Ordering::Relaxed));
-                let wait = next.saturating_sub(driver.clock.elapsed());
+            while let Some(driver) = ticking.upgrade() {
+                driver.tell(Event::Time);
                 drop(driver);
-                tokio::time::sleep(wait.clamp(Duration::from_millis(1), TICK_MAX)).await;
+                alarm.wait(clock.elapsed()).await;
             }
         });
-        driver.runtime.spawn(watch_engine(Arc::downgrade(&driver)));
         Ok((driver, proposed))
     }
 
@@ -239,7 +230,7 @@ impl Driver {
             react(Answer::Refused(Refusal::Overloaded { retry_after_ms: 0 }));
             return false;
         }
-        let waiting_count_max = match self.is_slowed.load(Ordering::Relaxed) {
+        let waiting_count_max = match self.is_slowed() {
             true => WAITING_SLOWLY_COUNT_MAX,
             false => WAITING_COUNT_MAX,
         };
@@ -318,6 +309,10 @@ impl Driver {
         self.is_draining.load(Ordering::Relaxed)
     }
 
+    fn is_slowed(&self) -> bool {
+        self.store.db().is_slowing_writes()
+    }
+
     fn submit(&self, inputs: impl IntoIterator<Item = Input>) {
         self.turns.put(inputs);
         self.take_turn();
@@ -325,7 +320,7 @@ impl Driver {
 
     /// Sees to it that what waits is worked on, by this thread if it may.
     pub fn take_turn(&self) {
-        match self.is_slowed.load(Ordering::Relaxed) {
+        match self.is_slowed() {
             true => self.turns.leave(),
             false => self.turns.pass_by(|running, inputs| self.work(running, inputs)),
         }
@@ -350,7 +345,7 @@ impl Driver {
                 }
             };
             running.events.push_back(event);
-            if running.events.len() >= WAVE_COUNT_MAX || self.is_slowed.load(Ordering::Relaxed) {
+            if running.events.len() >= WAVE_COUNT_MAX || self.is_slowed() {
                 self.settle(running);
             }
         }
@@ -360,7 +355,7 @@ impl Driver {
             running.epoch = epoch;
             *self.direct_reads.write() = running.node.direct_reads();
         }
-        self.next_us.store(running.node.next_us().unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.alarm.set(running.node.next_us());
         std::mem::forget(guard);
     }
 
@@ -416,19 +411,5 @@ impl Driver {
                 Progress::Unsynced => running.unsynced.push(ticket),
             }
         }
-    }
-}
-
-/// Looks again and again whether the engine slows writes down.
-async fn watch_engine(driver: Weak<Driver>) {
-    while let Some(driver) = driver.upgrade() {
-        let store = Arc::clone(&driver.store);
-        // The answer may have to wait until a manifest is written.
-        let looking = tokio::task::spawn_blocking(move || store.db().health());
-        let Ok(health) = looking.await else { return };
-        let is_slowed = health.pace_nanos_per_byte > 0.0 || health.memtables_free == 0;
-        driver.is_slowed.store(is_slowed, Ordering::Relaxed);
-        drop(driver);
-        tokio::time::sleep(LOOK).await;
     }
 }

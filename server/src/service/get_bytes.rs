@@ -43,6 +43,21 @@ impl<'a> PipeGet<'a> {
         let is_all = request.0.is_empty() && get.0.is_empty() && options.0.is_empty();
         is_all.then_some(PipeGet { id, keyspace, get: Get { key, sort, level } })
     }
+
+    /// True if both name the same keyspace. Two words cover most names, which are too short for a call of memcmp.
+    #[inline(always)]
+    pub(super) fn has_keyspace_of(&self, other: &PipeGet<'_>) -> bool {
+        let (one, other) = (self.keyspace, other.keyspace);
+        match one.len() {
+            length if length != other.len() => false,
+            0 => true,
+            4..=8 => {
+                one.first_chunk::<4>() == other.first_chunk()
+                    && one.last_chunk::<4>() == other.last_chunk()
+            }
+            _ => one == other,
+        }
+    }
 }
 
 /// What is left of a message. A field that does not come next has its default.
@@ -214,6 +229,18 @@ mod tests {
                     is_understood(&changed);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn keyspaces_differ_by_any_byte_of_their_names() {
+        let get = PipeGet::take(&[2 << 3 | DELIMITED, 3, 2 << 3 | DELIMITED, 1, b'k']).unwrap();
+        let name = |length, odd| (0..length).map(|at| b'a' + u8::from(at == odd)).collect();
+        let names: Vec<Vec<u8>> =
+            (0..12).flat_map(|length| (0..=length).map(move |odd| name(length, odd))).collect();
+        for (one, other) in names.iter().flat_map(|one| names.iter().map(move |it| (one, it))) {
+            let [first, second] = [one, other].map(|keyspace| PipeGet { keyspace, ..get });
+            assert_eq!(first.has_keyspace_of(&second), one == other);
         }
     }
 

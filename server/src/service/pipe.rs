@@ -277,8 +277,7 @@ impl Reader {
                 gets.push((get, at));
             }
         }
-        // Byte by byte: names are too short for a call of memcmp.
-        for gets in gets.chunk_by(|one, next| one.0.keyspace.iter().eq(next.0.keyspace)) {
+        for gets in gets.chunk_by(|one, next| one.0.has_keyspace_of(&next.0)) {
             let room = self.window.enter(gets.len() * OPERATION_BYTES_MIN as usize);
             let mut hold = self.asking.wait(room).await;
             let name = str::from_utf8(gets[0].0.keyspace).ok();
