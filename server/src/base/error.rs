@@ -28,7 +28,7 @@ pub enum Error {
     },
     /// The address is taken, or not of this machine.
     #[error(
-        "cannot listen on {address}: {source}; another node may be running there: choose another port with --listen and --peer-listen"
+        "cannot listen on {address}: {source}; another node may be running there: choose another port with --listen and --peer-listen of `treering serve`"
     )]
     Listen {
         /// Which.

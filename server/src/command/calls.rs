@@ -86,9 +86,13 @@ impl Target {
     pub(super) fn failure(&self, status: &tonic::Status) -> Error {
         Error::Refused(match status.code() {
             tonic::Code::Unavailable if status.details().is_empty() => format!(
-                "no node answers at {}: start one with `treering serve`, or name another with --node ({})",
+                "no node answers at {}: start one with `treering serve`, or name another with --node HOST:PORT ({})",
                 self.node,
                 status.message()
+            ),
+            tonic::Code::Unimplemented if status.message().is_empty() => format!(
+                "what answers at {} does not know this command: --node wants the port for clients, by default the one before that for other nodes",
+                self.node
             ),
             _ => status.message().to_owned(),
         })
