@@ -1,7 +1,7 @@
 //! Drop-behind: a table that only its compaction reads leaves the page cache as it is read, and is brought back if a reader comes after all.
 //!
 //! So the output takes the place of the input and not that of others' pages, and no gigabyte becomes free at once when the inputs are removed: a guest
-//! that gives free pages back to its host stands still for that. Overwriting at full speed for 120 s, the page cache held at most 1.0 GB and not 2.0, and the longest put took 9 ms and not 22.
+//! that gives free pages back to its host stands still for that. Overwriting at full speed for 120 s, the page cache held at most 1.0 GB and not 2.0, and the longest put took 9 to 17 ms (three runs) and not 22 (one).
 //!
 //! All of it is advice: no answer depends on it. A compaction that fails, or ends with the database, leaves what it has read uncached.
 
