@@ -11,3 +11,9 @@ pub(crate) fn prefetch(at: *const u8) {
     #[cfg(not(all(target_arch = "x86_64", not(miri))))]
     let _ = at;
 }
+
+/// Asks for every line of these bytes.
+#[inline]
+pub(crate) fn prefetch_all(bytes: &[u8]) {
+    bytes.chunks(64).for_each(|line| prefetch(line.as_ptr()));
+}

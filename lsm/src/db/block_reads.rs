@@ -62,10 +62,15 @@ impl BlockReads {
 
     /// Has the device begin while other searches still look; not for one read alone, which may stay the only one and is then faster without a ring.
     pub(super) fn start(&mut self) {
-        if self.pushed > 1 {
+        if self.pushed > 0 && self.in_flight() > 1 {
             self.queue.submit();
             self.pushed = 0;
         }
+    }
+
+    /// Blocks that were asked for and not taken yet.
+    pub(super) fn in_flight(&self) -> usize {
+        self.queue.in_flight()
     }
 
     /// Waits for a block; `None` when nothing is under way.

@@ -172,15 +172,17 @@ impl Engine {
                     .want(reader, handle, at);
             }
             let Some(reads) = &mut reads else { continue };
-            if next < searches.len() {
-                reads.start();
-            }
+            reads.start();
             // What has come meanwhile, so that a call with very many keys does not hold all their buffers at once.
             while let Some(answer) = reads.take_ready() {
                 take_answer(answer, searches, reads, fill_cache);
             }
         }
         let Some(mut reads) = reads else { return };
+        // Out of the page cache blocks come without a wait.
+        if fill_cache && self.options.direct_io && reads.in_flight() > 1 {
+            self.tables.cache.make_room(reads.in_flight());
+        }
         while let Some(answer) = reads.wait() {
             take_answer(answer, searches, &mut reads, fill_cache);
         }

@@ -121,6 +121,14 @@ impl BlockCache {
         }
     }
 
+    /// Evicts for so many blocks that this thread is about to keep, a sixteenth of the cache at most: work for the time in which the device reads them.
+    pub(crate) fn make_room(&self, block_count: usize) {
+        let capacity = self.capacity();
+        let bytes = block_count * allocated(BLOCK_BYTES_TYPICAL as usize);
+        self.sets.shrink(capacity - (bytes as u64).min(capacity / 16));
+        spares::prefetch(block_count);
+    }
+
     /// Forgets a block (or a partition).
     pub fn remove(&self, table_id: u64, offset: u32) {
         if let Some(key) = key_of(table_id, offset) {

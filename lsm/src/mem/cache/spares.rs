@@ -5,14 +5,14 @@
 //!
 //! A thread keeps at most [`COUNT_MAX`] of at most [`BYTES_MAX`], beside the memory limit.
 
-use crate::base::prefetch::prefetch;
+use crate::base::prefetch::prefetch_all;
 use crate::format::block::Block;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Two sets of the cache.
-const COUNT_MAX: usize = 16;
+/// As many as a multi_get has in flight.
+const COUNT_MAX: usize = 64;
 const BYTES_MAX: usize = 8 << 10;
 /// Blocks of a table differ by a few bytes; with their memory in such steps one fits that of another.
 const STEP_BYTES: usize = 64;
@@ -34,6 +34,12 @@ pub(super) fn keep(block: Arc<Block>) {
     });
 }
 
+/// Asks the CPU for the memory of so many blocks that come next.
+pub(super) fn prefetch(count: usize) {
+    let _ending = SPARES
+        .try_with(|spares| spares.borrow().iter().take(count).for_each(|it| prefetch_all(it)));
+}
+
 /// Memory for a block of so many bytes, and at most a sixteenth more than that needs. What is in it means nothing. None for a large one.
 pub(crate) fn take(length: usize) -> Vec<u8> {
     if length > BYTES_MAX {
@@ -43,8 +49,7 @@ pub(crate) fn take(length: usize) -> Vec<u8> {
     let spare = SPARES.try_with(|spares| {
         let mut spares = spares.borrow_mut();
         // One is left to arrive.
-        let next = spares.get(1)?;
-        next.chunks(64).for_each(|line| prefetch(line.as_ptr()));
+        prefetch_all(spares.get(1)?);
         spares.pop_front()
     });
     let fits = |spare: &Vec<u8>| (length..=capacity + capacity / 16).contains(&spare.capacity());
