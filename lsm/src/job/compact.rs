@@ -18,7 +18,7 @@ use crate::job::filtering::Filtering;
 use crate::job::output::{JobContext, Output};
 use crate::job::pick::Plan;
 use crate::job::retain::Retain;
-use crate::job::rewrite::{Meaning, Questions, rewrite};
+use crate::job::rewrite::{Hooks, Meaning, rewrite};
 use crate::version::level_cursor::LevelCursor;
 use crate::version::merge::MergeCursor;
 use crate::version::source::Source;
@@ -35,8 +35,6 @@ const READ_AHEAD_BYTES: u64 = 8 << 20;
 const CACHED_READ_AHEAD_BYTES: u64 = 2 << 20;
 /// Buffers of a source at most.
 const SOURCE_BUFFERS: u64 = 3;
-/// Keys between two looks at whether somebody has begun to read the inputs.
-const LOOK_FOR_READERS_EVERY: u64 = 4096;
 
 /// What a compaction has made.
 #[derive(Debug)]
@@ -83,20 +81,15 @@ pub fn compact(
     let mut output = output.warm(is_hot(plan)).applied(retain.applied(known));
     let mut cuts = Cuts::new(plan);
     let mut cursor = MergeCursor::new(sources(plan, context.direct)?);
-    let mut key_count = 0_u64;
-    let cut_before = |key: &[u8], table_bytes| {
-        key_count += 1;
-        if key_count.is_multiple_of(LOOK_FOR_READERS_EVERY) {
-            plan.inputs.iter().for_each(|(_, table)| table.recache_if_read());
-        }
-        cuts.due(key, table_bytes)
+    let hooks = Hooks {
+        cut_before: |key: &[u8], table_bytes| cuts.due(key, table_bytes),
+        covers_below: |key: &[u8]| covered_below(plan, key),
+        pause: || plan.inputs.iter().for_each(|(_, table)| table.recache_if_read()),
     };
-    let below = |key: &[u8]| covered_below(plan, key);
-    let questions = Questions { cut_before, covers_below: below };
     let operator = plan.shape.operator().cloned();
     let mut filtering = Filtering::new(filter, plan.output_level);
     let meaning = Meaning { operator, filtering: &mut filtering };
-    rewrite(context, &mut cursor, &mut retain, meaning, &mut output, &mut work, questions)?;
+    rewrite(context, &mut cursor, &mut retain, meaning, &mut output, &mut work, hooks)?;
     let tables = output.finish()?;
     work.wrote(&tables);
     work.filter_removed = filtering.removed;

@@ -12,16 +12,20 @@ use crate::job::output::{JobContext, Output};
 use crate::job::retain::{Retain, Verdict};
 use std::sync::Arc;
 
-/// Entries between two looks at whether the database is closing: about a millisecond.
-const CHECK_EVERY: u64 = 4096;
+/// Bytes of input between two pauses: about a millisecond.
+const PAUSE_EVERY_BYTES: usize = 1 << 20;
+/// An entry takes as long as so many bytes, beside its own.
+const ENTRY_BYTES: usize = 140;
 
-/// What a rewrite asks about a key.
+/// Where a rewrite calls its job.
 #[derive(Debug)]
-pub struct Questions<C, B> {
+pub struct Hooks<C, B, P> {
     /// Should a table end before this key, given the bytes of the open one?
     pub cut_before: C,
     /// May something older than the input lie below it? As in [`Retain::decide`].
     pub covers_below: B,
+    /// What is to be done about once in a millisecond.
+    pub pause: P,
 }
 
 /// What the keyspace makes of its entries.
@@ -45,29 +49,30 @@ pub fn rewrite(
     meaning: Meaning<'_>,
     output: &mut Output<'_>,
     work: &mut LevelWork,
-    mut questions: Questions<impl FnMut(&[u8], u64) -> bool, impl Fn(&[u8]) -> bool>,
+    mut hooks: Hooks<impl FnMut(&[u8], u64) -> bool, impl Fn(&[u8]) -> bool, impl Fn()>,
 ) -> Result<()> {
     let mut last_key: Vec<u8> = Vec::new();
     let Meaning { operator, filtering } = meaning;
     let mut operands = Operands::new(operator);
+    let mut since_pause = 0;
     cursor.seek_to_first()?;
     while cursor.valid() {
-        let (key, tag) = (cursor.key(), cursor.tag());
+        let (key, tag, value) = (cursor.key(), cursor.tag(), cursor.value());
         let same_key = work.keys_in > 0 && key == &last_key[..];
         if !same_key {
             if !operands.is_empty() {
-                let base = retain.nothing_below(|| (questions.covers_below)(&last_key));
+                let base = retain.nothing_below(|| (hooks.covers_below)(&last_key));
                 let base = base.then_some(None);
                 end_operands(retain, output, work, &mut operands, filtering, &last_key, base)?;
             }
-            if (questions.cut_before)(key, output.table_bytes()) {
+            if (hooks.cut_before)(key, output.table_bytes()) {
                 output.cut()?;
             }
             last_key.clear();
             last_key.extend_from_slice(key);
         }
         let stripe = retain.stripe();
-        let verdict = retain.decide(key, same_key, tag, || (questions.covers_below)(key));
+        let verdict = retain.decide(key, same_key, tag, || (hooks.covers_below)(key));
         if !operands.is_empty() && retain.stripe() != stripe {
             // A snapshot looks between them and what comes now.
             work.keys_written(operands.write_apart(output, key)?);
@@ -77,11 +82,11 @@ pub fn rewrite(
             Verdict::KeepOld => Some(Tag(u64::from(tag.kind_byte()))),
             Verdict::DropHidden | Verdict::DropTombstone => None,
             Verdict::Operand => {
-                operands.push(key, tag, cursor.value());
+                operands.push(key, tag, value);
                 None
             }
             Verdict::Base => {
-                let base = (tag.kind() == Kind::Put).then(|| cursor.value());
+                let base = (tag.kind() == Kind::Put).then_some(value);
                 let is_merged =
                     end_operands(retain, output, work, &mut operands, filtering, key, Some(base))?;
                 (!is_merged).then_some(tag)
@@ -96,22 +101,22 @@ pub fn rewrite(
             && tag.kind() == Kind::Put
             && retain.is_unseen();
         let said = match is_asked {
-            true => filtering.ask(key, tag, cursor.value()),
+            true => filtering.ask(key, tag, value),
             false => FilterVerdict::Keep,
         };
         let kept = match said {
             FilterVerdict::Keep => kept.map(|tag| (tag, None)),
             FilterVerdict::Replace(value) => kept.map(|tag| (tag, Some(value))),
             FilterVerdict::Remove => {
-                let leaves_nothing = retain.has_no_snapshots()
-                    && retain.nothing_below(|| (questions.covers_below)(key));
+                let leaves_nothing =
+                    retain.has_no_snapshots() && retain.nothing_below(|| (hooks.covers_below)(key));
                 let tombstone = Tag::new(tag.sequence(), Kind::Delete);
                 (!leaves_nothing).then_some((tombstone, Some(Vec::new())))
             }
         };
         match kept {
             Some((tag, changed)) => {
-                output.add(key, tag, changed.as_deref().unwrap_or(cursor.value()))?;
+                output.add(key, tag, changed.as_deref().unwrap_or(value))?;
                 work.versions_kept += u64::from(same_key && tag.kind() != Kind::Merge);
             }
             None => {
@@ -120,15 +125,18 @@ pub fn rewrite(
             }
         }
         work.keys_in += 1;
-        if work.keys_in.is_multiple_of(CHECK_EVERY) {
+        since_pause += ENTRY_BYTES + key.len() + value.len();
+        if since_pause >= PAUSE_EVERY_BYTES {
+            since_pause = 0;
             context.check_open()?;
+            (hooks.pause)();
             // A caller's thread that waits for this core would else get it at a tick of the system: 1 to 4 puts of 40 M took over 6 ms, not 22 to 30.
             std::thread::yield_now();
         }
         cursor.next()?;
     }
     if !operands.is_empty() {
-        let base = retain.nothing_below(|| (questions.covers_below)(&last_key)).then_some(None);
+        let base = retain.nothing_below(|| (hooks.covers_below)(&last_key)).then_some(None);
         end_operands(retain, output, work, &mut operands, filtering, &last_key, base)?;
     }
     Ok(())
