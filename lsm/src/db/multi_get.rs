@@ -123,12 +123,13 @@ impl Engine {
         };
         prefetch_slots(0);
         prefetch(0);
+        let has_ranges = view.may_have_ranges(keyspace);
         let mut searches = Vec::new();
         for (index, (&key, &(hash, generation))) in keys.iter().zip(&approached).enumerate() {
             if index.is_multiple_of(GROUP) {
                 prefetch(index + GROUP);
             }
-            let deleted = view.deleted(keyspace, key, sequence);
+            let deleted = if has_ranges { view.deleted(keyspace, key, sequence) } else { 0 };
             if let Some(generation) = generation
                 && let Some((tag, value)) = generation.get_indexed(keyspace, key, hash, sequence)
                 && tag.kind() == Kind::Put

@@ -1,8 +1,8 @@
 //! Where the newest version of a key lies in a generation, by the key's hash: a read of what was written lately needs no search through
 //! towers and leaves, nor among the many versions of a key that everybody writes.
 //!
-//! A key has one bucket of two slots, without chains: a third key drives out the one that was written longer ago, which is then searched for as if
-//! there were no index. So an insert costs one load and one store. The bits of a slot that no place in the arena needs hold a fingerprint of the key;
+//! A key has one bucket of four slots, without chains: a fifth key drives out the one that lies first in the arena, which is then searched for as if
+//! there were no index. So an insert looks at one cache line and stores one word. The bits of a slot that no place in the arena needs hold a fingerprint of the key;
 //! keys of one bucket with the same fingerprint share a slot.
 //!
 //! Promises:
@@ -11,22 +11,27 @@
 
 use crate::base::key::KeyspaceId;
 use crate::base::prefetch::prefetch;
-use crate::base::sync::fine::{AtomicU64, Ordering};
+use crate::base::sync::fine::{AtomicU32, Ordering};
 use crate::mem::arena::UNIT_BYTES;
 use crate::mem::entry::EntryUnit;
+use std::hint::select_unpredictable;
 
+/// Slots of a bucket. In a model each look multiplies the orders.
+const WAYS: usize = if cfg!(loom) { 1 } else { 4 };
 /// Arena bytes for each bucket: the index takes a thirty-second of the arena. In a model every bucket costs time.
-const ARENA_BYTES_PER_BUCKET: usize = if cfg!(loom) { 8 << 10 } else { 256 };
+const ARENA_BYTES_PER_BUCKET: usize = if cfg!(loom) { 8 << 10 } else { 512 };
 /// Writers wait while a new index is filled, so beyond 2 MiB it knows only what was written last.
-const BUCKET_COUNT_MAX: usize = 256 << 10;
-/// No entry begins in the last unit of an arena, or behind it.
-const EMPTY: u32 = u32::MAX;
+const BUCKET_COUNT_MAX: usize = 128 << 10;
+
+/// A slot names the unit after the first one of its entry; 0 is empty.
+#[derive(Debug, Default)]
+#[repr(align(16))]
+struct Bucket([AtomicU32; WAYS]);
 
 /// See the head of the file.
 #[derive(Debug)]
 pub(super) struct KeyIndex {
-    /// The slot that was set last is the low half.
-    buckets: Box<[AtomicU64]>,
+    buckets: Box<[Bucket]>,
     /// The bits of a slot that name an entry.
     entry_mask: u32,
 }
@@ -37,7 +42,7 @@ impl KeyIndex {
         let count = (arena_bytes / ARENA_BYTES_PER_BUCKET).min(BUCKET_COUNT_MAX);
         let entry_mask = (arena_bytes / UNIT_BYTES).next_power_of_two() - 1;
         KeyIndex {
-            buckets: (0..count).map(|_| AtomicU64::new(join(EMPTY, EMPTY))).collect(),
+            buckets: (0..count).map(|_| Bucket::default()).collect(),
             entry_mask: u32::try_from(entry_mask).unwrap_or(u32::MAX),
         }
     }
@@ -49,7 +54,7 @@ impl KeyIndex {
 
     /// The buckets of a key in one keyspace after the other lie side by side; behind the end there are none.
     #[inline]
-    fn bucket(&self, keyspace: KeyspaceId, hash: u64) -> Option<&AtomicU64> {
+    fn bucket(&self, keyspace: KeyspaceId, hash: u64) -> Option<&Bucket> {
         let first = ((u128::from(hash) * self.buckets.len() as u128) >> 64) as usize;
         self.buckets.get(first + keyspace.0 as usize)
     }
@@ -57,13 +62,6 @@ impl KeyIndex {
     #[inline]
     fn has_fingerprint(&self, slot: u32, hash: u64) -> bool {
         (slot ^ hash as u32) & !self.entry_mask == 0
-    }
-
-    /// The slot that a key has or would take, and the other one.
-    #[inline]
-    fn choose(&self, bucket: u64, hash: u64) -> (u32, u32) {
-        let (newer, older) = (bucket as u32, (bucket >> 32) as u32);
-        if self.has_fingerprint(newer, hash) { (newer, older) } else { (older, newer) }
     }
 
     /// Asks the CPU for the bucket of a key.
@@ -78,23 +76,27 @@ impl KeyIndex {
     #[inline]
     pub(super) fn set(&self, keyspace: KeyspaceId, hash: u64, entry: EntryUnit) {
         debug_assert!(entry < self.entry_mask);
-        if let Some(bucket) = self.bucket(keyspace, hash) {
-            let (_, other) = self.choose(bucket.load(Ordering::Relaxed), hash);
-            bucket.store(join(hash as u32 & !self.entry_mask | entry, other), Ordering::Release);
-        }
+        let Some(Bucket(slots)) = self.bucket(keyspace, hash) else { return };
+        // Slots fill from the front and stay full, so the key's own comes before any that is empty.
+        let first = (0..WAYS).fold(u64::MAX, |first, way| {
+            let slot = slots[way].load(Ordering::Relaxed);
+            let rank =
+                select_unpredictable(self.has_fingerprint(slot, hash), 0, slot & self.entry_mask);
+            first.min(u64::from(rank) << 8 | way as u64)
+        });
+        slots[usize::from(first as u8)]
+            .store(hash as u32 & !self.entry_mask | (entry + 1), Ordering::Release);
     }
 
     /// The entry in the slot of a key; it may be that of another key.
     #[inline]
     pub(super) fn get(&self, keyspace: KeyspaceId, hash: u64) -> Option<EntryUnit> {
-        let (slot, _) = self.choose(self.bucket(keyspace, hash)?.load(Ordering::Acquire), hash);
-        (slot != EMPTY && self.has_fingerprint(slot, hash)).then_some(slot & self.entry_mask)
+        let slots = self.bucket(keyspace, hash)?.0.iter().map(|slot| slot.load(Ordering::Acquire));
+        // Without the key's fingerprint only its own slot is a small number.
+        let entry =
+            slots.map(|slot| (slot ^ (hash as u32 & !self.entry_mask)).wrapping_sub(1)).min()?;
+        (entry < self.entry_mask).then_some(entry)
     }
-}
-
-#[inline]
-fn join(newer: u32, older: u32) -> u64 {
-    u64::from(older) << 32 | u64::from(newer)
 }
 
 #[cfg(all(test, not(loom)))]
@@ -102,20 +104,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_keeps_the_two_keys_that_were_written_last() {
-        let (index, keyspace) = (KeyIndex::new(4 << 10), KeyspaceId(0));
-        // The first has the fingerprint of an empty slot.
-        let hashes = [u64::from(EMPTY), 1 << 30, 0];
-        let steps = [
-            (1, [None, Some(0), None]),
-            (0, [Some(1), Some(0), None]),
-            (0, [Some(2), Some(0), None]),
-            (1, [Some(2), Some(3), None]),
-            (2, [None, Some(3), Some(4)]),
-        ];
-        for (entry, (key, wanted)) in (0..).zip(steps) {
-            index.set(keyspace, hashes[key], entry);
-            assert_eq!(hashes.map(|hash| index.get(keyspace, hash)), wanted);
+    fn a_bucket_keeps_the_four_keys_that_were_written_last() {
+        // Of one bucket. The first has the fingerprint of an empty slot, the second the one after it.
+        let hashes = [0, (4 << 10) / UNIT_BYTES as u64, 1 << 29, 1 << 30, u64::from(u32::MAX)];
+        for order in 0..if cfg!(miri) { 30 } else { 5_usize.pow(7) } {
+            let (index, keyspace) = (KeyIndex::new(4 << 10), KeyspaceId(0));
+            let mut kept: Vec<(u64, EntryUnit)> = Vec::new();
+            for entry in 0..7 {
+                let hash = hashes[order / 5_usize.pow(entry) % 5];
+                index.set(keyspace, hash, entry);
+                kept.retain(|it| it.0 != hash);
+                kept.insert(0, (hash, entry));
+                kept.truncate(WAYS);
+                let wanted = |hash| kept.iter().find(|it| it.0 == hash).map(|it| it.1);
+                assert_eq!(hashes.map(|hash| index.get(keyspace, hash)), hashes.map(wanted));
+            }
         }
     }
 }

@@ -15,11 +15,18 @@ impl View {
         key: &[u8],
         snapshot: SequenceNumber,
     ) -> SequenceNumber {
-        let in_tables = self.shape(keyspace).is_some_and(|shape| !shape.ranges().is_empty());
-        if !in_tables && self.generations().all(|generation| generation.range_bytes() == 0) {
-            return 0;
+        if self.may_have_ranges(keyspace) {
+            self.deleted_by_ranges(keyspace, key, snapshot)
+        } else {
+            0
         }
-        self.deleted_by_ranges(keyspace, key, snapshot)
+    }
+
+    /// False only if no range delete that was published covers any key.
+    #[inline]
+    pub fn may_have_ranges(&self, keyspace: KeyspaceId) -> bool {
+        self.shape(keyspace).is_some_and(|shape| !shape.ranges().is_empty())
+            || self.generations().any(|generation| generation.range_bytes() > 0)
     }
 
     /// The first key from `lower` to before `upper` that a range delete newer than `than` covers.
