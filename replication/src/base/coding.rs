@@ -90,6 +90,19 @@ fn take_long_varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
+/// Passes over `COUNT` varints, one at least. Only their ends are looked for, all at once, so nothing says that they are numbers.
+#[inline(always)]
+pub fn skip_varints<const COUNT: usize>(bytes: &mut &[u8]) -> Option<()> {
+    let word = bytes.first_chunk().map_or(u128::MAX, |word| u128::from_le_bytes(*word));
+    let ends = !word & u128::from_le_bytes([0x80; 16]);
+    let last = match (1..COUNT).fold(ends, |ends, _| ends & ends.wrapping_sub(1)) {
+        0 => (0..bytes.len()).filter(|at| bytes[*at] < 0x80).nth(COUNT - 1)?,
+        ends => ends.trailing_zeros() as usize / 8,
+    };
+    *bytes = &bytes[last + 1..];
+    Some(())
+}
+
 /// Takes 8 bytes, little-endian.
 #[inline]
 pub fn take_u64(bytes: &mut &[u8]) -> Option<u64> {
@@ -125,6 +138,21 @@ pub fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn varints_of_any_lengths_are_passed_over_whatever_follows() {
+        for lengths in 0..1000 {
+            let mut bytes = Vec::new();
+            for digit in [1, 10, 100] {
+                put_varint(&mut bytes, 1 << (7 * (lengths / digit % 10)));
+            }
+            assert_eq!(skip_varints::<3>(&mut &bytes[..bytes.len() - 1]), None);
+            for behind in [&[][..], &[0; 16], &[0xff; 16]] {
+                let mut rest = &[&bytes, behind].concat()[..];
+                assert_eq!((skip_varints::<3>(&mut rest), rest), (Some(()), behind));
+            }
+        }
+    }
 
     #[test]
     fn a_number_has_one_encoding_and_comes_back() {

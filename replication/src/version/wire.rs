@@ -18,7 +18,9 @@ use super::dot::{Dot, Incarnation, OperationId};
 use super::floor::Floor;
 use super::glance::Glance;
 use super::record::{Record, SETTLED_COUNT_MAX, Settled, Sibling};
-use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
+use crate::base::coding::{
+    put_bytes, put_varint, skip_varints, take_bytes, take_u8, take_u64, take_varint,
+};
 use crate::base::error::{Error, Result};
 use crate::base::ids::NodeId;
 use crate::base::time::Timestamp;
@@ -62,25 +64,19 @@ impl Context {
 
     /// Takes an empty one off the front.
     fn fill(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        take_entries(bytes, |entry| self.seen.push(entry))
-    }
-}
-
-/// Takes a context off the front, and hands over its entries.
-#[inline(always)]
-fn take_entries(bytes: &mut &[u8], mut take: impl FnMut((Incarnation, u64))) -> Option<()> {
-    let mut last = None;
-    for _ in 0..take_varint(bytes)? {
-        let node = NodeId(take_varint(bytes)?);
-        let incarnation = Incarnation { node, birth: take_varint(bytes)? };
-        let counter = take_varint(bytes)?;
-        if counter == 0 || last >= Some(incarnation) {
-            return None;
+        let mut last = None;
+        for _ in 0..take_varint(bytes)? {
+            let node = NodeId(take_varint(bytes)?);
+            let incarnation = Incarnation { node, birth: take_varint(bytes)? };
+            let counter = take_varint(bytes)?;
+            if counter == 0 || last >= Some(incarnation) {
+                return None;
+            }
+            last = Some(incarnation);
+            self.seen.push((incarnation, counter));
         }
-        last = Some(incarnation);
-        take((incarnation, counter));
+        Some(())
     }
-    Some(())
 }
 
 impl Floor {
@@ -263,27 +259,24 @@ impl<'a> Glance<'a> {
         let start = record.strip_prefix(&[VERSION])?;
         let mut rest = start;
         // A reader passes the context on as it is, and needs no dot.
-        take_entries(&mut rest, drop)?;
+        for _ in 0..take_varint(&mut rest)? {
+            skip_varints::<3>(&mut rest)?;
+        }
         let context = &start[..start.len() - rest.len()];
         take_varint(&mut rest).filter(|count| *count == 1)?;
         let flags = take_u8(&mut rest)?;
-        skip_varints(&mut rest, 2)?;
+        take_varint(&mut rest).and(take_varint(&mut rest))?;
         let Written { time, operation, expires, value } = Written::take(flags, &mut rest)?;
         // What stands behind it is for writers; that it ends with the record shows that the value is whole.
         for _ in 0..take_varint(&mut rest)? {
             let has_by = take_u8(&mut rest)? & HAS_BY != 0;
-            skip_varints(&mut rest, 3)?;
+            skip_varints::<3>(&mut rest)?;
             rest = rest.get(size_of::<OperationId>() << u8::from(has_by)..)?;
         }
-        (0..take_varint(&mut rest)?).try_for_each(|_| skip_varints(&mut rest, 2))?;
+        (0..take_varint(&mut rest)?).try_for_each(|_| skip_varints::<2>(&mut rest))?;
         let value = value.filter(|_| expires.is_none_or(|expires| now_millis < expires));
         rest.is_empty().then_some(Glance { value, time, expires, context, operation })
     }
-}
-
-#[inline(always)]
-fn skip_varints(rest: &mut &[u8], count: u64) -> Option<()> {
-    (0..count).try_for_each(|_| take_varint(rest).map(drop))
 }
 
 fn take_sibling(context: &Context, whole: &Bytes, rest: &mut &[u8]) -> Option<Sibling> {
