@@ -7,8 +7,7 @@
 
 use super::{framing, question};
 use crate::base::wire::v1::ReadOptions;
-use crate::driver::Get;
-use prost::encoding::encoded_len_varint;
+use crate::driver::{DIRECT_BYTES_MAX, Get};
 use treering_replication::base::coding::{take_bytes, take_varint, varint_front};
 use treering_replication::version::{Glance, OperationId};
 
@@ -80,49 +79,106 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Appends the `PipeResponse` of a read that this replica has answered alone, with its prefix.
-#[inline(always)]
-pub(super) fn put_found(bytes: &mut Vec<u8>, id: u64, glance: &Glance<'_>) {
-    let Glance { value, time, expires, context, operation } = *glance;
-    let (written_ms, expires_ms) = (time.millis(), expires.unwrap_or(0));
-    let times_bytes = number_bytes(written_ms) + number_bytes(expires_ms);
-    let value = value.map(|value| (value, delimited_bytes(value.len()) + times_bytes));
-    let operation = Some(operation).filter(|it| *it != OperationId::NONE);
-    let operation_bytes = operation.map_or(0, |it| varint_bytes(it.0));
-    let seen_bytes = varint_bytes(context.len() as u64) + context.len() + 1 + operation_bytes;
-    let found_bytes = value.map_or(0, |(_, length)| delimited_bytes(length))
-        + delimited_bytes(seen_bytes)
-        + number_bytes(1)
-        + (1 + size_of::<u64>());
-    let (start, length) = (bytes.len(), number_bytes(id) + delimited_bytes(found_bytes));
-    bytes.resize(start + framing::PREFIX_BYTES + length, 0);
-    let mut room = Room(&mut bytes[start..]);
-    room.put(&framing::prefix(length));
-    room.number(1, id);
-    room.begin(2, found_bytes);
-    if let Some((value, length)) = value {
-        room.begin(1, length);
-        room.begin(1, value.len());
-        room.put(value);
-        room.number(2, written_ms);
-        room.number(3, expires_ms);
+/// Answers to reads that this replica has answered alone, as they go on the wire.
+///
+/// Each is written in one pass. Lengths come last, into two bytes that were left for them: a varint may be longer than it must be (Perfetto's protozero does the same).
+#[derive(Debug)]
+pub(super) struct FoundBytes {
+    /// Zeros from `end` on, or what a varint has left there.
+    bytes: Vec<u8>,
+    end: usize,
+    /// How many may come.
+    count_max: usize,
+}
+
+/// Room that is made for an answer before it is known.
+const FOUND_BYTES: usize = 256;
+/// It is filled with zeros in such pieces, which are still in the CPU's first cache when they are written.
+const ZEROED_BYTES: usize = 4 << 10;
+/// More than an answer takes beside value and context.
+const FRAME_BYTES: usize = 96;
+// Two bytes are enough for every length.
+const _: () = assert!(DIRECT_BYTES_MAX + FRAME_BYTES < 1 << 14);
+
+impl FoundBytes {
+    /// Takes no memory before the first answer.
+    pub(super) fn new(count_max: usize) -> FoundBytes {
+        FoundBytes { bytes: Vec::new(), end: 0, count_max }
     }
-    // As `Glance::put_seen` has it.
-    room.begin(2, seen_bytes);
-    room.varint(context.len() as u64);
-    room.put(context);
-    room.put(&[operation.is_some().into()]);
-    operation.into_iter().for_each(|operation| room.varint(operation.0));
-    // One replica was heard; then the time.
-    room.put(&[3 << 3 | VARINT, 1, 5 << 3 | FIXED_64]);
-    room.put(&time.0.to_le_bytes());
-    debug_assert!(room.0.is_empty());
+
+    /// Appends a `PipeResponse` with its prefix, for a record of at most [`DIRECT_BYTES_MAX`].
+    #[inline(always)]
+    pub(super) fn put(&mut self, id: u64, glance: &Glance<'_>) {
+        let Glance { value, time, expires, context, operation } = *glance;
+        let bytes_max = FRAME_BYTES + value.map_or(0, <[u8]>::len) + context.len();
+        if self.bytes.len() - self.end < bytes_max {
+            self.grow(bytes_max);
+        }
+        let mut room = Room(&mut self.bytes[self.end..]);
+        let left = room.0.len();
+        let prefix = room.take();
+        let found = room.begin(2);
+        // One replica was heard; then the time.
+        *room.take() = [3 << 3 | VARINT, 1, 5 << 3 | FIXED_64];
+        *room.take() = time.0.to_le_bytes();
+        if let Some(value) = value {
+            let (sibling, bytes) = (room.begin(1), room.begin(1));
+            room.put(value);
+            room.end(bytes);
+            room.number(2, time.millis());
+            room.number(3, expires.unwrap_or(0));
+            room.end(sibling);
+        }
+        // As `Glance::put_seen` has it.
+        let seen = room.begin(2);
+        room.varint(context.len() as u64);
+        room.put(context);
+        *room.take() = [(operation != OperationId::NONE).into()];
+        if operation != OperationId::NONE {
+            room.varint(operation.0);
+        }
+        room.end(seen);
+        room.end(found);
+        room.number(1, id);
+        let length = left - room.0.len();
+        *prefix = framing::prefix(length - framing::PREFIX_BYTES);
+        self.end += length;
+    }
+
+    #[cold]
+    fn grow(&mut self, bytes: usize) {
+        if self.end == 0 {
+            self.bytes.reserve_exact(bytes + self.count_max * FOUND_BYTES);
+        }
+        let length = (self.end + ZEROED_BYTES).min(self.bytes.capacity());
+        self.bytes.resize(length.max(self.end + bytes), 0);
+    }
+
+    pub(super) fn finish(mut self) -> Vec<u8> {
+        self.bytes.truncate(self.end);
+        self.bytes
+    }
 }
 
 /// What is left of the room that was made for a message. It stays in registers, which the length of a vector does not.
 struct Room<'a>(&'a mut [u8]);
 
-impl Room<'_> {
+/// A field whose length is not known yet.
+struct Begun<'a> {
+    length: &'a mut [u8; 2],
+    /// Of the room, where its bytes begin.
+    left: usize,
+}
+
+impl<'a> Room<'a> {
+    #[inline(always)]
+    fn take<const BYTES: usize>(&mut self) -> &'a mut [u8; BYTES] {
+        let (front, rest) =
+            std::mem::take(&mut self.0).split_first_chunk_mut().expect("room was made");
+        self.0 = rest;
+        front
+    }
+
     #[inline(always)]
     fn put(&mut self, bytes: &[u8]) {
         let (front, rest) = std::mem::take(&mut self.0).split_at_mut(bytes.len());
@@ -130,7 +186,7 @@ impl Room<'_> {
         self.0 = rest;
     }
 
-    /// May write up to 5 bytes beyond its end: a message ends with a field that is longer.
+    /// May write up to 5 bytes beyond its end.
     #[inline(always)]
     fn varint(&mut self, mut number: u64) {
         if number >= 1 << 14 {
@@ -143,50 +199,37 @@ impl Room<'_> {
             }
         }
         match number {
-            0..0x80 => self.put(&[number as u8]),
-            _ => self.put(&[number as u8 | 0x80, (number >> 7) as u8]),
+            0..0x80 => *self.take() = [number as u8],
+            _ => *self.take() = two_bytes(number as usize),
         }
     }
 
-    /// Begins a field of so many bytes.
     #[inline(always)]
-    fn begin(&mut self, field: u8, length: usize) {
-        let tag = field << 3 | DELIMITED;
-        match length {
-            0..0x80 => self.put(&[tag, length as u8]),
-            0x80..0x4000 => self.put(&[tag, length as u8 | 0x80, (length >> 7) as u8]),
-            _ => {
-                self.put(&[tag]);
-                self.varint(length as u64);
-            }
-        }
+    fn begin(&mut self, field: u8) -> Begun<'a> {
+        let [tag, length @ ..] = self.take::<3>();
+        *tag = field << 3 | DELIMITED;
+        Begun { length, left: self.0.len() }
+    }
+
+    #[inline(always)]
+    fn end(&self, field: Begun<'_>) {
+        *field.length = two_bytes(field.left - self.0.len());
     }
 
     #[inline(always)]
     fn number(&mut self, field: u8, number: u64) {
         if number != 0 {
-            self.put(&[field << 3 | VARINT]);
+            *self.take() = [field << 3 | VARINT];
             self.varint(number);
         }
     }
 }
 
-/// Lengths are small, and each is made of the one before: a branch that is foreseen holds up nothing.
+/// A varint of this length, however small the number.
 #[inline(always)]
-fn varint_bytes(number: u64) -> usize {
-    match number {
-        0..0x80 => 1,
-        0x80..0x4000 => 2,
-        _ => encoded_len_varint(number),
-    }
-}
-
-fn number_bytes(number: u64) -> usize {
-    if number == 0 { 0 } else { 1 + varint_bytes(number) }
-}
-
-fn delimited_bytes(length: usize) -> usize {
-    1 + varint_bytes(length as u64) + length
+fn two_bytes(number: usize) -> [u8; 2] {
+    debug_assert!(number < 1 << 14);
+    [number as u8 | 0x80, (number >> 7) as u8]
 }
 
 #[cfg(test)]
@@ -247,8 +290,8 @@ mod tests {
     #[test]
     fn an_answer_is_what_a_call_would_have_got_whatever_its_length() {
         let values = (0..300)
-            .chain([0x3fff, 0x4000])
-            .map(|length| Some(&[7; 0x4000][..length]))
+            .chain([DIRECT_BYTES_MAX / 2])
+            .map(|length| Some(&[7; DIRECT_BYTES_MAX][..length]))
             .chain([None]);
         let numbers =
             (0..64).step_by(7).flat_map(|bits| [(1 << bits) - 1, 1 << bits]).chain([u64::MAX]);
@@ -256,11 +299,12 @@ mod tests {
             let mut glance = Glance::plain(value);
             (glance.time, glance.expires) = (Timestamp(number), (number > 0).then_some(number));
             (glance.context, glance.operation) = (value.unwrap_or(&[0]), OperationId(number));
-            let mut bytes = Vec::new();
-            put_found(&mut bytes, number, &glance);
-            let message = framing::messages(&bytes).next().unwrap();
+            let mut bytes = FoundBytes::new(0);
+            (0..3).for_each(|_| bytes.put(number, &glance));
+            let bytes = bytes.finish();
+            let answers: Vec<_> = framing::messages(&bytes).map(PipeResponse::decode).collect();
             let outcome = Some(Outcome::Found(answer::glanced(&glance)));
-            assert_eq!(PipeResponse::decode(message), Ok(PipeResponse { id: number, outcome }));
+            assert_eq!(answers, vec![Ok(PipeResponse { id: number, outcome }); 3]);
         }
     }
 }

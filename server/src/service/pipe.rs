@@ -5,7 +5,7 @@
 
 use super::answer::{self, error};
 use super::framing::{self, BURST_COUNT_MAX, Bursts};
-use super::get_bytes::{PipeGet, put_found};
+use super::get_bytes::{FoundBytes, PipeGet};
 use super::kv::{KvService, draining};
 use super::question;
 use super::window::{Hold, OPERATION_BYTES_MIN, Window};
@@ -43,8 +43,6 @@ const RETRY_MS: u32 = 20;
 const PACKET_BYTES: usize = 32 << 10;
 /// Hardly any read takes fewer bytes on the wire.
 const GET_BYTES_MIN: usize = 16;
-/// Room that is made for an answer before it is known.
-const FOUND_BYTES: usize = 256;
 
 // What is answered at once has its room in the window, even in a vector that has just doubled.
 const _: () = assert!(2 * DIRECT_BYTES_MAX <= OPERATION_BYTES_MIN as usize);
@@ -283,18 +281,16 @@ impl Reader {
             let name = str::from_utf8(gets[0].0.keyspace).ok();
             let name = name.filter(|name| self.caller.check(true, name).is_ok());
             let Some(keyspace) = name.and_then(|it| self.service.readable(it)) else { continue };
-            let (mut bytes, mut count) = (Vec::new(), 0);
+            let (mut bytes, mut count) = (FoundBytes::new(gets.len()), 0);
             let asked = gets.iter().map(|(read, _)| read.get);
             self.service.driver.read_directly(keyspace, asked, |place, glance| {
-                if count == 0 {
-                    bytes.reserve(gets.len() * FOUND_BYTES);
-                }
                 let (read, at) = &gets[place];
-                put_found(&mut bytes, read.id, glance);
+                bytes.put(read.id, glance);
                 is_left[*at] = false;
                 count += 1;
             });
             if count > 0 {
+                let bytes = bytes.finish();
                 hold.shrink_to(bytes.capacity().max(count * OPERATION_BYTES_MIN as usize));
                 self.service.metrics.count_direct_reads(count);
                 // Who has gone away needs no answer.
