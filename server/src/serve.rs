@@ -14,6 +14,7 @@ use crate::net::accept::{self, Connections, Deal};
 use crate::net::links::Links;
 use crate::net::tls::{Callers, Certificates};
 use crate::net::tokens::{Right, Tokens};
+use crate::node::checkpoint;
 use crate::node::identity::{self, Identity};
 use crate::node::metrics::Metrics;
 use crate::node::mover::Mover;
@@ -82,7 +83,7 @@ pub async fn serve(
     let meta = Meta::start(&db, identity.node, identity.cluster, dialer.clone(), clock)
         .await
         .map_err(Error::Refused)?;
-    if identity.is_founder && meta.state().addresses.len() <= 1 {
+    if identity.is_founder && meta.state().is_alone() {
         identity::check_cluster(identity, &settings, &dialer).await?;
     }
     meta.learn_address(identity.node, address.clone());
@@ -257,6 +258,7 @@ impl Fate {
 }
 
 fn open(settings: &Settings) -> Result<Db> {
+    checkpoint::check_unmarked(&settings.data)?;
     let mut options = Options::default();
     options.memory_limit = settings.memory;
     Db::open(&settings.data, options)

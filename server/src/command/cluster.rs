@@ -61,7 +61,7 @@ pub(super) enum ClusterCall {
     },
     /// Copy the database of the node that is asked to this machine, while it serves
     ///
-    /// A node that is alone goes on from the copy: `treering serve --data DIRECTORY`. A node of a cluster must not: replace it.
+    /// A node that is alone goes on from the copy: `treering serve --data DIRECTORY`. A node of a cluster refuses to: replace it.
     Backup {
         #[command(flatten)]
         target: Target,

@@ -136,6 +136,11 @@ mod cluster_bytes {
 }
 
 impl MetaState {
+    /// True if the cluster has no second node.
+    pub fn is_alone(&self) -> bool {
+        self.addresses.len() <= 1
+    }
+
     /// True if a node was in the cluster and is no more. A state that has not heard of its coming yet does not say so.
     pub fn was_removed(&self, node: NodeId) -> bool {
         let newest = self.cluster.nodes().map(|node| node.id.0).max().unwrap_or(0);

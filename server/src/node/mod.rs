@@ -1,5 +1,6 @@
-//! Floor 7: what a node has besides its state machine: an identity, names, numbers, a mover of its files.
+//! Floor 7: what a node has besides its state machine: an identity, names, numbers, checkpoints, a mover of its files.
 
+pub mod checkpoint;
 pub mod identity;
 pub mod metrics;
 pub mod mover;

@@ -6,6 +6,7 @@
 //! 1. The pieces end without an error only if all were sent. CURRENT comes last: what was broken off is no database.
 //! 2. The checkpoint keeps tables that the database needs no more, so it goes when the stream ends, however it ends; after the death of the process, at the next start.
 
+use super::checkpoint;
 use crate::base::error::{Error, Result};
 use crate::base::wire::v1::BackupResponse;
 use std::io;
@@ -46,18 +47,19 @@ impl Mover {
         mover
     }
 
-    /// Begins a backup; `None` while another one is under way.
+    /// Begins a backup of a node that is alone in its cluster or not; `None` while another one is under way.
     ///
     /// # Errors
     /// The system has no thread to give.
-    pub fn begin(&self, db: Db) -> io::Result<Option<Pieces>> {
+    pub fn begin(&self, db: Db, is_alone: bool) -> io::Result<Option<Pieces>> {
         let Ok(turn) = Arc::clone(&self.turn).try_acquire_owned() else { return Ok(None) };
         let (sender, pieces) = mpsc::channel(AHEAD_COUNT + 1);
         let last_word = sender.clone().try_reserve_owned().expect("the channel is new");
         let mover = self.clone();
         std::thread::Builder::new().name("treering-mover".to_owned()).spawn(move || {
-            let sent =
-                std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| mover.run(db, &sender)));
+            let sent = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+                mover.run(db, is_alone, &sender)
+            }));
             mover.tidy();
             // Before the stream ends: who has seen that may begin the next one.
             drop(turn);
@@ -71,9 +73,8 @@ impl Mover {
         Ok(Some(pieces))
     }
 
-    fn run(&self, db: Db, sender: &Sender) -> Result<()> {
-        let path = self.directory.clone();
-        db.checkpoint(&path).map_err(|source| Error::Database { path, source })?;
+    fn run(&self, db: Db, is_alone: bool, sender: &Sender) -> Result<()> {
+        checkpoint::make(&db, &self.directory, is_alone)?;
         let has_ring = db.stats().io_backend.starts_with("uring");
         drop(db);
         match has_ring.then(|| tokio_uring::Runtime::new(&tokio_uring::builder())) {
@@ -169,14 +170,14 @@ mod tests {
             db.put(b"oak", value.as_flattened()).unwrap();
             let mover = Mover::new(&directory.path().join("checkpoints"));
 
-            let mut untaken = mover.begin(db.clone()).unwrap().unwrap();
+            let mut untaken = mover.begin(db.clone(), true).unwrap().unwrap();
             untaken.recv().await.unwrap().unwrap();
-            assert!(mover.begin(db.clone()).unwrap().is_none(), "one at a time");
+            assert!(mover.begin(db.clone(), true).unwrap().is_none(), "one at a time");
             drop(untaken);
             drop(mover.turn.acquire().await);
             assert!(!mover.directory.exists());
 
-            let mut pieces = mover.begin(db).unwrap().unwrap();
+            let mut pieces = mover.begin(db, false).unwrap().unwrap();
             let (mut bytes, mut last) = (0, BackupResponse::default());
             while let Some(piece) = pieces.recv().await {
                 last = piece.unwrap();

@@ -16,6 +16,7 @@ use crate::driver::Driver;
 use crate::meta::{Change, Meta, MetaError, MetaState, usual_settings};
 use crate::net::dial::Dialer;
 use crate::net::tokens::{Right, Tokens};
+use crate::node::checkpoint;
 use crate::node::mover::Mover;
 use crate::node::moves::Moves;
 use std::collections::HashMap;
@@ -394,9 +395,10 @@ impl Admin for AdminService {
         }
         let (store, path) = (Arc::clone(self.driver.store()), self.checkpoints.join(name));
         let made = {
-            let path = path.clone();
+            let (path, is_alone) = (path.clone(), self.meta.state().is_alone());
             // It syncs, which takes a while.
-            let making = tokio::task::spawn_blocking(move || store.db().checkpoint(path));
+            let making =
+                tokio::task::spawn_blocking(move || checkpoint::make(store.db(), &path, is_alone));
             making.await.map_err(|error| Status::internal(error.to_string()))?
         };
         made.map_err(store_failed)?;
@@ -410,7 +412,8 @@ impl Admin for AdminService {
         request: Request<BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
         self.allow(&request, Right::Admin)?;
-        let pieces = self.mover.begin(self.driver.store().db().clone()).map_err(store_failed)?;
+        let db = self.driver.store().db().clone();
+        let pieces = self.mover.begin(db, self.meta.state().is_alone()).map_err(store_failed)?;
         let pieces = pieces.ok_or_else(|| {
             let message = "another backup of this node is under way: wait for its end";
             status(error(Code::ResourceExhausted, ErrorReason::Overloaded, message))

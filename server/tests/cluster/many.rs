@@ -152,3 +152,22 @@ fn the_last_word_is_the_one_that_is_read_whichever_nodes_were_asked() {
         }
     });
 }
+
+#[test]
+fn a_node_of_a_cluster_does_not_go_on_from_a_copy() {
+    let first = Node::start(&[]);
+    let mut second = Node::start(&["--join", &first.peer]);
+    let elsewhere = tempfile::tempdir().unwrap();
+    let backup = elsewhere.path().join("monday").display().to_string();
+    second.say(&["backup", &backup]);
+    let checkpoint = second.say(&["checkpoint", "monday"]);
+    // Its own directory is none.
+    second.kill();
+    second.begin();
+    second.kill();
+    for copy in [checkpoint.trim(), &backup] {
+        second.restore(copy);
+        let said = second.begin_in_vain();
+        assert!(said.contains("--replace") && said.contains("COPY"), "{said}");
+    }
+}
