@@ -19,6 +19,13 @@ impl Difference {
     fn is_certain(&self) -> bool {
         self.groups.iter().filter(|(root, _)| root.is_some()).count() > 1
     }
+
+    fn json(&self) -> Value {
+        let groups = self.groups.iter().map(|(root, nodes)| {
+            json!({ "root": root.map(|root| format!("{root:016x}")), "nodes": nodes })
+        });
+        json!({ "tablet": self.tablet, "groups": groups.collect::<Vec<_>>() })
+    }
 }
 
 struct Keyspace {
@@ -43,14 +50,12 @@ impl Compared {
 
     pub(super) fn json(&self) -> Value {
         let keyspaces = self.0.iter().map(|keyspace| {
-            let differences = keyspace.differences.iter().map(|difference| {
-                let groups = difference.groups.iter().map(|(root, nodes)| {
-                    json!({ "root": root.map(|root| format!("{root:016x}")), "nodes": nodes })
-                });
-                json!({ "tablet": difference.tablet, "groups": groups.collect::<Vec<_>>() })
-            });
+            let list = |is_certain| -> Vec<Value> {
+                let differences = keyspace.differences.iter();
+                differences.filter(|it| it.is_certain() == is_certain).map(Difference::json).collect()
+            };
             let (name, tablets) = (&keyspace.name, keyspace.tablet_count);
-            json!({ "keyspace": name, "tablets": tablets, "differ": differences.collect::<Vec<_>>() })
+            json!({ "keyspace": name, "tablets": tablets, "differ": list(true), "silent": list(false) })
         });
         json!({ "is_equal": self.is_equal(), "keyspaces": keyspaces.collect::<Vec<_>>() })
     }
