@@ -7,6 +7,7 @@
     reason = "each test binary uses its own part"
 )]
 
+pub mod watched;
 pub mod world;
 
 use std::sync::Arc;

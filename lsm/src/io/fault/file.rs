@@ -3,7 +3,7 @@
 use super::rule::{Call, Fault, Target, flip};
 use super::{Shared, State};
 use crate::base::limits::IO_ALIGN;
-use crate::io::{AlignedBuffer, File, unit};
+use crate::io::{Advice, AlignedBuffer, File, unit};
 use std::fmt;
 use std::io;
 use std::os::fd::RawFd;
@@ -145,6 +145,10 @@ impl File for FaultFile {
 
     fn read_unit(&self) -> usize {
         self.inner.read_unit()
+    }
+
+    fn advise(&self, offset: u64, length: u64, advice: Advice) {
+        self.inner.advise(offset, length, advice);
     }
 
     /// None, so that no ring gets past the faults.

@@ -1,0 +1,61 @@
+//! What work leaves in the page cache and in the block cache.
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+mod common;
+
+use common::Chance;
+use common::watched::WatchedDisk;
+use std::sync::Arc;
+use treering_lsm::io::Advice;
+use treering_lsm::{Db, Environment, Options, ReadOptions};
+
+const KEY_COUNT: u32 = 6000;
+
+/// 6 MB in tables of L0 that overlap, and that nobody has read.
+fn filled(direct_io: bool) -> (WatchedDisk, Db) {
+    let (disk, mut chance) = (WatchedDisk::new(1), Chance(1));
+    let mut options = Options::default();
+    options.direct_io = direct_io;
+    options.memory_limit = 16 << 20;
+    options.write_buffer_bytes = Some(4 << 20);
+    let db = Db::open_in(Environment::manual(Arc::new(disk.clone())), "/db", options).unwrap();
+    for first in 0..2 {
+        for number in (first..KEY_COUNT).step_by(2) {
+            let value: Vec<u8> = (0..125).flat_map(|_| chance.next().to_le_bytes()).collect();
+            db.put(&number.to_be_bytes(), &value).unwrap();
+        }
+        db.flush().unwrap();
+    }
+    (disk, db)
+}
+
+#[test]
+fn a_compaction_drops_only_pages_that_nobody_else_reads() {
+    for (direct_io, is_read, is_dropped) in
+        [(false, false, true), (false, true, false), (true, false, false)]
+    {
+        let (disk, db) = filled(direct_io);
+        if is_read {
+            db.get(&2_u32.to_be_bytes()).unwrap().unwrap();
+        }
+        db.compact().unwrap();
+        assert_eq!(disk.take().advice.contains(&Advice::DontNeed), is_dropped);
+    }
+}
+
+#[test]
+fn room_that_a_multi_get_makes_ahead_does_not_wear_the_cache_down() {
+    let (_, db) = filled(true);
+    let (mut chance, mut fullest) = (Chance(2), 0);
+    for _ in 0..200 {
+        let keys: Vec<_> =
+            (0..64).map(|_| (chance.next() as u32 % KEY_COUNT).to_be_bytes()).collect();
+        let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+        let found = db.default_keyspace().multi_get(&keys, &ReadOptions::default());
+        assert!(found.into_iter().all(|value| value.unwrap().is_some()));
+        let bytes = db.stats().block_cache_bytes;
+        fullest = bytes.max(fullest);
+        assert!(bytes >= fullest / 10 * 9, "{bytes} of {fullest}");
+    }
+    assert!(fullest < 6_000_000, "nothing had to go");
+}

@@ -1,0 +1,176 @@
+//! A disk whose reads, queues and advice a test can look at.
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use treering_lsm::io::sim::SimDisk;
+use treering_lsm::io::{Advice, Completion, Disk, File, Lock, OpenMode, Queue, Request, SharedMap};
+
+/// What was asked of a disk since the last look.
+#[derive(Debug, Default)]
+pub struct Asked {
+    /// Bytes of each read, those of queues too.
+    pub reads: Vec<usize>,
+    /// Requests of each queue.
+    pub queues: Vec<usize>,
+    /// What the page cache was told.
+    pub advice: Vec<Advice>,
+}
+
+impl Asked {
+    /// Times that a thread waited for the device, if a queue answers all at once.
+    pub fn waits(&self) -> usize {
+        self.reads.len() - self.queues.iter().sum::<usize>() + self.queues.len()
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.reads.iter().sum()
+    }
+}
+
+/// A simulated disk that remembers what it was asked for.
+#[derive(Clone, Debug)]
+pub struct WatchedDisk {
+    pub inner: SimDisk,
+    asked: Arc<Mutex<Asked>>,
+}
+
+impl WatchedDisk {
+    pub fn new(seed: u64) -> WatchedDisk {
+        WatchedDisk { inner: SimDisk::new(seed), asked: Arc::default() }
+    }
+
+    pub fn take(&self) -> Asked {
+        std::mem::take(&mut *self.asked.lock().unwrap())
+    }
+}
+
+#[derive(Debug)]
+struct WatchedFile {
+    inner: Arc<dyn File>,
+    asked: Arc<Mutex<Asked>>,
+}
+
+#[derive(Debug)]
+struct WatchedQueue {
+    inner: Box<dyn Queue>,
+    asked: Arc<Mutex<Asked>>,
+    number: usize,
+}
+
+impl Disk for WatchedDisk {
+    fn name(&self) -> &'static str {
+        "watched"
+    }
+
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        self.inner.create_directory(path)
+    }
+
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.inner.hard_link(from, to)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        self.inner.list(path)
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        let inner = self.inner.open(path, mode)?;
+        Ok(Arc::new(WatchedFile { inner, asked: Arc::clone(&self.asked) }))
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.inner.rename(from, to)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.inner.sync_directory(path)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
+        self.inner.lock(path)
+    }
+    fn lock_shared(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
+        self.inner.lock_shared(path)
+    }
+
+    fn map_shared(&self, path: &Path, length: usize) -> io::Result<Box<dyn SharedMap>> {
+        self.inner.map_shared(path, length)
+    }
+
+    fn queue(&self, depth: usize) -> Box<dyn Queue> {
+        let mut asked = self.asked.lock().unwrap();
+        asked.queues.push(0);
+        let number = asked.queues.len() - 1;
+        let asked = Arc::clone(&self.asked);
+        Box::new(WatchedQueue { inner: self.inner.queue(depth), asked, number })
+    }
+
+    fn free_bytes(&self, path: &Path) -> io::Result<u64> {
+        self.inner.free_bytes(path)
+    }
+}
+
+impl File for WatchedFile {
+    fn path(&self) -> &Path {
+        self.inner.path()
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        self.asked.lock().unwrap().reads.push(buffer.len());
+        self.inner.read_at(offset, buffer)
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8], durable: bool) -> io::Result<usize> {
+        self.inner.write_at(offset, bytes, durable)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.inner.sync_data()
+    }
+
+    fn advise(&self, _offset: u64, _length: u64, advice: Advice) {
+        self.asked.lock().unwrap().advice.push(advice);
+    }
+
+    fn size(&self) -> io::Result<u64> {
+        self.inner.size()
+    }
+
+    fn set_size(&self, size: u64) -> io::Result<()> {
+        self.inner.set_size(size)
+    }
+
+    fn direct(&self) -> bool {
+        self.inner.direct()
+    }
+
+    fn descriptor(&self) -> Option<std::os::fd::RawFd> {
+        self.inner.descriptor()
+    }
+}
+
+impl Queue for WatchedQueue {
+    fn push(&mut self, request: Request) {
+        // A queue that outlives a look at the disk is one of a job: none here.
+        self.asked.lock().unwrap().queues[self.number] += 1;
+        self.inner.push(request);
+    }
+
+    fn submit(&mut self) {
+        self.inner.submit();
+    }
+
+    fn wait(&mut self) -> Option<Completion> {
+        self.inner.wait()
+    }
+
+    fn in_flight(&self) -> usize {
+        self.inner.in_flight()
+    }
+}
