@@ -126,11 +126,13 @@ impl Engine {
         backlog.readers_about = self.readers_about();
         self.pacer.update(&backlog);
         self.tell_pace();
-        let view = self.current.view();
-        let index_bytes: usize =
-            view.generations().map(|generation| generation.index_bytes()).sum();
-        let resident = (self.arenas.resident_bytes() + index_bytes) as u64;
+        let resident = self.arenas.resident_bytes() as u64 + self.memtable_index_bytes();
         self.memtable_charge.lock().set(resident.max(self.options.memtable_bytes_max()));
+    }
+
+    /// What the memtables hold beside their arenas.
+    pub(crate) fn memtable_index_bytes(&self) -> u64 {
+        self.current.view().generations().map(|generation| generation.index_bytes() as u64).sum()
     }
 
     /// Writes the reserve that is given up when the disk is full. Without it (disk already full) the database still works.

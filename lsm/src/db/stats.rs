@@ -249,6 +249,7 @@ impl Engine {
             memory_limit: self.budget.limit(),
             memory_used: cache.used_bytes()
                 + memtable_bytes
+                + self.memtable_index_bytes()
                 + self.budget.used(Use::TableMetadata)
                 + self.budget.used(Use::Jobs),
             snapshot_count: self.snapshots.count(),
