@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::time::Timestamp;
 use treering_replication::version::{
-    Conflict, Context, Dot, Floor, Incarnation, OperationId, Put, Record, SETTLED_COUNT_MAX, Seen,
-    Sibling,
+    Conflict, Context, Dot, Floor, Glance, Incarnation, OperationId, Put, Record,
+    SETTLED_COUNT_MAX, Seen, Sibling,
 };
 
 /// Splitmix64: the same seed gives the same numbers.
@@ -333,6 +333,29 @@ fn a_deleted_key_that_was_forgotten_does_not_come_back() {
     );
     again.join(&old, Conflict::Siblings, &floor, &Floor::NONE);
     assert_eq!(dots(&again), [dot(3, 1, 1)]);
+}
+
+#[test]
+fn a_glance_sees_what_decoding_does_whichever_byte_is_changed() {
+    let mut record = Record::default();
+    for number in [1, 1 << 20, 1 << 62] {
+        let sibling = write(dot(number, number, number), number, number, Some(b"some value"));
+        record.put(Put { sibling, seen: Some(record.seen()) }, Conflict::Siblings);
+    }
+    let bytes = record.encode();
+    assert!(Glance::of(&bytes, 0).is_some());
+    for at in 0..bytes.len() {
+        assert_eq!(Glance::of(&bytes[..at], 0), None);
+        for byte in 0..=u8::MAX {
+            let changed = Bytes::from([&bytes[..at], &[byte], &bytes[at + 1..]].concat());
+            if let (Some(glance), Ok(record)) = (Glance::of(&changed, 0), Record::decode(&changed))
+            {
+                let [sibling] = record.siblings() else { panic!("{record:?}") };
+                assert_eq!((glance.value, glance.time), (sibling.value.as_deref(), sibling.time));
+                assert_eq!(glance.context, record.context().encode());
+            }
+        }
+    }
 }
 
 #[test]

@@ -6,7 +6,8 @@
 //! keys of one bucket with the same fingerprint share a slot.
 //!
 //! Promises:
-//! 1. If the slot of a key names an entry with that key, it is the newest version that was published: a later one would have taken the slot.
+//! 1. If the slot of a key names an entry with that key, it is the newest version that was published: a later one would have taken the slot. Who meets the key in two slots, driven
+//!    out and back between two loads, has the older one from a time when it was the newest.
 //! 2. That entry is of the same keyspace. Entries do not say theirs, but one key has another bucket in each.
 
 use crate::base::key::KeyspaceId;
@@ -17,7 +18,7 @@ use crate::mem::entry::EntryUnit;
 use std::hint::select_unpredictable;
 
 /// Slots of a bucket. In a model each look multiplies the orders.
-const WAYS: usize = if cfg!(loom) { 1 } else { 4 };
+const WAYS: usize = if cfg!(loom) { 2 } else { 4 };
 /// Arena bytes for each bucket: the index takes a thirty-second of the arena. In a model every bucket costs time.
 const ARENA_BYTES_PER_BUCKET: usize = if cfg!(loom) { 8 << 10 } else { 512 };
 /// Writers wait while a new index is filled, so beyond 2 MiB it knows only what was written last.
@@ -120,5 +121,34 @@ mod tests {
                 assert_eq!(hashes.map(|hash| index.get(keyspace, hash)), hashes.map(wanted));
             }
         }
+    }
+}
+
+/// See base/sync.rs for how to run it.
+#[cfg(all(test, loom))]
+mod loom_models {
+    use super::*;
+    use crate::base::sync::check;
+    use std::sync::Arc;
+
+    #[test]
+    fn loom_a_key_that_changes_its_slot_is_never_older_than_was_published() {
+        check("a key that changes its slot", 3, || {
+            let (keyspace, [key, second, third]) = (KeyspaceId(0), [1 << 28, 2 << 28, 3 << 28]);
+            let shared = Arc::new((KeyIndex::new(ARENA_BYTES_PER_BUCKET), AtomicU32::new(0)));
+            let (index, published) = &*shared;
+            index.set(keyspace, key, 0);
+            index.set(keyspace, second, 1);
+            let of_writer = Arc::clone(&shared);
+            let writer = loom::thread::spawn(move || {
+                let (index, published) = &*of_writer;
+                index.set(keyspace, third, 2);
+                index.set(keyspace, key, 3);
+                published.store(3, Ordering::Release);
+            });
+            let newest = published.load(Ordering::Acquire);
+            assert!(index.get(keyspace, key).is_none_or(|entry| entry == newest || entry == 3));
+            writer.join().expect("it does not panic");
+        });
     }
 }

@@ -11,7 +11,7 @@
 //!
 //! Words are little-endian. A dot refers to the context, which covers it, so that one value costs about 30 bytes on top. What was replaced last comes first: mostly by the operation
 //! before it, and the first by that of the first sibling, which then need not be named again. So each costs about 16 bytes. Decoding trusts nothing: what these functions do not write is
-//! [`Error::Malformed`].
+//! [`Error::Malformed`]. A [`Glance`], which is for what the own store holds, checks only the form: not the numbers of context and dots.
 
 use super::context::Context;
 use super::dot::{Dot, Incarnation, OperationId};

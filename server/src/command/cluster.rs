@@ -25,7 +25,7 @@ pub(super) enum ClusterCall {
     /// Show the nodes, how they are, and what is on the move
     ///
     /// "share" is a node's part of all replicas of tablets. "in tables" leaves out what is only in memory and in the log so far. "unverified for" is the longest time that
-    /// one of its tablets has gone without being compared with the other replicas. Tablets are "at rest" when none is to move.
+    /// one of its tablets has not been known to be equal on all replicas. Tablets are "at rest" when none is to move.
     Status {
         #[command(flatten)]
         target: Target,
