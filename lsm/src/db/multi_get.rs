@@ -173,7 +173,9 @@ impl Engine {
                     .want(reader, handle, at);
             }
             let Some(reads) = &mut reads else { continue };
-            reads.start();
+            if next < searches.len() {
+                reads.start();
+            }
             // What has come meanwhile, so that a call with very many keys does not hold all their buffers at once.
             while let Some(answer) = reads.take_ready() {
                 take_answer(answer, searches, reads, fill_cache);
@@ -182,6 +184,7 @@ impl Engine {
         let Some(mut reads) = reads else { return };
         // Out of the page cache blocks come without a wait.
         if fill_cache && self.options.direct_io && reads.in_flight() > 1 {
+            reads.start();
             self.tables.cache.make_room(reads.in_flight());
         }
         while let Some(answer) = reads.wait() {

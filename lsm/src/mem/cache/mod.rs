@@ -32,6 +32,8 @@ const ENTRY_BYTES: usize = 2 * PLACE_BYTES;
 const BLOCK_BYTES_TYPICAL: u64 = 4 << 10;
 /// Counters are spread over this many cache lines, so that threads rarely share one.
 const COUNTER_STRIPES: usize = 16;
+/// Sets that are swept ahead for one block: other threads may take the room as fast as it is made.
+const ROOM_STEPS_MAX: usize = 4;
 /// Loads of others that one read waits for before it loads past the cache.
 const WAITS_MAX: usize = 4;
 
@@ -125,7 +127,8 @@ impl BlockCache {
     pub(crate) fn make_room(&self, block_count: usize) {
         let capacity = self.capacity();
         let bytes = block_count * allocated(BLOCK_BYTES_TYPICAL as usize);
-        self.sets.shrink(capacity - (bytes as u64).min(capacity / 16));
+        self.sets
+            .shrink(capacity - (bytes as u64).min(capacity / 16), block_count * ROOM_STEPS_MAX);
         spares::prefetch(block_count);
     }
 
@@ -239,7 +242,7 @@ impl BlockCache {
 impl CapacityListener for BlockCache {
     fn capacity_changed(&self, bytes: u64) {
         self.capacity.store(bytes, Ordering::Relaxed);
-        self.sets.shrink(bytes);
+        self.sets.shrink(bytes, usize::MAX);
     }
 }
 

@@ -302,9 +302,9 @@ impl Sets {
         }
     }
 
-    /// Lets values go until the sum of the weights is at most `capacity`.
-    pub(super) fn shrink(&self, capacity: u64) {
-        let mut steps = self.sets.len() * ROUNDS;
+    /// Lets values go until the sum of the weights is at most `capacity`, or the hand has passed so many sets.
+    pub(super) fn shrink(&self, capacity: u64, steps_max: usize) {
+        let mut steps = steps_max.min(self.sets.len() * ROUNDS);
         while self.used() > capacity && steps > 0 {
             self.sweep();
             steps -= 1;
