@@ -6,8 +6,9 @@ mod common;
 use common::watched::WatchedDisk;
 use common::{Chance, tiny_options};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use treering_lsm::io::Disk;
 use treering_lsm::io::sim::{Call, Fault};
 use treering_lsm::{Cursor, Db, Environment, Error, Options, ReadOptions};
 
