@@ -57,5 +57,5 @@ fn room_that_a_multi_get_makes_ahead_does_not_wear_the_cache_down() {
         fullest = bytes.max(fullest);
         assert!(bytes >= fullest / 10 * 9, "{bytes} of {fullest}");
     }
-    assert!(fullest < 6_000_000, "nothing had to go");
+    assert!((1_000_000..6_000_000).contains(&fullest), "a part of the blocks fits: {fullest}");
 }

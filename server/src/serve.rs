@@ -83,7 +83,7 @@ pub async fn serve(
     let meta = Meta::start(&db, identity.node, identity.cluster, dialer.clone(), clock)
         .await
         .map_err(Error::Refused)?;
-    if identity.is_founder && meta.state().is_alone() {
+    if identity.is_founder && meta.state().addresses.len() <= 1 {
         identity::check_cluster(identity, &settings, &dialer).await?;
     }
     meta.learn_address(identity.node, address.clone());

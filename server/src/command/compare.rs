@@ -99,7 +99,7 @@ impl fmt::Display for Compared {
             write!(f, "{name}: {differ_count} of {tablet_count} tablets differ")?;
             match differences.len() - differ_count {
                 0 => writeln!(f)?,
-                count => writeln!(f, ", and {count} more have a replica that is silent")?,
+                count => writeln!(f, ", and {count} have a replica that is silent")?,
             }
             for Difference { tablet, groups } in differences.iter().take(NAMED_COUNT_MAX) {
                 let groups = groups.iter().map(|(root, nodes)| {

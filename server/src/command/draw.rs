@@ -49,7 +49,7 @@ pub(super) fn status(status: &StatusResponse) -> String {
     );
     let _ = writeln!(
         text,
-        "  node  state   address                 place          weight  share  in tables  up       unverified for"
+        "  node  state   address                 place          weight  share  in tables  uptime   unverified for"
     );
     let slots: usize =
         status.keyspaces.iter().flat_map(|it| &it.tablets).map(|it| it.members.len()).sum();

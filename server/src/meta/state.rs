@@ -136,9 +136,9 @@ mod cluster_bytes {
 }
 
 impl MetaState {
-    /// True if the cluster has no second node.
-    pub fn is_alone(&self) -> bool {
-        self.addresses.len() <= 1
+    /// True if this is the one node of the cluster; false while it has not heard that it is in it.
+    pub fn is_alone(&self, node: NodeId) -> bool {
+        self.addresses.keys().eq([&node])
     }
 
     /// True if a node was in the cluster and is no more. A state that has not heard of its coming yet does not say so.

@@ -14,20 +14,41 @@ use treering_lsm::Db;
 const MARK: &str = "COPY";
 const MARK_TEXT: &str = "This is a copy of a node of a cluster. `treering serve` does not start on it while this file is here.\n";
 
-/// Makes a copy in `directory`, durably.
+/// Makes a copy in `directory`, durably. After a crash it may be there without its mark.
 ///
 /// # Errors
-/// [`Error::Database`] as for [`Db::checkpoint`]; [`Error::File`] if it cannot be marked, and is removed again.
+/// [`Error::Refused`] with what [`Db::checkpoint`] says; [`Error::File`] if it cannot be marked, and is removed again.
 pub fn make(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
-    db.checkpoint(directory)
-        .map_err(|source| Error::Database { path: directory.to_owned(), source })?;
+    db.checkpoint(directory).map_err(|error| Error::Refused(error.to_string()))?;
     if is_alone {
         return Ok(());
     }
-    mark(directory).map_err(Error::file(directory)).inspect_err(|_| {
-        // The first error is the one to tell.
-        let _ = std::fs::remove_dir_all(directory);
-    })
+    mark(directory).map_err(Error::file(directory)).inspect_err(|_| discard(directory))
+}
+
+/// As [`make`], but the copy gets its name last: a crash leaves at most one that ends in `.partial`.
+///
+/// # Errors
+/// As there, and if `directory` is not empty.
+pub fn make_whole(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
+    if directory.read_dir().is_ok_and(|mut files| files.next().is_some()) {
+        return Err(Error::Refused(format!(
+            "{} is not empty: choose another name",
+            directory.display()
+        )));
+    }
+    let mut partial = directory.to_owned();
+    partial.as_mut_os_string().push(".partial");
+    make(db, &partial, is_alone)?;
+    let renamed = std::fs::rename(&partial, directory).inspect_err(|_| discard(&partial));
+    renamed
+        .and_then(|()| File::open(directory.join(".."))?.sync_all())
+        .map_err(Error::file(directory))
+}
+
+fn discard(directory: &Path) {
+    // The error before is the one to tell.
+    let _ = std::fs::remove_dir_all(directory);
 }
 
 fn mark(directory: &Path) -> std::io::Result<()> {

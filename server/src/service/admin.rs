@@ -395,10 +395,11 @@ impl Admin for AdminService {
         }
         let (store, path) = (Arc::clone(self.driver.store()), self.checkpoints.join(name));
         let made = {
-            let (path, is_alone) = (path.clone(), self.meta.state().is_alone());
+            let (path, is_alone) = (path.clone(), self.meta.state().is_alone(self.node));
             // It syncs, which takes a while.
-            let making =
-                tokio::task::spawn_blocking(move || checkpoint::make(store.db(), &path, is_alone));
+            let making = tokio::task::spawn_blocking(move || {
+                checkpoint::make_whole(store.db(), &path, is_alone)
+            });
             making.await.map_err(|error| Status::internal(error.to_string()))?
         };
         made.map_err(store_failed)?;
@@ -413,7 +414,8 @@ impl Admin for AdminService {
     ) -> Result<Response<Self::BackupStream>, Status> {
         self.allow(&request, Right::Admin)?;
         let db = self.driver.store().db().clone();
-        let pieces = self.mover.begin(db, self.meta.state().is_alone()).map_err(store_failed)?;
+        let pieces =
+            self.mover.begin(db, self.meta.state().is_alone(self.node)).map_err(store_failed)?;
         let pieces = pieces.ok_or_else(|| {
             let message = "another backup of this node is under way: wait for its end";
             status(error(Code::ResourceExhausted, ErrorReason::Overloaded, message))

@@ -111,7 +111,7 @@ fn nothing_acknowledged_is_lost_when_a_node_is_killed_and_when_it_has_lost_its_d
     let said = nodes[1].ask(&["compare", "--json"]).stdout;
     let said: serde_json::Value = serde_json::from_slice(&said).unwrap();
     let mut keyspaces = said["keyspaces"].as_array().unwrap().iter();
-    assert!(keyspaces.any(|it| it["silent"][0].is_object()), "{said}");
+    assert!(keyspaces.any(|it| it["silent"][0].is_object() && it["differ"][0].is_null()), "{said}");
     block_on(read_all(addresses, count));
 }
 
