@@ -248,6 +248,7 @@ impl Engine {
             table_metadata_bytes: self.budget.used(Use::TableMetadata),
             memory_limit: self.budget.limit(),
             memory_used: cache.used_bytes()
+                + cache.depot_bytes()
                 + memtable_bytes
                 + self.memtable_index_bytes()
                 + self.budget.used(Use::TableMetadata)

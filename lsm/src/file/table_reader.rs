@@ -40,7 +40,7 @@ use crate::io::{
     Advice, AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, read_full,
 };
 use crate::mem::budget::{Charge, MemoryBudget, Use};
-use crate::mem::cache::{BlockCache, spares};
+use crate::mem::cache::BlockCache;
 use std::cell::RefCell;
 use std::path::Path;
 use std::sync::Arc;
@@ -466,7 +466,8 @@ impl TableReader {
             return self.with_stored(handle, |stored| self.decode(handle, stored, Vec::new()));
         }
         // Raw: the block is used where it was read.
-        let mut bytes = vec![0; handle.bytes as usize];
+        let mut bytes = self.cache.memory_for(handle.bytes as usize);
+        bytes.resize(handle.bytes as usize, 0);
         let read = read_full(&*self.file, u64::from(handle.offset), &mut bytes)
             .map_err(|error| self.io_error("read", error))?;
         if read < bytes.len() {
@@ -500,7 +501,7 @@ impl TableReader {
         let decoded = frame::open(self.context, u64::from(handle.offset), stored).and_then(
             |(kind, payload)| {
                 if memory.capacity() == 0 {
-                    memory = spares::take(stated_bytes(kind, payload));
+                    memory = self.cache.memory_for(stated_bytes(kind, payload));
                 }
                 if kind == Compression::None {
                     memory.clear();

@@ -233,8 +233,10 @@ impl TableWriter {
         self.ratio = (payload.len() as u64 * 256 / raw.len() as u64 + self.ratio * 7) / 8;
         append_frame(&mut self.output, self.spec.table_id, kind, payload)?;
         if let Some(cache) = &self.cache {
+            let mut memory = cache.memory_for(raw.len());
+            raw.clone_into(&mut memory);
             // A block of our own making parses; if not, reading it will say so.
-            if let Ok(block) = Block::parse(raw.to_vec()) {
+            if let Ok(block) = Block::parse(memory) {
                 cache.insert(self.spec.table_id, offset as u32, Arc::new(block));
             }
         }

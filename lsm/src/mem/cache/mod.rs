@@ -7,20 +7,22 @@
 //!
 //! Promises:
 //! 1. The weight of a block is the heap memory that it really takes: buffer and `Arc` rounded up as an allocator does, and
-//!    the cache's own places. So the sum stays inside the budget's capacity, and follows when that shrinks.
+//!    the cache's own places. So the sum, with the memory that is kept of dead tables (depot.rs), stays inside the budget's capacity, and follows when that shrinks.
 //! 2. A missing block is loaded once: others who want it wait for that load. A failed load inserts nothing, and one of the
 //!    waiters tries again.
 //! 3. Table ids are never used twice, so blocks of deleted tables are never found; they age out.
 //!
 //! Partitions of large indexes live in the same cache, under their own offsets. Tables with numbers from 2^32 on are not cached.
 
+mod depot;
 mod loads;
 mod sets;
-pub(crate) mod spares;
+mod spares;
 
 use super::budget::{CapacityListener, MemoryBudget};
 use crate::format::block::Block;
 use crate::format::index::Index;
+use depot::Depot;
 use loads::Loads;
 use sets::{PLACE_BYTES, Sets, Value};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,6 +50,7 @@ struct Stripe {
 pub struct BlockCache {
     sets: Sets,
     loads: Loads,
+    depot: Depot,
     capacity: AtomicU64,
     stripes: [Stripe; COUNTER_STRIPES],
 }
@@ -64,6 +67,7 @@ impl BlockCache {
         let cache = Arc::new(BlockCache {
             sets: Sets::new(budget.limit() / BLOCK_BYTES_TYPICAL, weigh),
             loads: Loads::default(),
+            depot: Depot::default(),
             capacity: AtomicU64::new(budget.cache_capacity()),
             stripes: Default::default(),
         });
@@ -120,7 +124,19 @@ impl BlockCache {
     fn keep(&self, table_id: u64, offset: u32, value: Value) {
         if let Some(key) = key_of(table_id, offset) {
             self.sets.insert(key, value, self.capacity());
+            self.trim_depot();
         }
+    }
+
+    /// The depot may have what the blocks leave of the capacity.
+    fn trim_depot(&self) {
+        self.depot.trim(self.capacity().saturating_sub(self.used_bytes()));
+    }
+
+    /// Memory for a block of so many bytes, where possible that of one which has left the cache. What is in it means nothing. None for a large block.
+    #[inline]
+    pub(crate) fn memory_for(&self, length: usize) -> Vec<u8> {
+        spares::take(length, || self.depot.take())
     }
 
     /// Evicts for so many blocks that this thread is about to keep, a sixteenth of the cache at most: work for the time in which the device reads them.
@@ -134,8 +150,9 @@ impl BlockCache {
 
     /// Forgets a block (or a partition).
     pub fn remove(&self, table_id: u64, offset: u32) {
-        if let Some(key) = key_of(table_id, offset) {
-            self.sets.remove(key);
+        let removed = key_of(table_id, offset).and_then(|key| self.sets.remove(key));
+        if let Some(Value::Block(block)) = removed {
+            self.depot.keep(block);
         }
     }
 
@@ -224,6 +241,11 @@ impl BlockCache {
         self.sets.used()
     }
 
+    /// Heap bytes that blocks of dead tables have left for the next ones.
+    pub fn depot_bytes(&self) -> u64 {
+        self.depot.bytes()
+    }
+
     /// Most bytes that it may keep now.
     pub fn capacity(&self) -> u64 {
         self.capacity.load(Ordering::Relaxed)
@@ -243,6 +265,7 @@ impl CapacityListener for BlockCache {
     fn capacity_changed(&self, bytes: u64) {
         self.capacity.store(bytes, Ordering::Relaxed);
         self.sets.shrink(bytes, usize::MAX);
+        self.trim_depot();
     }
 }
 
@@ -301,6 +324,33 @@ mod tests {
         assert!(cache.used_bytes() <= 1 << 20, "{cache:?}");
         drop(charge);
         assert!(cache.capacity() >= 4 << 20);
+    }
+
+    #[test]
+    fn the_memory_of_a_dead_table_serves_another_thread_and_counts_against_the_capacity() {
+        let budget = MemoryBudget::new(1 << 20);
+        let cache = BlockCache::new(Arc::clone(&budget));
+        let fill = |table, value_bytes, count| {
+            for offset in 0..count {
+                cache.insert(table, offset, block(value_bytes));
+                assert!(cache.used_bytes() + cache.depot.bytes() <= cache.capacity());
+            }
+        };
+        let bury = |table| (0..200).for_each(|offset| cache.remove(table, offset));
+        fill(1, 4000, 200);
+        let (read, length) = (cache.get(1, 199).expect("fits"), block(4000).byte_length());
+        bury(1);
+        assert_eq!(cache.depot.bytes(), 199 * allocated(length) as u64, "but the one that is read");
+        let taken = std::thread::scope(|scope| scope.spawn(|| cache.memory_for(length)).join());
+        assert_eq!(taken.expect("ends").len(), read.byte_length(), "not new memory");
+        // Blocks that are too large for it push it out.
+        fill(2, 100_000, 20);
+        assert!(cache.depot.bytes() < 200_000);
+        bury(2);
+        fill(3, 4000, 150);
+        bury(3);
+        let _charge = budget.charge(Use::Memtables, 900 << 10);
+        assert!((1..=cache.capacity()).contains(&cache.depot.bytes()));
     }
 
     #[test]

@@ -283,11 +283,11 @@ impl Sets {
         self.used.fetch_sub(freed, Ordering::Relaxed);
     }
 
-    /// Forgets a key.
-    pub(super) fn remove(&self, key: u64) {
+    /// Forgets a key, and gives what it had.
+    pub(super) fn remove(&self, key: u64) -> Option<Value> {
         let (first, second) = self.homes(key);
         if !self.contains(key) {
-            return;
+            return None;
         }
         let _locks = self.lock_both(first, second);
         for set in [first, second].map(|set| &self.sets[set]) {
@@ -295,11 +295,13 @@ impl Sets {
                 match set.clear(way, set.words[way].load(Ordering::Relaxed)) {
                     Some(value) => {
                         self.used.fetch_sub((self.weigh)(&value), Ordering::Relaxed);
+                        return Some(value);
                     }
                     None => crate::base::sync::thread::yield_now(),
                 }
             }
         }
+        None
     }
 
     /// Lets values go until the sum of the weights is at most `capacity`, or the hand has passed so many sets.

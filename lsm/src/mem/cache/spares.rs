@@ -21,10 +21,14 @@ thread_local! {
     static SPARES: RefCell<VecDeque<Vec<u8>>> = const { RefCell::new(VecDeque::new()) };
 }
 
+/// The memory of a block that is not large, and that nobody reads any more.
+pub(super) fn memory_of(block: Arc<Block>) -> Option<Vec<u8>> {
+    Arc::into_inner(block).map(Block::into_bytes).filter(|memory| memory.capacity() <= BYTES_MAX)
+}
+
 /// Keeps the memory of a block, unless somebody still reads it.
 pub(super) fn keep(block: Arc<Block>) {
-    let memory = Arc::into_inner(block).map(Block::into_bytes);
-    let Some(memory) = memory.filter(|memory| memory.capacity() <= BYTES_MAX) else { return };
+    let Some(memory) = memory_of(block) else { return };
     // A thread that is ending reads no more.
     let _ending = SPARES.try_with(|spares| {
         let mut spares = spares.borrow_mut();
@@ -41,7 +45,8 @@ pub(super) fn prefetch(count: usize) {
 }
 
 /// Memory for a block of so many bytes, and at most a sixteenth more than that needs. What is in it means nothing. None for a large one.
-pub(crate) fn take(length: usize) -> Vec<u8> {
+/// `elsewhere` is asked where the thread has no spare.
+pub(super) fn take(length: usize, elsewhere: impl FnOnce() -> Option<Vec<u8>>) -> Vec<u8> {
     if length > BYTES_MAX {
         return Vec::new();
     }
@@ -53,7 +58,8 @@ pub(crate) fn take(length: usize) -> Vec<u8> {
         spares.pop_front()
     });
     let fits = |spare: &Vec<u8>| (length..=capacity + capacity / 16).contains(&spare.capacity());
-    spare.ok().flatten().filter(fits).unwrap_or_else(|| Vec::with_capacity(capacity))
+    let spare = spare.ok().flatten().or_else(elsewhere);
+    spare.filter(fits).unwrap_or_else(|| Vec::with_capacity(capacity))
 }
 
 #[cfg(test)]
@@ -63,6 +69,7 @@ mod tests {
     #[test]
     fn a_small_block_does_not_get_the_memory_of_a_large_one() {
         // Guards: a cache that weighs blocks by their memory holds ever fewer of them.
+        let take = |length| take(length, || None);
         SPARES.set([(); 4].map(|()| vec![7; 4096]).into());
         assert_eq!(take(4000)[..], [7; 4096]);
         assert_eq!(take(1000).capacity(), 1024);
