@@ -100,8 +100,8 @@ pub fn compact(
 
 /// L0 tables each by themselves, newest first; the tables of a sorted level one after the other.
 fn sources(plan: &Plan, is_direct: bool) -> Result<Vec<Source>> {
-    let level0 = plan.inputs.iter().filter(|(level, _)| *level == 0).count();
-    let read_ahead = ReadAhead::Full { chunk_bytes: chunk_bytes(level0 as u64 + 1, is_direct) };
+    let count = plan.inputs.chunk_by(|one, next| one.0 > 0 && one.0 == next.0).count().max(1);
+    let read_ahead = ReadAhead::Full { chunk_bytes: chunk_bytes(count as u64, is_direct) };
     let options = TableCursorOptions { fill_cache: false, read_ahead };
     let mut sources = Vec::new();
     for level in 0..LEVEL_COUNT {

@@ -6,7 +6,7 @@
 //!
 //! Promises:
 //! 1. All inputs are free, and they are closed under overlap: every L0 table older than a chosen one that meets it, and
-//!    every output-level table that meets the chosen range, is chosen too. So a newer version never sinks below an older one.
+//!    every table down to the output level that meets the range chosen above it, is chosen too. So a newer version never sinks below an older one.
 //! 2. A score of 1 or more means work; the plan with the highest score comes first.
 
 use crate::base::key::{KeyspaceId, SequenceNumber};
@@ -271,6 +271,10 @@ pub fn pick(
         if let Some((output_level, inputs)) = inputs {
             let is_move = can_move(shape, level, output_level, &inputs, options);
             let action = if is_move { Action::Move } else { Action::Merge };
+            let (output_level, inputs) = match level == 0 && !is_move {
+                true => deepen(shape, output_level, &inputs).unwrap_or((output_level, inputs)),
+                false => (output_level, inputs),
+            };
             return Some((scores[level], plan(output_level, inputs, action)));
         }
     }
@@ -307,6 +311,20 @@ fn pick_level0(shape: &Shape, base_level: usize) -> Option<(usize, Inputs)> {
         .unwrap_or(base_level);
     let inputs = upper.iter().map(|table| (0, Arc::clone(table))).collect();
     with_lower(shape, output_level, smallest, largest, inputs)
+}
+
+/// Takes the level below the output along if it holds something of the range, but no more bytes than the inputs: the job grows to twice its size at most, and
+/// what it writes need not be written again to sink (as Pebble's multilevel compactions).
+fn deepen(shape: &Shape, output_level: usize, inputs: &Inputs) -> Option<(usize, Inputs)> {
+    let (smallest, largest) = range_of(inputs.iter().map(|(_, table)| table))?;
+    let next = Some(output_level + 1).filter(|&next| next < LEVEL_COUNT)?;
+    let (_, deeper) = with_lower(shape, next, smallest, largest, inputs.clone())?;
+    let bytes = bytes_of(inputs);
+    (bytes + 1..=2 * bytes).contains(&bytes_of(&deeper)).then_some((next, deeper))
+}
+
+fn bytes_of(inputs: &Inputs) -> u64 {
+    inputs.iter().map(|(_, table)| table.info().file_bytes).sum()
 }
 
 /// The table of a sorted level whose merge costs least per byte, tombstone-dense ones first.
@@ -362,8 +380,7 @@ fn can_move(
         return false;
     }
     // What a flush leaves is as large as a memtable. Small ones are joined: each is a file that readers keep open.
-    let bytes: u64 = inputs.iter().map(|(_, table)| table.info().file_bytes).sum();
-    let mean = bytes / inputs.len().max(1) as u64;
+    let mean = bytes_of(inputs) / inputs.len().max(1) as u64;
     if level == 0 && !(options.table_bytes / 4..=options.table_bytes).contains(&mean) {
         return false;
     }
@@ -463,4 +480,43 @@ fn range_of<'a>(tables: impl Iterator<Item = &'a Arc<Table>>) -> Option<(&'a [u8
     tables
         .map(|table| (&table.info().smallest[..], &table.info().largest[..]))
         .reduce(|all, one| (all.0.min(one.0), all.1.max(one.1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::job::place::tests::shape_of;
+
+    /// Output level and numbers of the inputs, where two tables of L0 from "d" to "m" lie above these.
+    fn picked(below: &[(usize, u64, &[u8], &[u8])], busy: u64) -> (usize, Vec<u64>) {
+        let level0: [(usize, u64, &[u8], &[u8]); 2] = [(0, 101, b"d", b"m"), (0, 102, b"d", b"m")];
+        let shape = Arc::new(shape_of(&[&level0, below].concat()));
+        let tables = shape.levels().iter().flat_map(|level| level.tables());
+        tables.filter(|it| it.number().0 == busy).for_each(|it| assert!(it.try_reserve()));
+        let options = KeyspaceOptions { level0_tables: 1, ..KeyspaceOptions::default() };
+        let now = Circumstances { oldest: 0, is_scanned: false, is_read: true, is_quiet: false };
+        let (_, plan) = pick(KeyspaceId(0), &shape, &options, now).unwrap();
+        let mut numbers: Vec<u64> = plan.inputs.iter().map(|(_, it)| it.number().0).collect();
+        numbers.sort_unstable();
+        (plan.output_level, numbers)
+    }
+
+    #[test]
+    fn level0_takes_a_small_next_level_along_with_all_that_the_level_between_meets() {
+        // Guards: the output overlaps nothing that stays in its level. Table 2 is met by table 1 only.
+        let below: [(usize, u64, &[u8], &[u8]); 4] =
+            [(5, 1, b"b", b"e"), (6, 2, b"a", b"c"), (6, 3, b"f", b"g"), (6, 4, b"x", b"z")];
+        assert_eq!(picked(&below, 0), (6, vec![1, 2, 3, 101, 102]));
+        assert_eq!(picked(&below, 2), (5, vec![1, 101, 102]), "another job has one of them");
+    }
+
+    #[test]
+    fn level0_leaves_a_next_level_alone_that_is_larger_or_holds_nothing_of_its_keys() {
+        let keys: [&[u8]; 4] = [b"e", b"f", b"g", b"h"];
+        let mut below: Vec<_> = keys.iter().zip(2..).map(|(key, id)| (6, id, *key, *key)).collect();
+        below.push((5, 1, b"b", b"e"));
+        assert_eq!(picked(&below, 0), (5, vec![1, 101, 102]));
+        let apart: [(usize, u64, &[u8], &[u8]); 2] = [(5, 1, b"b", b"e"), (6, 2, b"x", b"z")];
+        assert_eq!(picked(&apart, 0), (5, vec![1, 101, 102]));
+    }
 }

@@ -41,7 +41,7 @@ fn meets_work(shape: &Shape, smallest: &[u8], largest: &[u8]) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::format::table_info::TableInfo;
     use crate::io::sim::SimDisk;
@@ -51,7 +51,8 @@ mod tests {
     use std::path::Path;
     use std::sync::Arc;
 
-    fn shape_of(tables: &[(usize, u64, &[u8], &[u8])]) -> Shape {
+    /// Tables of 1 MiB, by level, number, smallest and largest key.
+    pub(in crate::job) fn shape_of(tables: &[(usize, u64, &[u8], &[u8])]) -> Shape {
         let budget = MemoryBudget::new(4 << 20);
         let context = Arc::new(TableContext {
             disk: Arc::new(SimDisk::new(1)),
