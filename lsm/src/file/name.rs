@@ -5,7 +5,7 @@
 //! CURRENT           names the manifest in force
 //! MANIFEST-000001   log of version edits
 //! 000012.sst        table with file number 12
-//! 000003.wal        WAL segment, slot 3 (recycled in place)
+//! 000003.wal        WAL segment, slot 3 (recycled in place where writes are synced)
 //! 000120.chg        change file that begins with sequence number 120
 //! RING              the newest WAL bytes, mapped shared
 //! BALLAST           reserve that is given up when the disk is full

@@ -11,7 +11,7 @@
 //! and a mapped segment file pays a page fault for each page.
 //!
 //! They go past the page cache once somebody has asked for a sync. Until then they go through it: whoever is content with surviving the process
-//! need not wait while the device is busy with a flush of its own cache, and a segment that is used again soon never reaches the device at all. Overwriting at full speed
+//! need not wait while the device is busy with a flush of its own cache, and a segment that is released soon never reaches the device at all. Overwriting at full speed
 //! for 30 s, that took the longest put from 61 and 101 ms to 26 and 30, and brought a quarter more of them (2 cores of an EPYC).
 //! The bytes are drawn in [`format::log`](crate::format::log).
 //!
@@ -96,7 +96,7 @@ pub struct WalOptions {
     pub ring_bytes: u64,
     /// Log bytes of a segment file, a multiple of 32 KiB.
     pub segment_bytes: u64,
-    /// Free segment files that are kept for reuse.
+    /// Free segment files that are kept for reuse, once somebody has asked for a sync.
     pub spare_slots: usize,
     /// For the bounded wait of group sync.
     pub clock: Arc<dyn Clock>,

@@ -103,7 +103,7 @@ fn a_record_of_many_segments_comes_back() {
 }
 
 #[test]
-fn released_segments_are_reused_and_few_are_kept() {
+fn released_segments_are_reused_by_syncs_only_and_few_are_kept() {
     let sim = SimDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(sim);
     let directory = Path::new("db");
@@ -118,9 +118,14 @@ fn released_segments_are_reused_and_few_are_kept() {
             wal.append(round, 1, &[&[7; 10_000]]).unwrap();
         }
         let start = wal.rotate().unwrap();
+        let is_synced = round >= 10;
+        if is_synced {
+            wal.sync(start).unwrap();
+        }
         wal.drain().unwrap();
         wal.release(start);
-        assert!(files() <= 3, "{} files in round {round}", files());
+        let kept = if is_synced { 1..=3 } else { 0..=0 };
+        assert!(kept.contains(&files()), "{} files in round {round}", files());
     }
     assert_eq!(wal.rotate().unwrap(), wal.rotate().unwrap(), "an empty segment is not rotated");
     assert_eq!(wal.stats().segments, 1);

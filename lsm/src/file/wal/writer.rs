@@ -104,7 +104,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Recycles the segments that lie wholly below `before`. Call it when the manifest says durably that the log starts at
+    /// Frees the segments that lie wholly below `before`. Call it when the manifest says durably that the log starts at
     /// `before`. From any thread.
     pub fn release(&self, before: Lsn) {
         self.reclaim(before);
@@ -259,7 +259,8 @@ impl Wal {
         Slot::reuse(&*self.disk, &self.directory, slot.number, direct).unwrap_or(slot)
     }
 
-    /// Frees the segments below `before` and all earlier such points, as far as they are drained.
+    /// Frees the segments below `before` and all earlier such points, as far as they are drained. Only syncs gain by a file that is used again. Without them it is
+    /// removed, and its dirty pages with it: the next writeback of the system would send them to the device in one burst, for nothing.
     fn reclaim(&self, before: Lsn) {
         let mut surplus = Vec::new();
         {
@@ -268,8 +269,10 @@ impl Wal {
             writer.release_before = writer.release_before.max(before);
             let drained = self.drained.0.load(Ordering::Relaxed);
             let first = self.layout.release(writer.release_before.min(drained));
+            let is_synced = self.sync_seen.load(Ordering::Relaxed);
+            let freed = if is_synced { &mut writer.spares } else { &mut surplus };
             while writer.segments.front().is_some_and(|segment| segment.ordinal < first) {
-                writer.spares.extend(writer.segments.pop_front().map(|segment| segment.slot));
+                freed.extend(writer.segments.pop_front().map(|segment| segment.slot));
             }
             while writer.spares.len() > self.options.spare_slots {
                 surplus.extend(writer.spares.pop());
