@@ -5,7 +5,7 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
-use crate::base::options::Options;
+use crate::base::options::{FilterPolicy, Options};
 use crate::base::sync::Mutex;
 
 use crate::db::change_log::ChangeLog;
@@ -111,13 +111,15 @@ impl Engine {
         for keyspace in versions.keyspaces() {
             let options = &keyspace.record.options;
             // Those that are being merged are on their way out: when readers come, they are all that L0 has gathered.
-            let waiting = keyspace.shape.level(0).tables().iter().filter(|table| !table.is_busy());
-            let count = waiting.count() as u64;
+            let level0 = keyspace.shape.level(0).tables();
+            let count = level0.iter().filter(|table| !table.is_busy()).count() as u64;
             let fill = count as f64 / f64::from(options.level0_tables);
             if fill > worst {
                 worst = fill;
                 backlog.level0_tables = count;
                 backlog.level0_trigger = u64::from(options.level0_tables);
+                let is_unfiltered = options.filter == FilterPolicy::None;
+                backlog.unfiltered_merging = is_unfiltered.then(|| level0.len() as u64 - count);
             }
             backlog.debt_bytes += pick::debt(&keyspace.shape, options);
             backlog.debt_soft_bytes =

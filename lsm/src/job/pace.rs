@@ -5,7 +5,8 @@
 //! falling from full speed to a stop. There is no hard stop here: the only one is memory (no memtable free).
 //!
 //! Two things move the price beside that. While readers are about, the soft limit of L0 is nearer, for each of its tables costs every read
-//! a filter and its merging takes the readers' cores. And with the last memtable in use, a byte costs what it takes to flush
+//! a filter and its merging takes the readers' cores. Without filters it costs every read a block until it is gone, so there the limit is nearer still, and tables
+//! that are being merged count. And with the last memtable in use, a byte costs what it takes to flush
 //! one: writers who go on at full speed would fill it and then stand still until the flush is done. A flush can take longer than the last one did, so from the last eighth on that price grows fourfold whenever
 //! half of what is left there is used up: each half lasts twice as long as the one before, until every write sleeps. Fifty puts that take two milliseconds more are better than one that takes a hundred.
 //!
@@ -32,6 +33,8 @@ pub struct Backlog {
     pub level0_tables: u64,
     /// Its trigger.
     pub level0_trigger: u64,
+    /// If it has no filters: its L0 tables that are being merged, which are not among the others.
+    pub unfiltered_merging: Option<u64>,
     /// Bytes that compaction has to move.
     pub debt_bytes: u64,
     /// Bytes of debt that are normal for the memtable and level sizes.
@@ -44,8 +47,13 @@ pub struct Backlog {
 pub fn nanos_per_byte(backlog: &Backlog) -> f64 {
     let into = |value: f64, soft: f64, hard: f64| ((value - soft) / (hard - soft)).clamp(0.0, 1.0);
     let trigger = backlog.level0_trigger.max(1) as f64;
-    let (soft, hard) = if backlog.readers_about { (1.5, 6.0) } else { (12.0, 36.0) };
-    let tables = into(backlog.level0_tables as f64, trigger * soft, trigger * hard);
+    let (soft, hard, merging) = match (backlog.readers_about, backlog.unfiltered_merging) {
+        (false, _) => (12.0, 36.0, 0.0),
+        (true, None) => (1.5, 6.0, 0.0),
+        // Only some of them: when readers come, they may be all that L0 has gathered.
+        (true, Some(merging)) => (1.0, 5.0, (merging as f64).min(1.5 * trigger)),
+    };
+    let tables = into(backlog.level0_tables as f64 + merging, trigger * soft, trigger * hard);
     let soft = backlog.debt_soft_bytes.max(1) as f64;
     let debt = into(backlog.debt_bytes as f64, soft, soft * 8.0);
     let pressure = tables.max(debt);
@@ -226,6 +234,18 @@ mod tests {
         };
         assert_eq!(nanos_per_byte(&quiet), 0.0);
         assert!(nanos_per_byte(&Backlog { readers_about: true, ..quiet }) > 0.0);
+    }
+
+    #[test]
+    fn tables_without_filters_count_until_they_are_gone_but_stop_nobody() {
+        let price = |readers_about, unfiltered_merging| {
+            let (level0_tables, level0_trigger) = (2, 4);
+            let quiet = Backlog { level0_tables, level0_trigger, ..Backlog::default() };
+            nanos_per_byte(&Backlog { readers_about, unfiltered_merging, ..quiet })
+        };
+        assert_eq!([price(true, None), price(true, Some(0)), price(false, Some(100))], [0.0; 3]);
+        assert!(price(true, Some(4)) > 0.0);
+        assert!(price(true, Some(100)) < NANOS_PER_BYTE_MAX / 10.0);
     }
 
     #[test]
