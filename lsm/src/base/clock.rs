@@ -19,6 +19,10 @@ pub trait Clock: Send + Sync + Debug {
     fn thread_cpu(&self) -> Duration {
         Duration::ZERO
     }
+    /// CPU time that all threads of the process have used; background work rests by it. Zero on a clock that is not the machine's.
+    fn process_cpu(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// The machine's monotonic clock.
@@ -57,14 +61,23 @@ impl Clock for SystemClock {
     }
 
     fn thread_cpu(&self) -> Duration {
-        let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-        // SAFETY: the call writes into the timespec and nowhere else.
-        let failed = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) } != 0;
-        if failed {
-            return Duration::ZERO;
-        }
-        Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
+        cpu_time(libc::CLOCK_THREAD_CPUTIME_ID)
     }
+
+    fn process_cpu(&self) -> Duration {
+        cpu_time(libc::CLOCK_PROCESS_CPUTIME_ID)
+    }
+}
+
+/// What one of the system's CPU clocks says; zero where it is refused.
+fn cpu_time(clock: libc::clockid_t) -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call writes into the timespec and nowhere else.
+    let failed = unsafe { libc::clock_gettime(clock, &mut time) } != 0;
+    if failed {
+        return Duration::ZERO;
+    }
+    Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
 }
 
 /// A clock that moves only when told: each `now` adds one microsecond, each `sleep` its duration.

@@ -106,7 +106,8 @@ pub struct Options {
     pub create_if_missing: bool,
     /// Fail if a database is there already. Default false.
     pub error_if_exists: bool,
-    /// Background flush and compaction threads. `None` derives the number of cores, between 2 and 16.
+    /// Background flush and compaction threads. `None` derives the number of cores, between 2 and 16. They run at low priority, and rest while the process uses more than four fifths of
+    /// its cores: a container that uses up its CPU quota is stopped as a whole.
     pub background_jobs: Option<usize>,
     /// Body of the I/O door for real files. Default [`IoChoice::Auto`].
     pub io: IoChoice,

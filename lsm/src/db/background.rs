@@ -55,10 +55,14 @@ const BURIAL_INTERVAL: Duration = Duration::from_secs(10);
 /// Whoever waits for background work is woken when it is done or failed, and looks again after this time as a precaution.
 pub(crate) const LOOK_AGAIN: Duration = Duration::from_secs(3);
 
+/// Cores that the process may use, by its affinity and the quota of its container.
+pub(crate) fn core_count() -> usize {
+    std::thread::available_parallelism().map_or(2, usize::from)
+}
+
 /// Flush and compaction threads, given or derived.
 pub(crate) fn job_count(options: &Options) -> usize {
-    let cores = || std::thread::available_parallelism().map_or(2, usize::from);
-    options.background_jobs.unwrap_or_else(|| cores().clamp(2, 16))
+    options.background_jobs.unwrap_or_else(|| core_count().clamp(2, 16))
 }
 
 /// A thread that panics poisons the database: what it was at will never be done, and nobody may wait for it.

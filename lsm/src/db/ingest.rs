@@ -324,6 +324,7 @@ impl Engine {
             if let Some(error) = &state.flush_error {
                 return Err(error.clone());
             }
+            let _hurry = self.jobs.headroom.hurry();
             self.schedule.done.wait_for(&mut state, LOOK_AGAIN);
         }
     }

@@ -64,6 +64,7 @@ impl Engine {
             }
             return Ok(());
         }
+        let _hurry = self.jobs.headroom.hurry();
         let mut state = self.schedule.state.lock();
         while !flushed(&state) {
             if state.closing {

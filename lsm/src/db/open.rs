@@ -22,7 +22,7 @@ use crate::base::options::{IoChoice, MEMTABLE_COUNT_MAX, Options, WRITE_BUFFER_B
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use crate::db::background::job_count;
+use crate::db::background::{core_count, job_count};
 use crate::db::change_log::{Buffer, ChangeLog, look_at_files};
 use crate::db::engine::{Commit, Engine};
 use crate::db::environment::{Background, Environment};
@@ -45,6 +45,7 @@ use crate::format::log::LSN_MAX;
 use crate::io::sim::SimDisk;
 use crate::io::{Disk, Lock};
 use crate::job::counters::Counters;
+use crate::job::headroom::Headroom;
 use crate::job::output::{JobContext, remove_all};
 use crate::job::pace::Pacer;
 use crate::job::pool::Pool;
@@ -132,6 +133,7 @@ pub(crate) fn open(
         direct: options.direct_io,
         cache: Arc::clone(&tables.cache),
         readers: Readers::default(),
+        headroom: Headroom::new(Arc::clone(&environment.clock), core_count()),
         next_file: AtomicU64::new(versions.next_file().max(highest + 1)),
         closing: AtomicBool::new(false),
     };

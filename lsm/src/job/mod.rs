@@ -4,6 +4,7 @@ pub mod compact;
 pub mod counters;
 pub mod filtering;
 pub mod flush;
+pub mod headroom;
 pub mod operands;
 pub mod output;
 pub mod pace;

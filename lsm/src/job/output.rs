@@ -9,6 +9,7 @@ use crate::file::name;
 use crate::file::table_writer::{TableSpec, TableWriter};
 use crate::format::table_info::TableInfo;
 use crate::io::Disk;
+use crate::job::headroom::Headroom;
 use crate::job::readers::Readers;
 use crate::mem::cache::BlockCache;
 use std::path::{Path, PathBuf};
@@ -27,6 +28,8 @@ pub struct JobContext {
     pub cache: Arc<BlockCache>,
     /// Whether anybody reads at present.
     pub readers: Readers,
+    /// Keeps jobs from taking all of the CPU.
+    pub headroom: Headroom,
     /// The next free file number.
     pub next_file: AtomicU64,
     /// Set when the database closes: long jobs give up.

@@ -130,8 +130,7 @@ pub fn rewrite(
             since_pause = 0;
             context.check_open()?;
             (hooks.pause)();
-            // A caller's thread that waits for this core would else get it at a tick of the system: 1 to 4 puts of 40 M took over 6 ms, not 22 to 30.
-            std::thread::yield_now();
+            context.headroom.pause();
         }
         cursor.next()?;
     }
