@@ -41,7 +41,7 @@ struct Flags {
     #[arg(long, default_value_t = 120.0)]
     long_secs: f64,
     /// Rounds of the long overwrite
-    #[arg(long, default_value_t = 2)]
+    #[arg(long, default_value_t = 5)]
     long_rounds: usize,
     /// Keys of the cached rows
     #[arg(long, default_value_t = 5_000_000)]
@@ -61,8 +61,8 @@ struct Flags {
     /// The results for machines, written after every row
     #[arg(long, default_value = "bench/results.json")]
     json: PathBuf,
-    /// Results of a run at another time, if there are any: the report holds them beside these
-    #[arg(long, default_value = "bench/results-earlier.json")]
+    /// Directory with the results of runs at other times, if there are any: the report holds them beside these
+    #[arg(long, default_value = "bench/earlier")]
     earlier: PathBuf,
     /// The report
     #[arg(long, default_value = "bench/RESULTS.md")]
@@ -157,8 +157,8 @@ fn compare(flags: &Flags) -> Result<(), String> {
             let _not_empty = std::fs::remove_dir(&flags.dir);
         }
     }
-    let earlier = flags.earlier.exists().then(|| Document::load(&flags.earlier)).transpose()?;
-    report::markdown::write(&document, earlier.as_ref(), &flags.out, &flags.charts)?;
+    let earlier = Document::load_all(&flags.earlier)?;
+    report::markdown::write(&document, &earlier, &flags.out, &flags.charts)?;
     report::chart::write(&document, &flags.charts)?;
     println!("written: {}, {}", flags.out.display(), flags.charts.display());
     Ok(())

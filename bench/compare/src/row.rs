@@ -34,6 +34,11 @@ impl Setting {
         }
     }
 
+    /// Treering's one limit: the cache, and what memtables, log, jobs and filters take of it.
+    pub(crate) fn memory_limit(self) -> u64 {
+        self.cache_bytes() + if self == Setting::Defaults { 96 << 20 } else { 128 << 20 }
+    }
+
     /// Bits per key of the filters, if there are any.
     pub(crate) fn filter_bits(self) -> Option<u8> {
         (self != Setting::Defaults).then_some(10)

@@ -1,14 +1,17 @@
 //! Treering.
 
 use super::executor::run_many;
-use super::{BACKGROUND_JOBS, BLOCK_BYTES, Engine, Outcome, SCAN_STEP, WRITE_BUFFER_BYTES};
+use super::{BACKGROUND_JOBS, BLOCK_BYTES, Engine, Outcome, SCAN_STEP};
 use crate::data::Sink;
 use crate::row::Setting;
 use std::path::Path;
 use treering_lsm as lsm;
 
 pub(crate) const SETTINGS: &[(&str, &str)] = &[
-    ("cache", "memory_limit = cache + memtables + 64 MiB; what the rest leaves is the block cache"),
+    (
+        "cache",
+        "what memory_limit leaves (cache + 128 MiB, at the defaults + 96): a run that ends with more bytes of blocks than the others may have is refused",
+    ),
     ("memtables", "16 MiB each, at most 3"),
     ("background", "2 jobs, and a thread that drains the log"),
     ("compression", "LZ4"),
@@ -26,6 +29,7 @@ const MEMTABLE_BYTES: u64 = 16 << 20;
 pub(crate) struct Treering {
     db: lsm::Db,
     keyspace: lsm::Keyspace,
+    setting: Setting,
 }
 
 fn say(error: lsm::Error) -> String {
@@ -35,7 +39,7 @@ fn say(error: lsm::Error) -> String {
 impl Treering {
     pub(crate) fn open(path: &Path, setting: Setting) -> Outcome<Treering> {
         let mut options = lsm::Options::default();
-        options.memory_limit = setting.cache_bytes() + WRITE_BUFFER_BYTES + (64 << 20);
+        options.memory_limit = setting.memory_limit();
         options.write_buffer_bytes = Some(MEMTABLE_BYTES);
         options.background_jobs = Some(BACKGROUND_JOBS);
         options.direct_io = setting.direct();
@@ -46,7 +50,7 @@ impl Treering {
         };
         let db = lsm::Db::open(path, options).map_err(say)?;
         let keyspace = db.default_keyspace().clone();
-        Ok(Treering { db, keyspace })
+        Ok(Treering { db, keyspace, setting })
     }
 }
 
@@ -157,7 +161,15 @@ impl Engine for Treering {
     }
 
     fn close(self: Box<Self>) -> Outcome<()> {
+        // It counts an eighth on top of each block, for the allocator; the others do not.
+        let cached_bytes = self.db.stats().block_cache_bytes / 9 * 8;
         drop(self.keyspace);
-        self.db.close().map_err(say)
+        self.db.close().map_err(say)?;
+        match cached_bytes <= self.setting.cache_bytes() {
+            true => Ok(()),
+            false => Err(format!(
+                "treering: {cached_bytes} bytes of blocks are more cache than the others have; lower its memory limit"
+            )),
+        }
     }
 }

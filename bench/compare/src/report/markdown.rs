@@ -13,7 +13,7 @@ use std::path::Path;
 /// The file cannot be written.
 pub(crate) fn write(
     document: &Document,
-    earlier: Option<&Document>,
+    earlier: &[Document],
     path: &Path,
     charts: &Path,
 ) -> Result<(), String> {
@@ -22,14 +22,15 @@ pub(crate) fn write(
     super::write(path, &text(document, earlier, &charts))
 }
 
-fn text(document: &Document, earlier: Option<&Document>, charts: &str) -> String {
+fn text(document: &Document, earlier: &[Document], charts: &str) -> String {
     let mut out = String::new();
     let rows = rows_of(document);
     head(&mut out, document, &rows, charts);
     throughput(&mut out, document, &rows);
-    tail(&mut out, document, &rows);
-    if let Some(earlier) = earlier {
+    tail(&mut out, document, &rows, "##");
+    for earlier in earlier {
         both_runs(&mut out, document, earlier, &rows);
+        tail(&mut out, earlier, &rows, "###");
     }
     latencies(&mut out, document, &rows);
     costs(&mut out, document, &rows);
@@ -78,6 +79,7 @@ fn head(out: &mut String, document: &Document, rows: &[Row], charts: &str) {
         true => say!(out, "No peer is faster in any row.\n"),
         false => say!(out, "Where a peer is faster: {}.\n", behind.join(", ")),
     }
+    memory(out, document, rows);
     say!(
         out,
         "This is the engine alone; the server, also beside etcd and Redis, is in `bench/CLUSTER.md`.\n"
@@ -86,6 +88,27 @@ fn head(out: &mut String, document: &Document, rows: &[Row], charts: &str) {
     if !document.rounds_of("overwrite_long", "treering").is_empty() {
         say!(out, "![Latency of puts at full speed]({charts}/latency.svg)\n");
     }
+}
+
+/// The rows in which Treering's peak memory is above its limit, and above RocksDB's.
+fn memory(out: &mut String, document: &Document, rows: &[Row]) {
+    let mib =
+        |row: &Row, engine| document.spread(row.name, engine, |m| m.rss_bytes as f64 / 1048576.0);
+    let list = |pair: &dyn Fn(&Row) -> Option<(f64, f64)>| {
+        let above = rows.iter().filter_map(|row| {
+            let (ours, bound) = pair(row)?;
+            (ours > bound).then(|| format!("{} ({ours:.0} against {bound:.0} MiB)", row.name))
+        });
+        let above: Vec<String> = above.collect();
+        if above.is_empty() { "no row".to_owned() } else { above.join(", ") }
+    };
+    let limit = |row: &Row| (row.setting.memory_limit() >> 20) as f64;
+    say!(
+        out,
+        "Peak memory of the process is above Treering's limit, in its worst round, in {}. By the medians it is above RocksDB's in {}.\n",
+        list(&|row| Some((mib(row, "treering")?.most, limit(row)))),
+        list(&|row| Some((mib(row, "treering")?.median, mib(row, "rocksdb")?.median)))
+    );
 }
 
 fn cell(spread: Option<Spread>) -> String {
@@ -154,10 +177,10 @@ fn throughput(out: &mut String, document: &Document, rows: &[Row]) {
     );
 }
 
-fn tail(out: &mut String, document: &Document, rows: &[Row]) {
+fn tail(out: &mut String, document: &Document, rows: &[Row], heading: &str) {
     let Some(row) = rows.iter().find(|row| row.target == Target::Tail) else { return };
     let Some(figures) = document.tail(row.name) else { return };
-    say!(out, "## Overwriting at full speed\n");
+    say!(out, "{heading} Overwriting at full speed\n");
     let secs = document.spread(row.name, "treering", |m| m.secs).map_or(0.0, |secs| secs.median);
     say!(
         out,
@@ -171,10 +194,14 @@ fn tail(out: &mut String, document: &Document, rows: &[Row]) {
         let is_latency = matches!(what, "p99.9" | "longest put");
         let target = if is_latency { "a third" } else { "no higher" };
         let reached = if reached { "yes" } else { "**no**" };
+        let cell =
+            |it: Spread| format!("{:.2} {unit} ({:.2} to {:.2})", it.median, it.least, it.most);
+        let ratio = ours.median / peer.median;
         say!(
             out,
-            "| {what} | {ours:.2} {unit} | {peer:.2} {unit} | {:.2} | {target} | {reached} |",
-            ours / peer
+            "| {what} | {} | {} | {ratio:.2} | {target} | {reached} |",
+            cell(ours),
+            cell(peer)
         );
     }
     say!(out, "");
@@ -328,13 +355,14 @@ mod tests {
 
     #[test]
     fn the_report_shows_medians_ratios_and_failures() {
-        let text = text(&canned(), Some(&canned()), "charts");
+        let text = text(&canned(), &[canned()], "charts");
         assert!(text.contains(
             "| fillrandom | 2.00 K (1.00 K to 3.00 K) | 200 (100 to 300) | - | 10.00x | - | at least 2.5x | yes |"
         ), "{text}");
-        assert!(text.contains("| p99.9 | 1.00 us | 1.00 us | 1.00 | a third | **no** |"), "{text}");
+        assert!(text.contains("| p99.9 | 1.00 us (1.00 to 1.00) | 1.00 us (1.00 to 1.00) | 1.00 | a third | **no** |"), "{text}");
         assert!(text.contains("| fillrandom | 10.00x | 10.00x | at least 2.5x | yes |"), "{text}");
         assert!(text.contains("- fillrandom, fjall: it \\| fell over"));
+        assert!(text.contains("it is above RocksDB's in no row."));
         assert!(text.contains("**1 of 2 targets reached.**"));
     }
 }

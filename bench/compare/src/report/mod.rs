@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 /// A figure of the long overwrite: what, whether it is reached, ours, RocksDB's, unit.
-type TailFigure = (&'static str, bool, f64, f64, &'static str);
+type TailFigure = (&'static str, bool, Spread, Spread, &'static str);
 
 /// Everything that was measured, and where.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -33,6 +33,20 @@ impl Document {
     pub(crate) fn load(path: &Path) -> Result<Document, String> {
         let text = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
         serde_json::from_str(&text).map_err(|e| format!("{}: {e}", path.display()))
+    }
+
+    /// The documents of a directory, by their names; none if it is not there.
+    pub(crate) fn load_all(directory: &Path) -> Result<Vec<Document>, String> {
+        if !directory.exists() {
+            return Ok(Vec::new());
+        }
+        let paths = std::fs::read_dir(directory).and_then(|entries| {
+            entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>, _>>()
+        });
+        let mut paths = paths.map_err(|e| format!("{}: {e}", directory.display()))?;
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "json"));
+        paths.sort();
+        paths.iter().map(|path| Document::load(path)).collect()
     }
 
     pub(crate) fn save(&self, path: &Path) -> Result<(), String> {
@@ -138,7 +152,7 @@ impl Document {
                 let tail = self.tail(row.name)?;
                 let text = tail.iter().map(|(what, good, ours, peer, unit)| {
                     let mark = if *good { "" } else { " (not reached)" };
-                    format!("{what} {ours:.2} against {peer:.2} {unit}{mark}")
+                    format!("{what} {:.2} against {:.2} {unit}{mark}", ours.median, peer.median)
                 });
                 let text: Vec<String> = text.collect();
                 Some((tail.iter().all(|(_, good, ..)| *good), text.join("; ")))
@@ -157,9 +171,9 @@ impl Document {
             ("peak RSS", 1.0, |m| m.rss_bytes as f64 / 1048576.0, "MiB"),
         ];
         let one = |&(what, share, figure, unit): &(&'static str, f64, Figure, &'static str)| {
-            let ours = self.spread(row, "treering", figure)?.median;
-            let peer = self.spread(row, "rocksdb", figure)?.median;
-            Some((what, ours <= peer * share, ours, peer, unit))
+            let ours = self.spread(row, "treering", figure)?;
+            let peer = self.spread(row, "rocksdb", figure)?;
+            Some((what, ours.median <= peer.median * share, ours, peer, unit))
         };
         figures.iter().map(one).collect()
     }
