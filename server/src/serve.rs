@@ -1,19 +1,17 @@
 //! Floor 9: a whole node: opens the data, finds out who it is, starts everything, and ends it in order.
 
+mod routes;
+mod threads;
+
 use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
-use crate::base::wire::peer::peer_server::PeerServer;
-use crate::base::wire::v1::admin_server::AdminServer;
 use crate::base::wire::v1::kv_server::KvServer;
-use crate::base::wire::{
-    CALL_COUNT_MAX, CONNECTION_WINDOW_BYTES, DESCRIPTORS, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX,
-};
 use crate::driver::Driver;
 use crate::meta::{Address, Change, DEFAULT_KEYSPACE, Meta, MetaState};
-use crate::net::accept::{self, Connections, Deal};
+use crate::net::accept;
 use crate::net::links::Links;
 use crate::net::tls::{Callers, Certificates};
-use crate::net::tokens::{Right, Tokens};
+use crate::net::tokens::Tokens;
 use crate::node::checkpoint;
 use crate::node::identity::{self, Identity};
 use crate::node::metrics::Metrics;
@@ -21,21 +19,16 @@ use crate::node::mover::Mover;
 use crate::node::moves::Moves;
 use crate::node::names::Names;
 use crate::node::neighbours::{Neighbours, Removed};
-use crate::service::{AdminService, KvService, PIPE_PATH, PeerService};
+use crate::service::{AdminService, KvService, PeerService};
 use crate::settings::Settings;
-use axum::http::{HeaderMap, StatusCode};
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::Handle;
+use threads::Threads;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::metadata::MetadataMap;
+use tokio::sync::{mpsc, watch};
 use tonic::server::NamedService;
-use tonic::service::Routes;
-use tonic::transport::Server;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use treering_lsm::{Db, KeyspaceOptions, Options};
@@ -139,7 +132,7 @@ pub async fn serve(
     };
     let peer =
         PeerService::new(Arc::clone(&driver), meta.clone(), identity.node, identity.cluster, life);
-    let (health, services) = services(kv, admin, peer, metrics, tokens.clone())?;
+    let (health, services) = routes::services(kv, admin, peer, metrics, tokens.clone())?;
     say_health(&health, ServingStatus::NotServing).await;
 
     let (end, ending) = watch::channel(false);
@@ -190,55 +183,6 @@ async fn say_health(health: &HealthReporter, status: ServingStatus) {
     for service in ["", KvServer::<KvService>::NAME] {
         health.set_service_status(service, status).await;
     }
-}
-
-/// What is answered to clients, and what to nodes.
-fn services(
-    kv: KvService,
-    admin: AdminService,
-    peer: PeerService,
-    metrics: Arc<Metrics>,
-    tokens: Option<Arc<Tokens>>,
-) -> Result<(HealthReporter, [Routes; 2])> {
-    let (health, health_service) = tonic_health::server::health_reporter();
-    let limit = MESSAGE_BYTES_MAX;
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(DESCRIPTORS)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
-    let built = |error: tonic_reflection::server::Error| Error::Refused(error.to_string());
-    let pipe = kv.clone().pipe_route();
-    let mut client_routes = Routes::new(
-        KvServer::new(kv).max_decoding_message_size(limit).max_encoding_message_size(limit),
-    )
-    .add_service(AdminServer::new(admin.clone()))
-    .add_service(health_service)
-    .add_service(reflection().build_v1().map_err(built)?)
-    .add_service(reflection().build_v1alpha().map_err(built)?);
-    let page = axum::routing::get(move |headers: HeaderMap| async move {
-        let headers = MetadataMap::from_headers(headers);
-        let allow = |tokens: &Arc<Tokens>| tokens.grant(&headers)?.check(Right::Read, None);
-        match tokens.as_ref().map(allow).transpose() {
-            // The engine's figures may have to wait until a manifest is written.
-            Ok(_) => {
-                let page = tokio::task::spawn_blocking(move || metrics.page()).await;
-                page.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")))
-            }
-            Err(denial) => Err((StatusCode::UNAUTHORIZED, format!("{denial}\n"))),
-        }
-    });
-    let router = std::mem::take(client_routes.axum_router_mut());
-    *client_routes.axum_router_mut() = router.route("/metrics", page).route(PIPE_PATH, pipe);
-    let peer_routes = Routes::new(
-        PeerServer::new(peer)
-            .max_decoding_message_size(2 * limit)
-            .max_encoding_message_size(2 * limit),
-    )
-    // Nodes show certificates, no tokens.
-    .add_service(AdminServer::new(AdminService { tokens: None, is_for_nodes: true, ..admin }))
-    .prepare();
-    Ok((health, [client_routes.prepare(), peer_routes]))
 }
 
 /// What becomes of the node without anybody's asking here.
@@ -446,113 +390,5 @@ async fn propose(meta: Meta, mut proposed: mpsc::Receiver<Command>) {
         if let Err(error) = meta.propose(Change::Command(command)).await {
             tracing::debug!(%error, "a step of the cluster was not taken");
         }
-    }
-}
-
-/// What a thread needs to serve.
-struct Work {
-    services: [Routes; 2],
-    certificates: Pair,
-    ending: watch::Receiver<bool>,
-    send_deals: std::sync::mpsc::Sender<(Deal, Deal)>,
-}
-
-/// The threads that serve, each with a runtime of its own. They run before there is anything to serve.
-struct Threads {
-    runtimes: Vec<Handle>,
-    waiting: Vec<oneshot::Sender<Work>>,
-    clients: Vec<Deal>,
-    peers: Vec<Deal>,
-    ended: Vec<oneshot::Receiver<()>>,
-}
-
-impl Threads {
-    fn start(count: usize) -> Result<Threads> {
-        let (runtimes, waiting, clients) = (Vec::new(), Vec::new(), Vec::new());
-        let mut threads =
-            Threads { runtimes, waiting, clients, peers: Vec::new(), ended: Vec::new() };
-        let failed =
-            |error: std::io::Error| Error::Refused(format!("no thread could be started: {error}"));
-        for number in 0..count {
-            let (wait, work) = oneshot::channel::<Work>();
-            let (ended, end) = oneshot::channel();
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(failed)?;
-            threads.runtimes.push(runtime.handle().clone());
-            let serve = move || {
-                runtime.block_on(async move {
-                    // Nothing comes if the node does not get so far.
-                    let Ok(Work { services, certificates, ending, send_deals }) = work.await else {
-                        return;
-                    };
-                    let [client_certificates, peer_certificates] = certificates;
-                    let (clients, client_connections) = accept::take(client_certificates);
-                    let (peers, peer_connections) = accept::take(peer_certificates);
-                    let _ = send_deals.send((clients, peers));
-                    let [client_routes, peer_routes] = services;
-                    tokio::join!(
-                        answer(client_routes, client_connections, ending.clone()),
-                        answer(peer_routes, peer_connections, ending),
-                    );
-                });
-                let _ = ended.send(());
-            };
-            std::thread::Builder::new()
-                .name(format!("treering-{number}"))
-                .spawn(serve)
-                .map_err(failed)?;
-            threads.waiting.push(wait);
-            threads.ended.push(end);
-        }
-        Ok(threads)
-    }
-
-    fn serve(
-        &mut self,
-        services: &[Routes; 2],
-        certificates: &Pair,
-        ending: &watch::Receiver<bool>,
-    ) -> Result<()> {
-        for wait in self.waiting.drain(..) {
-            let (send_deals, deals) = std::sync::mpsc::channel();
-            let (services, certificates) = (services.clone(), certificates.clone());
-            let _ = wait.send(Work { services, certificates, ending: ending.clone(), send_deals });
-            let (clients, peers) =
-                deals.recv().map_err(|_| Error::Refused("a thread ended at once".to_owned()))?;
-            self.clients.push(clients);
-            self.peers.push(peers);
-        }
-        Ok(())
-    }
-
-    /// Waits until the last answers are out.
-    async fn join(self) {
-        drop((self.clients, self.peers));
-        let all = async {
-            for end in self.ended {
-                let _ = end.await;
-            }
-        };
-        // Streams do not end by themselves.
-        let _ = tokio::time::timeout(Duration::from_secs(2), all).await;
-    }
-}
-
-async fn answer(routes: Routes, connections: Connections, mut ending: watch::Receiver<bool>) {
-    let connections = ReceiverStream::new(connections);
-    let end = async move {
-        let _ = ending.wait_for(|is_ending| *is_ending).await;
-    };
-    let served = Server::builder()
-        // For the page of metrics.
-        .accept_http1(true)
-        .http2_keepalive_interval(Some(Duration::from_secs(10)))
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_frame_size(FRAME_BYTES_MAX)
-        .max_concurrent_streams(CALL_COUNT_MAX)
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(connections, end);
-    if let Err(error) = served.await {
-        tracing::error!(%error, "a thread serves no more");
     }
 }

@@ -9,22 +9,24 @@ use tempfile::TempDir;
 
 /// Looks after which something will not come any more: each takes ten milliseconds and more.
 const LOOK_COUNT_MAX: u32 = 20_000;
-const PROGRAM: &str = env!("CARGO_BIN_EXE_treering");
+pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_treering");
 
 /// A port that nobody uses.
-fn free_port() -> u16 {
+pub(crate) fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
 /// A node, running or not.
 pub(crate) struct Node {
-    directory: TempDir,
+    pub(crate) directory: TempDir,
     pub(crate) client: String,
     pub(crate) peer: String,
-    flags: Vec<String>,
+    pub(crate) flags: Vec<String>,
+    /// Environment variables of the server process.
+    pub(crate) environment: Vec<(String, String)>,
     /// The network namespace that it runs in, if it has one of its own.
-    namespace: Option<String>,
-    process: Option<Child>,
+    pub(crate) namespace: Option<String>,
+    pub(crate) process: Option<Child>,
 }
 
 /// Runs the program to its end.
@@ -33,30 +35,40 @@ pub(crate) fn run(arguments: &[&str]) -> Output {
 }
 
 impl Node {
-    /// A node that serves, begun alone or with `--join`.
-    pub(crate) fn start(flags: &[&str]) -> Node {
-        let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        let directory = tempfile::tempdir().unwrap();
-        let [client, peer] = [String::new(), String::new()];
-        let mut node = Node { directory, client, peer, flags, namespace: None, process: None };
+    /// Configures a node without starting it.
+    pub(crate) fn new(flags: &[&str]) -> Node {
+        let mut node = Node {
+            directory: tempfile::tempdir().unwrap(),
+            client: String::new(),
+            peer: String::new(),
+            flags: Vec::new(),
+            environment: Vec::new(),
+            namespace: None,
+            process: None,
+        };
+        node.set_flags(flags);
         node.change_place();
+        node
+    }
+
+    /// Starts a node and waits until it serves.
+    pub(crate) fn start(flags: &[&str]) -> Node {
+        let mut node = Node::new(flags);
         node.begin();
         node
     }
 
-    /// A node on a machine of its own.
+    /// Starts a node in its own network namespace.
     pub(crate) fn start_on(machine: &Machine, flags: &[&str]) -> Node {
-        let flags = flags.iter().chain(&["--insecure"]).map(|flag| (*flag).to_owned()).collect();
-        let directory = tempfile::tempdir().unwrap();
-        let [client, peer] = [4200, 4201].map(|port| format!("{}:{port}", machine.address));
-        let namespace = Some(machine.namespace.clone());
-        let mut node = Node { directory, client, peer, flags, namespace, process: None };
+        let mut node = Node::new(&[flags, &["--insecure"]].concat());
+        [node.client, node.peer] = [4200, 4201].map(|port| format!("{}:{port}", machine.address));
+        node.namespace = Some(machine.namespace.clone());
         node.begin();
         node
     }
 
     /// The program, to be run where the node is.
-    fn program(&self) -> Command {
+    pub(crate) fn program(&self) -> Command {
         let Some(namespace) = &self.namespace else { return Command::new(PROGRAM) };
         let mut command = Command::new("ip");
         command.args(["netns", "exec", namespace, PROGRAM]);
@@ -74,13 +86,17 @@ impl Node {
         self.directory.path()
     }
 
-    fn command(&self) -> Command {
+    pub(crate) fn command(&self) -> Command {
         let mut command = self.program();
         command.arg("serve").arg("--data").arg(self.directory.path());
         command.args(["--listen", &self.client, "--peer-listen", &self.peer]);
-        command
-            .args(["--memory", "64MiB", "--threads", "1", "--log", "error,openraft=off"])
-            .args(&self.flags);
+        for default in [["--memory", "64MiB"], ["--threads", "1"], ["--log", "error,openraft=off"]]
+        {
+            if !self.flags.iter().any(|flag| flag == default[0]) {
+                command.args(default);
+            }
+        }
+        command.args(&self.flags).envs(self.environment.iter().cloned());
         command.stdin(Stdio::null());
         command
     }
@@ -94,7 +110,12 @@ impl Node {
 
     /// Starts the process and waits until it serves.
     pub(crate) fn begin(&mut self) {
-        let mut process = self.command().stdout(Stdio::piped()).spawn().unwrap();
+        self.begin_with(self.command());
+    }
+
+    /// Like [`Node::begin`], with a customised [`Node::command`].
+    pub(crate) fn begin_with(&mut self, mut command: Command) {
+        let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap());
         let mut first = String::new();
         lines.read_line(&mut first).unwrap();

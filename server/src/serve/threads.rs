@@ -1,0 +1,120 @@
+//! The serving threads. Each runs its own runtime and owns the connections assigned to it.
+
+use super::Pair;
+use crate::base::error::{Error, Result};
+use crate::base::wire::{CALL_COUNT_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX};
+use crate::net::accept::{self, Connections, Deal};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::{oneshot, watch};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::service::Routes;
+use tonic::transport::Server;
+
+/// What a thread needs to serve.
+struct Work {
+    services: [Routes; 2],
+    certificates: Pair,
+    ending: watch::Receiver<bool>,
+    send_deals: std::sync::mpsc::Sender<(Deal, Deal)>,
+}
+
+/// The threads that serve, each with a runtime of its own. They run before there is anything to serve.
+pub(super) struct Threads {
+    pub(super) runtimes: Vec<Handle>,
+    waiting: Vec<oneshot::Sender<Work>>,
+    pub(super) clients: Vec<Deal>,
+    pub(super) peers: Vec<Deal>,
+    ended: Vec<oneshot::Receiver<()>>,
+}
+
+impl Threads {
+    pub(super) fn start(count: usize) -> Result<Threads> {
+        let (runtimes, waiting, clients) = (Vec::new(), Vec::new(), Vec::new());
+        let mut threads =
+            Threads { runtimes, waiting, clients, peers: Vec::new(), ended: Vec::new() };
+        let failed =
+            |error: std::io::Error| Error::Refused(format!("no thread could be started: {error}"));
+        for number in 0..count {
+            let (wait, work) = oneshot::channel::<Work>();
+            let (ended, end) = oneshot::channel();
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = runtime.map_err(failed)?;
+            threads.runtimes.push(runtime.handle().clone());
+            let serve = move || {
+                runtime.block_on(async move {
+                    // Nothing comes if the node does not get so far.
+                    let Ok(Work { services, certificates, ending, send_deals }) = work.await else {
+                        return;
+                    };
+                    let [client_certificates, peer_certificates] = certificates;
+                    let (clients, client_connections) = accept::take(client_certificates);
+                    let (peers, peer_connections) = accept::take(peer_certificates);
+                    let _ = send_deals.send((clients, peers));
+                    let [client_routes, peer_routes] = services;
+                    tokio::join!(
+                        answer(client_routes, client_connections, ending.clone()),
+                        answer(peer_routes, peer_connections, ending),
+                    );
+                });
+                let _ = ended.send(());
+            };
+            std::thread::Builder::new()
+                .name(format!("treering-{number}"))
+                .spawn(serve)
+                .map_err(failed)?;
+            threads.waiting.push(wait);
+            threads.ended.push(end);
+        }
+        Ok(threads)
+    }
+
+    pub(super) fn serve(
+        &mut self,
+        services: &[Routes; 2],
+        certificates: &Pair,
+        ending: &watch::Receiver<bool>,
+    ) -> Result<()> {
+        for wait in self.waiting.drain(..) {
+            let (send_deals, deals) = std::sync::mpsc::channel();
+            let (services, certificates) = (services.clone(), certificates.clone());
+            let _ = wait.send(Work { services, certificates, ending: ending.clone(), send_deals });
+            let (clients, peers) =
+                deals.recv().map_err(|_| Error::Refused("a thread ended at once".to_owned()))?;
+            self.clients.push(clients);
+            self.peers.push(peers);
+        }
+        Ok(())
+    }
+
+    /// Waits until the last answers are out.
+    pub(super) async fn join(self) {
+        drop((self.clients, self.peers));
+        let all = async {
+            for end in self.ended {
+                let _ = end.await;
+            }
+        };
+        // Streams do not end by themselves.
+        let _ = tokio::time::timeout(Duration::from_secs(2), all).await;
+    }
+}
+
+async fn answer(routes: Routes, connections: Connections, mut ending: watch::Receiver<bool>) {
+    let connections = ReceiverStream::new(connections);
+    let end = async move {
+        let _ = ending.wait_for(|is_ending| *is_ending).await;
+    };
+    let served = Server::builder()
+        // For the page of metrics.
+        .accept_http1(true)
+        .http2_keepalive_interval(Some(Duration::from_secs(10)))
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .max_concurrent_streams(CALL_COUNT_MAX)
+        .add_routes(routes)
+        .serve_with_incoming_shutdown(connections, end);
+    if let Err(error) = served.await {
+        tracing::error!(%error, "a thread serves no more");
+    }
+}

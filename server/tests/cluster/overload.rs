@@ -1,0 +1,1 @@
+//! Admission control and memory limits.
