@@ -19,6 +19,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::Notify;
 use tonic::metadata::MetadataMap;
 
 /// What a call needs; each includes those before it.
@@ -71,6 +72,7 @@ pub struct Tokens {
     known: RwLock<HashMap<[u8; 32], Arc<Token>>>,
     /// How often they were read.
     version: AtomicU64,
+    reloaded: Notify,
 }
 
 /// What somebody who showed a token may do.
@@ -106,14 +108,34 @@ impl Tokens {
     /// Reads the file.
     pub fn load(path: &Path) -> Result<Tokens> {
         let known = RwLock::new(parse(path)?);
-        Ok(Tokens { path: path.to_owned(), known, version: AtomicU64::new(0) })
+        let (version, reloaded) = (AtomicU64::new(0), Notify::new());
+        Ok(Tokens { path: path.to_owned(), known, version, reloaded })
     }
 
     /// Reads it again.
     pub fn reload(&self) -> Result<()> {
         *self.known.write() = parse(&self.path)?;
         self.version.fetch_add(1, Ordering::Release);
+        self.reloaded.notify_waiters();
         Ok(())
+    }
+
+    /// Resolves once the sender of `headers` no longer has `right` in `keyspace`. Streams use it
+    /// to end together with their permission.
+    pub async fn revoked(
+        &self,
+        headers: &MetadataMap,
+        right: Right,
+        keyspace: Option<&str>,
+    ) -> Denial {
+        loop {
+            // Created before the check, so that a reload in between is not missed.
+            let reloaded = self.reloaded.notified();
+            if let Err(denial) = self.grant(headers).and_then(|it| it.check(right, keyspace)) {
+                return denial;
+            }
+            reloaded.await;
+        }
     }
 
     /// Grows whenever the file was read: then old grants may be worth nothing.
