@@ -193,6 +193,11 @@ impl Node {
         &self.cluster
     }
 
+    /// This node's view of the others: reachability, clock skew and the cluster time.
+    pub fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
     /// Nodes that the cluster takes for down, or that have been silent since this one began: for people, who may then remove them. Requests do not go by it.
     pub fn down(&self) -> impl Iterator<Item = NodeId> + '_ {
         let others = self.cluster.nodes().map(|node| node.id).filter(|node| *node != self.id);
