@@ -3,6 +3,7 @@
 //! Nodes send each other a heartbeat every [`HEARTBEAT_US`]. Silence is measured against how regular they were, so that a slow network is not taken for a dead one: who sent them in time is out of reach after 1.8 s, who
 //! sent one in 400 ms after 7.4 s. While this node itself was held up (a pause of the virtual machine, a long step), everybody was silent: such a gap convicts nobody.
 
+use super::clock::{ClusterTime, Estimate, PeerClock, SKEW_MAX_MS, Samples, offset_ms};
 use crate::base::ids::NodeId;
 use crate::version::Dot;
 use serde::{Deserialize, Serialize};
@@ -10,8 +11,6 @@ use std::collections::BTreeMap;
 
 /// Time between two heartbeats.
 pub const HEARTBEAT_US: u64 = 100_000;
-/// Further apart than this, a clock is no help in saying which of two writes was the later one.
-pub const SKEW_MAX_MS: u64 = 500;
 /// Suspicion above which a node counts as out of reach: a silence that comes by chance once in 10^8 times.
 const PHI_MAX: f64 = 8.0;
 /// How much one interval moves the mean.
@@ -26,8 +25,9 @@ struct Peer {
     mean_interval_us: f64,
     /// The life that it speaks in.
     birth: u64,
-    /// Its wall clock less our steady one, when it was heard last. Includes the time on the way.
-    wall_offset_ms: i64,
+    clock: PeerClock,
+    /// False for a sender that is not in the cluster as this node knows it. Its clock has no vote.
+    is_member: bool,
     /// Our steady clock less its own at the quickest message of this span of time and of the one before: what a message takes at least.
     quickest_us: [i64; 2],
     span_end_us: u64,
@@ -56,13 +56,25 @@ pub struct Peers {
     last_tick_us: u64,
     /// The own wall clock less the steady one when most clocks last said that it was right.
     right_offset_ms: Option<i64>,
-    /// What it should be, as far as the others show: the own one if that is not far off.
-    believed_offset_ms: Option<i64>,
+    /// The number of other nodes in the cluster, or `None` before the cluster is known.
+    member_count: Option<usize>,
+    estimate: Estimate,
 }
 
 impl Peers {
     /// A heartbeat has come. One of an earlier life is no sign of this one.
     pub fn heard(&mut self, node: NodeId, steady_us: u64, beat: Heartbeat) {
+        self.heard_with_trailer(node, steady_us, beat, &[]);
+    }
+
+    /// Like [`Peers::heard`], with the bytes that [`Peers::put_trailer`] appended to the heartbeat.
+    pub fn heard_with_trailer(
+        &mut self,
+        node: NodeId,
+        steady_us: u64,
+        beat: Heartbeat,
+        trailer: &[u8],
+    ) {
         let peer = self.seen.entry(node).or_insert_with(|| Peer::new(steady_us));
         if beat.birth < peer.birth {
             return;
@@ -75,13 +87,24 @@ impl Peers {
         let mean = peer.mean_interval_us + WEIGHT * (interval - peer.mean_interval_us);
         peer.mean_interval_us = mean.max(HEARTBEAT_US as f64);
         peer.last_heard_us = steady_us;
-        peer.wall_offset_ms = (beat.wall_ms as i64).wrapping_sub((steady_us / 1000) as i64);
         if steady_us >= peer.span_end_us {
             peer.span_end_us = steady_us + SPAN_US;
             peer.quickest_us = [i64::MAX, peer.quickest_us[0]];
         }
         let took = (steady_us as i64).wrapping_sub(beat.steady_us as i64);
         peer.quickest_us[0] = peer.quickest_us[0].min(took);
+        let confirmed = trailer.first_chunk().map(|bytes| i64::from_le_bytes(*bytes));
+        peer.clock.sample(steady_us, beat.steady_us, beat.wall_ms, confirmed);
+    }
+
+    /// Appends this node's confirmed cluster time, if it has one, to an encoded heartbeat.
+    ///
+    /// The trailer is the cluster time minus the steady clock, in milliseconds, as a little-endian
+    /// `i64`. Older versions ignore bytes after a heartbeat.
+    pub fn put_trailer(&self, message: &mut Vec<u8>) {
+        if let Estimate::Confirmed(offset) = self.estimate {
+            message.extend_from_slice(&offset.to_le_bytes());
+        }
     }
 
     /// The process that the node speaks from, by its first birth; 0 if none was heard.
@@ -121,12 +144,16 @@ impl Peers {
 
     /// From now on silence of this node counts.
     pub fn expect(&mut self, node: NodeId, steady_us: u64) {
-        self.seen.entry(node).or_insert_with(|| Peer::new(steady_us));
+        let peer = self.seen.entry(node).or_insert_with(|| Peer::new(steady_us));
+        if !std::mem::replace(&mut peer.is_member, true) {
+            *self.member_count.get_or_insert(0) += 1;
+        }
     }
 
     /// Forgets nodes that are in the cluster no more.
     pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.seen.retain(|node, _| is_member(*node));
+        self.member_count = Some(self.seen.values().filter(|peer| peer.is_member).count());
     }
 
     /// How far this node's wall clock is from the middle one of all that were heard lately, its own included: positive if it is behind.
@@ -134,8 +161,8 @@ impl Peers {
         // Against the steady clock, so that a jump of the own one shows at once.
         let own = (wall_ms as i64).wrapping_sub((steady_us / 1000) as i64);
         let heard = self.seen.values().filter(|peer| self.phi(peer, steady_us) < PHI_MAX);
-        let heard = heard.filter(|peer| peer.quickest_us != [i64::MAX; 2]);
-        let offsets = heard.map(|peer| peer.wall_offset_ms.wrapping_sub(own));
+        let heard = heard.filter(|peer| peer.has_clock());
+        let offsets = heard.map(|peer| peer.clock.offset_ms().wrapping_sub(own));
         let mut offsets: Vec<i64> = offsets.chain([0]).collect();
         offsets.sort_unstable();
         let (low, high) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
@@ -149,26 +176,77 @@ impl Peers {
         if low.abs_diff(high) <= SKEW_MAX_MS || was_right { near } else { far }
     }
 
-    /// The wall clock of this node in microseconds, or what the others' clocks show if it is off.
+    /// Returns the cluster time in microseconds, or the local wall clock while that is unknown.
     pub fn wall_us(&self, steady_us: u64, wall_us: u64) -> u64 {
-        let own = ((wall_us / 1000) as i64).wrapping_sub((steady_us / 1000) as i64);
-        match self.believed_offset_ms.filter(|it| it.abs_diff(own) > SKEW_MAX_MS) {
-            Some(offset) => steady_us.saturating_add_signed(offset.saturating_mul(1000)),
-            None => wall_us,
+        self.cluster_time().wall_us(steady_us, wall_us).unwrap_or(wall_us)
+    }
+
+    /// Returns the current estimate of the cluster time.
+    pub fn cluster_time(&self) -> ClusterTime {
+        match self.estimate {
+            _ if self.member_count == Some(0) => ClusterTime::Local,
+            Estimate::None => ClusterTime::Unknown,
+            Estimate::Provisional(offset) | Estimate::Confirmed(offset) => {
+                ClusterTime::Offset(offset)
+            }
         }
     }
 
-    /// Remembers what clocks say: that the own one is right, if most do, and how far it is off. To be called now and then.
+    /// Returns the time before which expired values may be purged, in milliseconds since 1970.
+    ///
+    /// A purge cannot be undone, so both the local clock and a confirmed cluster time must have
+    /// passed it. The result is 0 if there is no confirmed cluster time.
+    pub(crate) fn purge_horizon_ms(&self, steady_us: u64, wall_us: u64) -> u64 {
+        match self.estimate {
+            Estimate::Confirmed(_) => self.wall_us(steady_us, wall_us).min(wall_us) / 1000,
+            Estimate::None | Estimate::Provisional(_) => 0,
+        }
+    }
+
+    /// Returns how many milliseconds the local wall clock is ahead of the cluster time.
+    ///
+    /// The result is negative if the clock is behind, and `None` if the cluster time is unknown.
+    pub fn own_clock_skew_ms(&self, steady_us: u64, wall_ms: u64) -> Option<i64> {
+        match self.cluster_time() {
+            ClusterTime::Unknown => None,
+            ClusterTime::Local => Some(0),
+            ClusterTime::Offset(offset) => Some(offset_ms(steady_us, wall_ms).wrapping_sub(offset)),
+        }
+    }
+
+    /// Like [`Peers::own_clock_skew_ms`], for a peer. Returns `None` if the peer is unreachable.
+    pub fn peer_clock_skew_ms(&self, node: NodeId, steady_us: u64) -> Option<i64> {
+        let ClusterTime::Offset(offset) = self.cluster_time() else { return None };
+        let peer = self.seen.get(&node).filter(|peer| peer.has_clock())?;
+        (self.phi(peer, steady_us) < PHI_MAX).then(|| peer.clock.offset_ms().wrapping_sub(offset))
+    }
+
+    fn clock_samples(&self, steady_us: u64, wall_ms: u64, member_count: usize) -> Samples {
+        let clocks = vec![offset_ms(steady_us, wall_ms)];
+        let mut samples = Samples { clocks, node_count: member_count + 1, ..Samples::default() };
+        let members = self.seen.values().filter(|peer| peer.is_member);
+        for peer in members.filter(|peer| self.phi(peer, steady_us) < PHI_MAX) {
+            if peer.has_clock() {
+                samples.clocks.push(peer.clock.offset_ms());
+                samples.confirmed.extend(peer.clock.confirmed_offset_ms());
+            } else {
+                samples.is_incomplete = true;
+            }
+        }
+        samples
+    }
+
+    /// Updates the cluster time and records whether most reachable clocks agree with the local one.
+    /// To be called with every heartbeat that this node sends.
     pub fn check_clock(&mut self, steady_us: u64, wall_ms: u64) {
-        let skew = self.skew_ms(steady_us, wall_ms);
-        let skew = if skew.unsigned_abs() > SKEW_MAX_MS { skew } else { 0 };
-        self.believed_offset_ms =
-            Some((wall_ms as i64).wrapping_sub((steady_us / 1000) as i64).wrapping_add(skew));
+        if let Some(member_count) = self.member_count {
+            let samples = self.clock_samples(steady_us, wall_ms, member_count);
+            self.estimate = self.estimate.next(samples);
+        }
         let heard = self.seen.values().filter(|peer| self.phi(peer, steady_us) < PHI_MAX);
         let own = (wall_ms as i64).wrapping_sub((steady_us / 1000) as i64);
-        let agrees = |peer: &&Peer| {
-            peer.quickest_us != [i64::MAX; 2] && peer.wall_offset_ms.abs_diff(own) <= SKEW_MAX_MS
-        };
+        let agrees =
+            |peer: &&Peer| peer.has_clock() && peer.clock.offset_ms().abs_diff(own) <= SKEW_MAX_MS;
         let (mut count, mut agreeing) = (1, 1);
         for peer in heard {
             count += 1;
@@ -202,10 +280,16 @@ impl Peer {
             last_heard_us: steady_us,
             mean_interval_us: HEARTBEAT_US as f64,
             birth: 0,
-            wall_offset_ms: 0,
+            clock: PeerClock::default(),
+            is_member: false,
             quickest_us: [i64::MAX; 2],
             span_end_us: 0,
         }
+    }
+
+    /// Returns true once a heartbeat has supplied a reading of the peer's clocks.
+    fn has_clock(&self) -> bool {
+        self.quickest_us != [i64::MAX; 2]
     }
 }
 
@@ -323,6 +407,23 @@ mod tests {
         assert_eq!(peers.delay_us(PEER, 1, 10_000_000, 77 + 10_000_000), Some(0));
         assert_eq!(peers.delay_us(PEER, 1, 10_400_000, 77 + 10_000_000), Some(400_000));
         assert_eq!(peers.delay_us(NodeId(9), 1, 0, 0), None);
+    }
+
+    #[test]
+    fn queued_heartbeats_are_not_reported_as_skew() {
+        let mut peers = Peers::default();
+        let others = [PEER, NodeId(3)];
+        others.into_iter().for_each(|node| peers.expect(node, 0));
+        for (sent_ms, received_ms) in [(0, 0), (100, 3100)] {
+            let (steady_us, wall_ms) = (received_ms * 1000, 1_000_000 + received_ms);
+            peers.tick(steady_us);
+            for node in others {
+                peers.heard(node, steady_us, beat(1_000_000 + sent_ms, sent_ms * 1000));
+            }
+            peers.check_clock(steady_us, wall_ms);
+            assert_eq!(peers.own_clock_skew_ms(steady_us, wall_ms), Some(0));
+            assert_eq!(peers.peer_clock_skew_ms(PEER, steady_us), Some(0));
+        }
     }
 
     #[test]

@@ -56,6 +56,8 @@ pub(super) struct Reading {
     joined: Option<(Keyed, Option<Bytes>)>,
     /// Who holds what was joined.
     holders: Vec<NodeId>,
+    /// The result is complete, but has a value with a TTL and the cluster time is not known yet.
+    awaits_time: bool,
     resend_us: u64,
     answer_us: u64,
 }
@@ -141,6 +143,7 @@ impl Quorum {
             heard: Vec::new(),
             joined: None,
             holders: Vec::new(),
+            awaits_time: false,
             resend_us: now + HEDGE_US,
             answer_us: now + u64::from(read.timeout_ms) * 1000,
             read,
@@ -367,6 +370,11 @@ impl Quorum {
 
     fn finish_read(&mut self, scope: &mut Scope<'_>, id: u64) {
         let Some(reading) = self.reads.remove(&id) else { return };
+        let now_ms = cluster_time_ms(scope);
+        if now_ms.is_none() && reading.depends_on_time() {
+            self.reads.insert(id, Reading { awaits_time: true, ..reading });
+            return;
+        }
         let Some((joined, until)) = reading.joined else { return };
         if let Origin::Write(write) = reading.origin {
             if self.is_lookup(write) {
@@ -376,7 +384,7 @@ impl Quorum {
         }
         let is_one = reading.read.level == Level::Linearizable
             || scope.keyspace().settings().conflict == Conflict::LastWriterWins;
-        let found = |key: Key, record: &Record| found(key, record, is_one, scope.now.wall_ms());
+        let found = |key: Key, record: &Record| found(key, record, is_one, now_ms.unwrap_or(0));
         let entries = match &reading.read.what {
             What::Keys(keys) => keys
                 .iter()
@@ -408,6 +416,12 @@ impl Quorum {
     }
 
     pub(super) fn sweep_reads(&mut self, scope: &mut Scope<'_>) {
+        if cluster_time_ms(scope).is_some() {
+            let waiting = self.reads.iter().filter(|(_, it)| it.awaits_time).map(|(id, _)| *id);
+            for id in waiting.collect::<Vec<u64>>() {
+                self.finish_read(scope, id);
+            }
+        }
         let now = scope.now.steady_us;
         let due = self.reads.iter().filter(|(_, it)| it.resend_us.min(it.answer_us) <= now);
         let due: Vec<u64> = due.map(|(id, _)| *id).collect();
@@ -420,6 +434,9 @@ impl Quorum {
                 continue;
             }
             reading.resend_us = now + RESEND_US;
+            if reading.awaits_time {
+                continue;
+            }
             let Some((joined, _)) = &reading.joined else {
                 self.ask_replicas(scope, id, Whom::Silent);
                 continue;
@@ -444,11 +461,26 @@ impl Quorum {
             let new = self.next_id();
             let since = scope.members(reading.tablet).since;
             let (asked, heard, holders) = (Vec::new(), Vec::new(), Vec::new());
-            let reading = Reading { since, asked, heard, holders, joined: None, ..reading };
+            let (joined, awaits_time) = (None, false);
+            let reading = Reading { since, asked, heard, holders, joined, awaits_time, ..reading };
             self.reads.insert(new, reading);
             self.ask_replicas(scope, new, Whom::Enough);
         }
     }
+}
+
+impl Reading {
+    /// Returns true if the response to the client depends on whether a value has expired.
+    fn depends_on_time(&self) -> bool {
+        let records = self.joined.iter().flat_map(|(joined, _)| joined.iter());
+        let mut siblings = records.flat_map(|(_, record)| record.siblings());
+        !matches!(self.origin, Origin::Write(_)) && siblings.any(|it| it.expires.is_some())
+    }
+}
+
+fn cluster_time_ms(scope: &Scope<'_>) -> Option<u64> {
+    let wall_us = scope.peers.cluster_time().wall_us(scope.now.steady_us, scope.now.wall_us)?;
+    Some(wall_us / 1000)
 }
 
 /// True if so many members hold what was joined that every later read of the level meets it.

@@ -114,6 +114,11 @@ impl Rounds {
     }
 }
 
+/// This replica's limit for purging expired values. A round uses the lowest of all replicas.
+fn purge_horizon_ms(scope: &Scope<'_>) -> u64 {
+    scope.peers.purge_horizon_ms(scope.now.steady_us, scope.now.wall_us)
+}
+
 impl Quorum {
     pub(super) fn sweep_rounds(&mut self, scope: &mut Scope<'_>) {
         self.rounds.seen_us = scope.now.steady_us;
@@ -161,7 +166,7 @@ impl Quorum {
         path.reverse();
         let since = members.since;
         let missing = others.len() + 1;
-        let wall_ms = scope.now.wall_ms();
+        let wall_ms = purge_horizon_ms(scope);
         let (has_graves, has_all) = (false, true);
         let floor = Floor::NONE;
         let id = self.next_id();
@@ -439,7 +444,7 @@ impl Quorum {
         let foreign = self.replica.foreign.get(&burial.tablet);
         let foreign = foreign.into_iter().flat_map(|floor| floor.dots());
         let last: Vec<Dot> = own.into_iter().chain(foreign).collect();
-        let (wall_ms, has_graves) = (scope.now.wall_ms(), burial.has_graves);
+        let (wall_ms, has_graves) = (purge_horizon_ms(scope), burial.has_graves);
         for (node, id) in asked_by {
             let last = last.clone();
             if node == scope.node {
