@@ -1,6 +1,7 @@
 //! Floor 1: messages, clocks, errors.
 
 pub mod clock;
+pub(crate) mod directory;
 pub mod error;
 pub mod text;
 pub mod wire;

@@ -5,6 +5,7 @@
 //!
 //! Not known by it: a copy that something else has made, or that is of a time when the node was alone.
 
+use crate::base::directory::create_private;
 use crate::base::error::{Error, Result};
 use std::fs::File;
 use std::io::Write;
@@ -19,7 +20,12 @@ const MARK_TEXT: &str = "This is a copy of a node of a cluster. `treering serve`
 /// # Errors
 /// [`Error::Refused`] with what [`Db::checkpoint`] says; [`Error::File`] if it cannot be marked, and is removed again.
 pub fn make(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
-    db.checkpoint(directory).map_err(|error| Error::Refused(error.to_string()))?;
+    create_private(directory).map_err(Error::file(directory))?;
+    db.checkpoint(directory).map_err(|error| {
+        // This only removes an empty directory, and the checkpoint's error matters more.
+        let _ = std::fs::remove_dir(directory);
+        Error::Refused(error.to_string())
+    })?;
     if is_alone {
         return Ok(());
     }
