@@ -1,18 +1,25 @@
 //! Floor 4: what a node is started with: flags, the environment, a file, and defaults that need no thought, in this order.
 
+mod log_filter;
+mod memory;
+
 use crate::base::error::{Error, Result};
 use crate::net::dial::Dialer;
 use clap::Args;
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use tonic::codegen::http::uri::Authority;
+use treering_lsm::base::options::MEMORY_LIMIT_MIN;
 use treering_replication::placement::WEIGHT_MAX;
+
+pub(crate) use memory::available_memory_bytes;
 
 /// Settings as they are given; what is not is derived.
 #[derive(Args, Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Given {
-    /// Directory of the data; made if it is not there [default: treering-data]
+    /// Data directory; created with mode 0700 if it does not exist [default: treering-data]
     #[arg(long, env = "TREERING_DATA", value_name = "DIRECTORY")]
     pub data: Option<PathBuf>,
     /// Where clients reach the node [default: 127.0.0.1:4200]
@@ -42,26 +49,28 @@ pub struct Given {
     /// How much of the data a new node should hold, beside the weights of the others [default: 100]
     #[arg(long, env = "TREERING_WEIGHT", value_name = "NUMBER")]
     pub weight: Option<u32>,
-    /// Memory of the engine: caches and write buffers together, such as 2GiB [default: a quarter of the machine's]
+    /// Memory budget of the process, such as 2GiB: caches, memtables and request buffers. From
+    /// 256MiB up, peak RSS stays within 1.5 times this value [default: a quarter of physical memory
+    /// or of the cgroup limit, whichever is lower]
     #[arg(long, env = "TREERING_MEMORY", value_name = "SIZE")]
     pub memory: Option<String>,
     /// Threads that serve connections [default: one for each core]
     #[arg(long, env = "TREERING_THREADS", value_name = "NUMBER")]
     pub threads: Option<usize>,
     /// Certificate of this node in PEM; with it all connections are under TLS
-    #[arg(long, env = "TREERING_TLS_CERTIFICATE", value_name = "FILE", requires = "tls_key")]
+    #[arg(long, env = "TREERING_TLS_CERTIFICATE", value_name = "FILE")]
     pub tls_certificate: Option<PathBuf>,
     /// Its key in PEM
-    #[arg(long, env = "TREERING_TLS_KEY", value_name = "FILE", requires = "tls_certificate")]
+    #[arg(long, env = "TREERING_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
     /// Certificates that sign those of the nodes: each must show one to the others
-    #[arg(long, env = "TREERING_TLS_PEER_CA", value_name = "FILE", requires = "tls_certificate")]
+    #[arg(long, env = "TREERING_TLS_PEER_CA", value_name = "FILE")]
     pub tls_peer_ca: Option<PathBuf>,
     /// A name that the certificates of all nodes have and those of clients do not, beside that of the machine: needed beside --tls-client-ca
-    #[arg(long, env = "TREERING_TLS_PEER_NAME", value_name = "NAME", requires = "tls_certificate")]
+    #[arg(long, env = "TREERING_TLS_PEER_NAME", value_name = "NAME")]
     pub tls_peer_name: Option<String>,
     /// Certificates that sign those of clients: each must show one
-    #[arg(long, env = "TREERING_TLS_CLIENT_CA", value_name = "FILE", requires = "tls_certificate")]
+    #[arg(long, env = "TREERING_TLS_CLIENT_CA", value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
     /// Tokens of clients and what each may do; without the file every client may do everything
     #[arg(long, env = "TREERING_TOKENS", value_name = "FILE")]
@@ -69,7 +78,8 @@ pub struct Given {
     /// Listen on other addresses than loopback although anybody there could read and write
     #[arg(long, env = "TREERING_INSECURE", num_args = 0..=1, default_missing_value = "true")]
     pub insecure: Option<bool>,
-    /// What is logged: error, warn, info, debug, trace, or by module [default: info,openraft=error]
+    /// Log filter: a level (off, error, warn, info, debug, trace) and MODULE=LEVEL overrides,
+    /// comma-separated [default: info,openraft=error]
     #[arg(long, env = "TREERING_LOG", value_name = "FILTER")]
     pub log: Option<String>,
     /// Log lines as JSON
@@ -102,7 +112,7 @@ pub struct Settings {
     pub rack: String,
     /// Its share.
     pub weight: u32,
-    /// Bytes for the engine.
+    /// Memory budget of the process, in bytes.
     #[serde(serialize_with = "with_unit")]
     pub memory: u64,
     /// Threads that serve connections.
@@ -144,9 +154,7 @@ pub struct Tls {
 impl Given {
     /// The settings of a file.
     pub fn read(path: &Path) -> Result<Given> {
-        let text = String::from_utf8_lossy(&crate::net::dial::read(path)?).into_owned();
-        toml::from_str(&text)
-            .map_err(|error| Error::setting(path.display().to_string(), error.to_string()))
+        crate::base::toml_file::parse(path, &crate::net::dial::read(path)?)
     }
 
     /// These, and where one is not given the other's.
@@ -176,18 +184,20 @@ impl Given {
         }
     }
 
-    /// All settings, with those that nobody gave.
+    /// Validates the settings and fills in defaults.
+    ///
+    /// Relations between settings are checked only here, after flags, environment and file have
+    /// been merged, so that the source of a setting makes no difference.
     pub fn complete(self) -> Result<Settings> {
         let listen = self.listen.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 4200)));
-        let next = || SocketAddr::new(listen.ip(), listen.port().wrapping_add(1));
-        let peer_listen = self.peer_listen.unwrap_or_else(next);
+        let peer_listen = self.peer_listen.map_or_else(|| default_peer_listen(listen), Ok)?;
         if listen == peer_listen {
             let detail =
                 format!("{listen} is where clients come in: nodes need a port of their own");
             return Err(Error::setting("peer-listen", detail));
         }
         let advertise = match self.advertise {
-            Some(host) => host,
+            Some(host) => check_advertise(&host)?,
             None if listen.ip().is_unspecified() => {
                 let detail = "needed beside an address that stands for all of this machine: the host name or address by which the others find it";
                 return Err(Error::setting("advertise", detail));
@@ -211,7 +221,19 @@ impl Given {
                 }
                 Some(Tls { certificate, key, peer_ca, peer_name, client_ca })
             }
-            (None, None) => None,
+            (None, None) => {
+                let dependents = [
+                    ("tls-peer-ca", self.tls_peer_ca.is_some()),
+                    ("tls-peer-name", self.tls_peer_name.is_some()),
+                    ("tls-client-ca", self.tls_client_ca.is_some()),
+                ];
+                if let Some((setting, _)) = dependents.into_iter().find(|(_, is_set)| *is_set) {
+                    let detail = "requires tls-certificate and tls-key: set both to enable TLS, \
+                                  or remove this setting";
+                    return Err(Error::setting(setting, detail));
+                }
+                None
+            }
             _ => {
                 let detail = "a certificate and its key belong together: give both or none";
                 return Err(Error::setting("tls-certificate, tls-key", detail));
@@ -234,19 +256,30 @@ impl Given {
                 );
                 Error::setting("memory", detail)
             })?,
-            None => machine_memory().map_or(512 << 20, |bytes| (bytes / 4) & !0xf_ffff),
+            None => memory::default_budget_bytes(available_memory_bytes()),
         };
+        if memory < MEMORY_LIMIT_MIN {
+            let detail = format!(
+                "{memory} bytes is below the minimum of {}MiB: give a size with a unit, such as 2GiB",
+                MEMORY_LIMIT_MIN >> 20
+            );
+            return Err(Error::setting("memory", detail));
+        }
+        let data = self.data.unwrap_or_else(|| PathBuf::from("treering-data"));
+        if data.as_os_str().is_empty() {
+            return Err(Error::setting("data", "the path is empty: name a directory"));
+        }
         let threads = match self.threads {
             Some(0) => return Err(Error::setting("threads", "0 given; 1 or more are possible")),
             Some(threads) => threads,
             None => std::thread::available_parallelism().map_or(1, Into::into),
         };
         Ok(Settings {
-            data: self.data.unwrap_or_else(|| PathBuf::from("treering-data")),
+            data,
             listen,
             peer_listen,
             advertise,
-            join: self.join.unwrap_or_default(),
+            join: check_join(&self.join.unwrap_or_default())?,
             replace: self.replace,
             cluster: self.cluster.unwrap_or_else(|| "treering".to_owned()),
             datacenter: self.datacenter.unwrap_or_else(|| "dc1".to_owned()),
@@ -257,7 +290,7 @@ impl Given {
             tls,
             tokens: self.tokens,
             insecure,
-            log: self.log.unwrap_or_else(|| "info,openraft=error".to_owned()),
+            log: log_filter::normalize(&self.log.unwrap_or_default())?,
             log_json: self.log_json.unwrap_or(false),
         })
     }
@@ -275,6 +308,47 @@ impl Settings {
     pub fn to_toml(&self) -> String {
         toml::to_string(self).expect("settings can be written")
     }
+}
+
+/// Returns the port after the client port.
+fn default_peer_listen(listen: SocketAddr) -> Result<SocketAddr> {
+    if matches!(listen.port(), 0 | u16::MAX) {
+        let detail = format!("there is no default for client port {}: set it", listen.port());
+        return Err(Error::setting("peer-listen", detail));
+    }
+    Ok(SocketAddr::new(listen.ip(), listen.port() + 1))
+}
+
+fn is_host_and_port(address: &str) -> bool {
+    let parsed = address.parse::<Authority>();
+    parsed.is_ok_and(|it| !it.host().is_empty() && it.port().is_some() && !address.contains('@'))
+}
+
+/// Returns the host in a form to which a port can be appended.
+fn check_advertise(host: &str) -> Result<String> {
+    let host = host.trim();
+    if host.parse::<Ipv6Addr>().is_ok() {
+        return Ok(format!("[{host}]"));
+    }
+    if !is_host_and_port(&format!("{host}:1")) {
+        let detail = format!("{host:?} is not a host name or IP address: give one without a port");
+        return Err(Error::setting("advertise", detail));
+    }
+    Ok(host.to_owned())
+}
+
+/// Returns the seed addresses without blanks and empty entries.
+fn check_join(seeds: &[String]) -> Result<Vec<String>> {
+    let seeds = seeds.iter().flat_map(|it| it.split(',')).map(str::trim);
+    let check = |seed: &str| match is_host_and_port(seed) {
+        true => Ok(seed.to_owned()),
+        false => {
+            let detail =
+                format!("{seed:?} is not HOST:PORT: give a peer address, such as db1:4201");
+            Err(Error::setting("join", detail))
+        }
+    };
+    seeds.filter(|seed| !seed.is_empty()).map(check).collect()
 }
 
 /// An address without its port, as it stands in front of one.
@@ -309,14 +383,6 @@ pub fn parse_bytes(text: &str) -> Option<u64> {
     number.checked_mul(1 << shift)
 }
 
-/// Bytes of memory that the machine has.
-fn machine_memory() -> Option<u64> {
-    let text = crate::net::dial::read(Path::new("/proc/meminfo")).ok()?;
-    let text = String::from_utf8(text).ok()?;
-    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    parse_bytes(total)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -342,6 +408,38 @@ mod tests {
         let again = given(&settings.to_toml()).complete().unwrap();
         assert_eq!(again.to_toml(), settings.to_toml());
         assert!(toml::from_str::<Given>("listen = '1'").is_err(), "slips are not passed over");
+    }
+
+    #[test]
+    fn invalid_settings_are_rejected_by_name() {
+        for (text, setting) in [
+            ("tls-client-ca = 'ca.pem'", "tls-client-ca"),
+            ("tls-peer-ca = 'ca.pem'", "tls-peer-ca"),
+            ("tls-peer-name = 'node'", "tls-peer-name"),
+            ("tls-key = 'key.pem'", "tls-certificate, tls-key"),
+            ("log = 'inof'", "log"),
+            ("memory = '512'", "memory"),
+            ("data = ''", "data"),
+            ("listen = '127.0.0.1:65535'", "peer-listen"),
+            ("listen = '127.0.0.1:0'", "peer-listen"),
+            ("advertise = 'db1:4200'", "advertise"),
+            ("advertise = ''", "advertise"),
+            ("join = ['db1']", "join"),
+            ("join = ['db1:99999']", "join"),
+            ("join = ['http://db1:4201']", "join"),
+        ] {
+            let error = given(text).complete().expect_err(text).to_string();
+            assert!(error.starts_with(&format!("{setting}: ")), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn addresses_are_normalized() {
+        let text = "advertise = '::1'\njoin = ['a:1, [::1]:2', '']";
+        let settings = given(text).complete().unwrap();
+        assert_eq!(settings.advertise, "[::1]");
+        assert_eq!(settings.join, ["a:1", "[::1]:2"]);
+        assert_eq!(given(&settings.to_toml()).complete().unwrap().advertise, "[::1]");
     }
 
     #[test]

@@ -43,9 +43,48 @@ impl fmt::Display for Escaped<'_> {
     }
 }
 
+/// Escapes unprintable characters like [`escape`], but leaves backslashes alone.
+///
+/// This is for whole messages, parts of which may be quoted and escaped already.
+pub fn escape_message(message: &str) -> String {
+    replace_unprintable(message, |character| escape(character.encode_utf8(&mut [0; 4])).to_string())
+}
+
+/// Rewrites the unprintable characters of compact JSON as `\uNNNN`, which keeps its meaning.
+///
+/// JSON encoders only escape characters below U+0020.
+pub fn escape_json(json: &str) -> String {
+    replace_unprintable(json, |character| format!("\\u{:04x}", u32::from(character)))
+}
+
+fn replace_unprintable(text: &str, replacement: impl Fn(char) -> String) -> String {
+    let mut replaced = String::with_capacity(text.len());
+    for character in text.chars() {
+        match is_unprintable(character) {
+            true => replaced.push_str(&replacement(character)),
+            false => replaced.push(character),
+        }
+    }
+    replaced
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn messages_are_not_escaped_twice() {
+        let name = "a\nb";
+        assert_eq!(escape_message(&format!("{name:?} {name}\x1b")), r#""a\nb" a\nb\x1b"#);
+    }
+
+    #[test]
+    fn escaped_json_keeps_its_meaning() {
+        let value = serde_json::json!({"name": "\n\x7f\u{9b}\u{202e}é\\"});
+        let escaped = escape_json(&value.to_string());
+        assert!(!escaped.contains(is_unprintable), "{escaped}");
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&escaped).unwrap(), value);
+    }
 
     #[test]
     fn control_characters_and_invalid_utf8_are_escaped() {

@@ -86,8 +86,7 @@ pub fn hash(token: &str) -> String {
 
 fn parse(path: &Path) -> Result<HashMap<[u8; 32], Arc<Token>>> {
     let refuse = |detail: String| Error::setting(path.display().to_string(), detail);
-    let text = String::from_utf8_lossy(&read(path)?).into_owned();
-    let file: File = toml::from_str(&text).map_err(|error| refuse(error.to_string()))?;
+    let file: File = crate::base::toml_file::parse(path, &read(path)?)?;
     let known = file.token.into_iter().map(|token| {
         let pair = |at: usize| u8::from_str_radix(token.sha256.get(at..at + 2)?, 16).ok();
         let bytes: Option<Vec<u8>> = (0..32).map(|byte| pair(2 * byte)).collect();

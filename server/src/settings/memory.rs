@@ -1,0 +1,135 @@
+//! The memory available to the process: physical memory and the limits of its cgroups.
+
+use super::parse_bytes;
+use std::path::{Component, Path};
+
+/// The budget when the available memory is unknown.
+const FALLBACK_BYTES: u64 = 512 << 20;
+/// The smallest default budget.
+const DEFAULT_BYTES_MIN: u64 = 16 << 20;
+
+/// Returns a quarter of the available memory in whole MiB. The rest is left to the page cache.
+pub(super) fn default_budget_bytes(available_bytes: Option<u64>) -> u64 {
+    let quarter = |bytes: u64| ((bytes / 4) >> 20 << 20).max(DEFAULT_BYTES_MIN);
+    available_bytes.map_or(FALLBACK_BYTES, quarter)
+}
+
+/// Returns the lowest of physical memory and the limits of this process's cgroup and its ancestors.
+pub(crate) fn available_memory_bytes() -> Option<u64> {
+    lowest_limit(&|path| {
+        // A missing or unreadable file imposes no limit.
+        let bytes = crate::net::dial::read(path).ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
+    })
+}
+
+type ReadFile<'a> = &'a dyn Fn(&Path) -> Option<String>;
+
+fn lowest_limit(read: ReadFile<'_>) -> Option<u64> {
+    let [meminfo, groups, mounts] = ["/proc/meminfo", "/proc/self/cgroup", "/proc/self/mountinfo"]
+        .map(|path| read(Path::new(path)).unwrap_or_default());
+    let cgroups = mounts.lines().filter_map(|mount| cgroup_limit(mount, &groups, read));
+    cgroups.chain(field(&meminfo, "MemTotal:")).min()
+}
+
+/// Returns the size on the line that starts with `name`.
+fn field(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| parse_bytes(line.strip_prefix(name)?))
+}
+
+/// Returns the lowest limit visible through `mount`, a line of `/proc/self/mountinfo`, if it is a
+/// memory cgroup hierarchy. `groups` is the text of `/proc/self/cgroup`. See cgroups(7).
+fn cgroup_limit(mount: &str, groups: &str, read: ReadFile<'_>) -> Option<u64> {
+    let lists = |list: &str, name: &str| list.split(',').any(|item| item == name);
+    let (location, file_system) = mount.split_once(" - ")?;
+    let (controller, files) = match file_system.split(' ').collect::<Vec<_>>()[..] {
+        // Above `memory.high` the kernel throttles the process, so it is a limit too.
+        ["cgroup2", ..] => ("", &["memory.max", "memory.high"][..]),
+        ["cgroup", _, options] if lists(options, "memory") => {
+            ("memory", &["memory.limit_in_bytes"][..])
+        }
+        _ => return None,
+    };
+    let group = groups.lines().find_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        lists(controllers, controller).then_some(Path::new(path))
+    })?;
+    let mut paths = location.split(' ').skip(3).map(unescape_mount_path);
+    let (root, mount_point) = (paths.next()?, paths.next()?);
+    // A container often has only its own subtree mounted.
+    let relative = group.strip_prefix(root).ok()?;
+    if relative.components().any(|it| it == Component::ParentDir) {
+        return None;
+    }
+    let directory = |group: &Path| Path::new(&mount_point).join(group);
+    let files = relative.ancestors().flat_map(|it| files.iter().map(move |file| it.join(file)));
+    // Version 2 writes "max" for no limit, which does not parse.
+    let limits = files.filter_map(|file| parse_bytes(&read(&directory(&file))?));
+    // Version 1 also reports the limits of ancestors above the mounted subtree.
+    let statistics = read(&directory(relative).join("memory.stat")).unwrap_or_default();
+    limits.chain(field(&statistics, "hierarchical_memory_limit ")).min()
+}
+
+fn unescape_mount_path(path: &str) -> String {
+    let escapes = [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", r"\")];
+    escapes.iter().fold(path.to_owned(), |path, (escape, text)| path.replace(escape, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+    const V2_MOUNT: &str = "30 25 0:26 / /cg rw shared:4 - cgroup2 cgroup2 rw,nsdelegate";
+
+    /// Returns the limit on a machine with 16 GiB and these files.
+    fn limit(groups: &str, mounts: &str, files: &[(&str, &str)]) -> u64 {
+        let system = [
+            ("/proc/meminfo", "MemTotal:       16777216 kB\nMemFree: 1 kB\n"),
+            ("/proc/self/cgroup", groups),
+            ("/proc/self/mountinfo", mounts),
+        ];
+        let read = |path: &Path| {
+            let found = system.iter().chain(files).find(|(name, _)| Path::new(name) == path);
+            found.map(|(_, text)| (*text).to_owned())
+        };
+        lowest_limit(&read).unwrap()
+    }
+
+    #[test]
+    fn v2_takes_the_lowest_limit_of_the_group_and_its_ancestors() {
+        let nested = |files: &[(&str, &str)]| limit("0::/a/b\n", V2_MOUNT, files);
+        let (own, sibling) = (("/cg/a/b/memory.max", "max\n"), ("/cg/a/c/memory.max", "1\n"));
+        assert_eq!(nested(&[own, sibling]), 16 * GIB);
+        let parent = ("/cg/a/memory.max", "2147483648\n");
+        assert_eq!(nested(&[own, parent]), 2 * GIB);
+        assert_eq!(nested(&[parent, ("/cg/a/b/memory.high", "1073741824\n")]), GIB);
+    }
+
+    #[test]
+    fn v2_namespace_root_limits_only_its_members() {
+        let files = [("/cg/memory.max", "1073741824\n")];
+        assert_eq!(limit("0::/\n", V2_MOUNT, &files), GIB);
+        assert_eq!(limit("0::/../other\n", V2_MOUNT, &files), 16 * GIB);
+    }
+
+    #[test]
+    fn v1_resolves_a_mounted_subtree_and_hidden_ancestors() {
+        let groups = "5:cpu:/x\n4:blkio,memory:/docker/a\\x2db/job\n0::/\n";
+        let mounts = "1 0 0:1 / /cpu rw - cgroup cgroup rw,cpu\n\
+                      2 0 0:2 /docker/a\\134x2db /my\\040cg rw - cgroup cgroup rw,blkio,memory\n";
+        let own = ("/my cg/job/memory.limit_in_bytes", "9223372036854771712\n");
+        assert_eq!(limit(groups, mounts, &[own]), 16 * GIB);
+        let parent = ("/my cg/memory.limit_in_bytes", "2147483648\n");
+        assert_eq!(limit(groups, mounts, &[own, parent]), 2 * GIB);
+        let hidden = ("/my cg/job/memory.stat", "rss 5\nhierarchical_memory_limit 1073741824\n");
+        assert_eq!(limit(groups, mounts, &[own, parent, hidden]), GIB);
+    }
+
+    #[test]
+    fn default_is_a_quarter_with_a_lower_bound() {
+        assert_eq!(default_budget_bytes(Some(GIB + 12_345)), 256 << 20);
+        assert_eq!(default_budget_bytes(Some(8 << 20)), DEFAULT_BYTES_MIN);
+        assert_eq!(default_budget_bytes(None), FALLBACK_BYTES);
+    }
+}
