@@ -1,131 +1,29 @@
 //! What clients say: `get`, `put`, `delete`, `scan`.
 
-use crate::base::error::{Error, Result};
+use super::encoding::{HexOptions, from_hex};
+use super::exit::{Exit, Result};
+use super::level::Consistency;
+use super::output;
+use super::target::{Effect, Target, failure};
+use crate::base::error::Error;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::kv_client::KvClient;
+use crate::base::wire::v1::scan_response::Entry;
 use crate::base::wire::v1::{
-    DeleteRequest, GetRequest, Level, PutRequest, ReadOptions, ScanRequest, WriteOptions,
-    WriteResponse,
+    DeleteRequest, GetRequest, PutRequest, ReadOptions, ScanRequest, WriteOptions, WriteResponse,
 };
-use crate::net::dial::Dialer;
 use bytes::Bytes;
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use serde_json::json;
-use std::io::{Read, Write};
-use std::path::PathBuf;
+use std::ffi::OsString;
+use std::io::{IsTerminal, Read};
+use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
-use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
+use treering_replication::engine::VALUE_BYTES_MAX;
 
-/// Where the node is, and who asks.
-#[derive(Args, Clone, Debug)]
-pub(super) struct Target {
-    /// Any node of the cluster
-    #[arg(
-        long,
-        env = "TREERING_NODE",
-        value_name = "HOST:PORT",
-        default_value = "127.0.0.1:4200",
-        global = true
-    )]
-    node: String,
-    /// Certificates that sign those of the nodes; with it the connection is under TLS
-    #[arg(long, env = "TREERING_CA", value_name = "FILE", global = true)]
-    ca: Option<PathBuf>,
-    /// Own certificate, where the nodes want one
-    #[arg(
-        long,
-        env = "TREERING_CERTIFICATE",
-        value_name = "FILE",
-        requires = "key_file",
-        requires = "ca",
-        global = true
-    )]
-    certificate: Option<PathBuf>,
-    /// Its key
-    #[arg(
-        long,
-        env = "TREERING_KEY",
-        value_name = "FILE",
-        requires = "certificate",
-        global = true
-    )]
-    key_file: Option<PathBuf>,
-    /// Token, where the nodes want one
-    #[arg(
-        long,
-        env = "TREERING_TOKEN",
-        value_name = "TOKEN",
-        hide_env_values = true,
-        global = true
-    )]
-    token: Option<String>,
-    /// Print what there is to say as JSON, one document a line; bytes that are no text in hexadecimal digits, as in `value_hex`
-    #[arg(long, global = true)]
-    pub(super) json: bool,
-}
-
-impl Target {
-    pub(super) fn channel(&self) -> Result<Channel> {
-        let identity = self.certificate.clone().zip(self.key_file.clone());
-        Dialer { authorities: self.ca.clone(), identity }.dial(&self.node)
-    }
-
-    pub(super) fn request<T>(&self, message: T) -> Result<tonic::Request<T>> {
-        let mut request = tonic::Request::new(message);
-        if let Some(token) = &self.token {
-            let bearer = MetadataValue::try_from(format!("Bearer {token}"));
-            let bearer = bearer
-                .map_err(|_| Error::setting("token", "it has characters that no token has"))?;
-            request.metadata_mut().insert("authorization", bearer);
-        }
-        Ok(request)
-    }
-
-    /// A status as somebody at a terminal wants to read it.
-    pub(super) fn failure(&self, status: &tonic::Status) -> Error {
-        Error::Refused(match status.code() {
-            tonic::Code::Unavailable if status.details().is_empty() => format!(
-                "no node answers at {}: start one with `treering serve`, or name another with --node HOST:PORT ({})",
-                self.node,
-                status.message()
-            ),
-            tonic::Code::Unimplemented if status.message().is_empty() => format!(
-                "what answers at {} does not know this command: --node wants the port for clients, by default the one before that for other nodes",
-                self.node
-            ),
-            _ => status.message().to_owned(),
-        })
-    }
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum LevelName {
-    Any,
-    One,
-    Two,
-    Quorum,
-    LocalQuorum,
-    EachQuorum,
-    All,
-    Linearizable,
-}
-
-impl LevelName {
-    fn wire(self) -> i32 {
-        let level = match self {
-            LevelName::Any => Level::Any,
-            LevelName::One => Level::One,
-            LevelName::Two => Level::Two,
-            LevelName::Quorum => Level::Quorum,
-            LevelName::LocalQuorum => Level::LocalQuorum,
-            LevelName::EachQuorum => Level::EachQuorum,
-            LevelName::All => Level::All,
-            LevelName::Linearizable => Level::Linearizable,
-        };
-        level as i32
-    }
-}
+/// The limit on standard input: the largest value in hexadecimal, with room for whitespace.
+const INPUT_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
 /// What every call of a client has.
 #[derive(Args, Clone, Debug)]
@@ -135,35 +33,44 @@ pub(super) struct Common {
     /// Keyspace
     #[arg(long, short, default_value = "default")]
     keyspace: String,
-    /// How many replicas must have it, or are asked
-    #[arg(long, value_enum, default_value = "quorum")]
-    level: LevelName,
+    /// Consistency level, in any case: any, one, two, quorum, local-quorum, each-quorum, all,
+    /// linearizable, or a number of replicas
+    #[arg(long, default_value = "quorum")]
+    level: Consistency,
+    #[command(flatten)]
+    encoding: HexOptions,
 }
 
 /// Calls of clients.
 #[derive(Debug, Subcommand)]
 pub(super) enum Call {
     /// Print the value of a key
+    ///
+    /// The value is followed by a newline, and is escaped if the output is a terminal. The exit
+    /// code is 1 if the key has no value, except with --json.
     Get {
         #[command(flatten)]
         common: Common,
         /// Key
-        key: String,
+        key: OsString,
         /// Sort part of the key, if it has several entries
         #[arg(long, default_value = "")]
-        sort: String,
+        sort: OsString,
+        /// Print exactly the bytes of the value, without escapes or a newline
+        #[arg(long, conflicts_with = "json")]
+        raw: bool,
     },
     /// Write a value
     Put {
         #[command(flatten)]
         common: Common,
         /// Key
-        key: String,
+        key: OsString,
         /// Value; from the standard input if it is left out
-        value: Option<String>,
+        value: Option<OsString>,
         /// Sort part of the key, if it has several entries
         #[arg(long, default_value = "")]
-        sort: String,
+        sort: OsString,
         /// Seconds until it goes by itself
         #[arg(long, value_name = "SECONDS")]
         ttl: Option<f64>,
@@ -176,23 +83,29 @@ pub(super) enum Call {
         #[command(flatten)]
         common: Common,
         /// Key
-        key: String,
+        key: OsString,
         /// Sort part of the key, if it has several entries
         #[arg(long, default_value = "")]
-        sort: String,
+        sort: OsString,
         /// Replace what was read with this context, which `get --json` prints, and nothing that others have written since [default: whatever is there]
         #[arg(long, value_name = "HEX", value_parser = from_hex)]
         context: Option<Bytes>,
     },
     /// Print the entries of a key in the order of their sort parts, or all of a keyspace in the order of the ring
+    ///
+    /// Each entry is one line, KEY = VALUE or KEY/SORT = VALUE, with backslashes and unprintable
+    /// bytes escaped. Programs should use --json or --hex.
     Scan {
         #[command(flatten)]
         common: Common,
         /// Key whose entries are wanted; all of the keyspace if it is left out
-        key: Option<String>,
+        key: Option<OsString>,
         /// At most so many entries
         #[arg(long, short = 'n', default_value_t = 0, hide_default_value = true)]
         limit: u64,
+        /// Do not escape keys and values; an entry may then span several lines
+        #[arg(long, conflicts_with = "json")]
+        raw: bool,
     },
 }
 
@@ -200,182 +113,190 @@ impl Call {
     /// Does it and prints what came of it.
     pub(super) async fn run(self) -> Result<()> {
         match self {
-            Call::Get { common, key, sort } => get(&common, key, sort).await,
+            Call::Get { common, key, sort, raw } => get(&common, key, sort, raw).await,
             Call::Put { common, key, value, sort, ttl, context } => {
-                let value = value.map_or_else(read_input, |value| Ok(value.into_bytes()))?;
+                let (key, sort) = (common.key("key", key)?, common.key("sort", sort)?);
                 let ttl = ttl.map(Duration::try_from_secs_f64).transpose();
                 let ttl = ttl.map_err(|error| Error::setting("ttl", error.to_string()))?;
                 if ttl.is_some_and(|ttl| ttl.as_millis() == 0) {
                     let detail = "at least a millisecond is possible; leave it out to keep the value for ever";
-                    return Err(Error::setting("ttl", detail));
+                    return Err(Error::setting("ttl", detail).into());
                 }
                 let put = PutRequest {
                     keyspace: common.keyspace.clone(),
-                    key: key.into(),
-                    sort: sort.into(),
-                    value: value.into(),
+                    key,
+                    sort,
+                    value: common.value(value)?,
                     context,
                     ttl_ms: ttl.map_or(0, |ttl| ttl.as_millis() as u64),
                     options: Some(common.write_options()?),
                 };
-                let put = common.client()?.put(common.target.request(put)?).await;
-                common.report(put)
+                let send = async |channel, request| client(channel).put(request).await;
+                common.report(common.target.call(Effect::Write, put, send).await?.into_inner())
             }
             Call::Delete { common, key, sort, context } => {
                 let delete = DeleteRequest {
                     keyspace: common.keyspace.clone(),
-                    key: key.into(),
-                    sort: sort.into(),
+                    key: common.key("key", key)?,
+                    sort: common.key("sort", sort)?,
                     context,
                     options: Some(common.write_options()?),
                 };
-                let deleted = common.client()?.delete(common.target.request(delete)?).await;
-                common.report(deleted)
+                let send = async |channel, request| client(channel).delete(request).await;
+                common.report(common.target.call(Effect::Write, delete, send).await?.into_inner())
             }
-            Call::Scan { common, key, limit } => scan(&common, key, limit).await,
+            Call::Scan { common, key, limit, raw } => scan(&common, key, limit, raw).await,
         }
     }
+}
+
+fn client(channel: Channel) -> KvClient<Channel> {
+    KvClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 impl Common {
-    fn client(&self) -> Result<KvClient<Channel>> {
-        let client = KvClient::new(self.target.channel()?);
-        Ok(client
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+    /// Decodes the key or sort key argument called `name`.
+    fn key(&self, name: &str, argument: OsString) -> Result<Bytes> {
+        self.encoding.keys().decode(name, argument.into_vec())
+    }
+
+    /// Decodes the value argument, or standard input if there is none.
+    fn value(&self, argument: Option<OsString>) -> Result<Bytes> {
+        let too_large = || {
+            let limit_mib = VALUE_BYTES_MAX >> 20;
+            Exit::Failed.with(format!("the value exceeds the limit of {limit_mib} MiB: split it"))
+        };
+        let input = argument.map_or_else(read_input, |argument| Ok(argument.into_vec()))?;
+        if input.len() > INPUT_BYTES_MAX {
+            return Err(too_large());
+        }
+        let value = self.encoding.values().decode("value", input)?;
+        if value.len() > VALUE_BYTES_MAX { Err(too_large()) } else { Ok(value) }
     }
 
     fn read_options(&self) -> ReadOptions {
-        ReadOptions { level: self.level.wire(), ..ReadOptions::default() }
+        let Consistency { level, replicas } = self.level;
+        ReadOptions { level: level.into(), replicas, ..ReadOptions::default() }
     }
 
     fn write_options(&self) -> Result<WriteOptions> {
+        let Consistency { level, replicas } = self.level;
         let operation = crate::node::identity::draw()?;
-        Ok(WriteOptions { level: self.level.wire(), operation, ..WriteOptions::default() })
+        Ok(WriteOptions { level: level.into(), replicas, operation, ..WriteOptions::default() })
     }
 
-    fn report(
-        &self,
-        written: std::result::Result<tonic::Response<WriteResponse>, tonic::Status>,
-    ) -> Result<()> {
-        let written = written.map_err(|status| self.target.failure(&status))?.into_inner();
+    fn report(&self, written: WriteResponse) -> Result<()> {
         if self.target.json {
-            let WriteResponse { replicas, racks, synced, is_deferred, is_superseded, .. } = written;
-            println!(
-                "{}",
-                json!({"replicas": replicas, "racks": racks, "synced": synced, "is_deferred": is_deferred, "is_superseded": is_superseded})
-            );
+            output::print_json(&json!({
+                "replicas": written.replicas,
+                "racks": written.racks,
+                "synced": written.synced,
+                "is_deferred": written.is_deferred,
+                "is_superseded": written.is_superseded,
+            }))?;
         } else if written.is_deferred {
-            eprintln!("no replica could be reached; the node has promised to pass it on");
+            output::note("no replica could be reached; the node has promised to pass it on");
         } else if written.is_superseded {
-            eprintln!("written, but another write was later: reads show that one");
+            output::note("written, but another write was later: reads show that one");
         }
         Ok(())
     }
-}
 
-/// Two digits a byte.
-fn from_hex(digits: &str) -> std::result::Result<Bytes, String> {
-    let byte = |at| digits.get(at..at + 2).and_then(|pair| u8::from_str_radix(pair, 16).ok());
-    let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
-    bytes.map(Bytes::from).ok_or_else(|| "it is not what `get --json` prints".to_owned())
-}
-
-/// Bytes as a member of a document: as text, or where they are none, in hexadecimal digits under `{name}_hex`.
-fn member(name: &str, bytes: &Bytes) -> (String, serde_json::Value) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => (name.to_owned(), text.into()),
-        Err(_) => (format!("{name}_hex"), format!("{bytes:x}").into()),
+    /// Formats an entry of a scan, including the newline.
+    fn scan_line(&self, entry: &Entry, is_raw: bool) -> Vec<u8> {
+        let (keys, values) = (self.encoding.keys(), self.encoding.values());
+        let value = entry.values.first().map(|it| it.value.clone()).unwrap_or_default();
+        if self.target.json {
+            let document = serde_json::Value::from_iter([
+                keys.member("key", &entry.key),
+                keys.member("sort", &entry.sort),
+                values.member("value", &value),
+                ("values".to_owned(), entry.values.len().into()),
+            ]);
+            return output::json_line(&document).into_bytes();
+        }
+        let separator = if entry.sort.is_empty() { "" } else { "/" };
+        if is_raw {
+            let (key, sort) = (keys.raw(&entry.key), keys.raw(&entry.sort));
+            return [&key, separator.as_bytes(), &sort, b" = ", &values.raw(&value), b"\n"]
+                .concat();
+        }
+        let key = format!("{}{separator}{}", keys.display(&entry.key), keys.display(&entry.sort));
+        // The first " = " of a line always ends the key.
+        format!("{} = {}\n", key.replace(" =", r" \x3d"), values.display(&value)).into_bytes()
     }
 }
 
-async fn get(common: &Common, key: String, sort: String) -> Result<()> {
+async fn get(common: &Common, key: OsString, sort: OsString, is_raw: bool) -> Result<()> {
+    let (keys, values) = (common.encoding.keys(), common.encoding.values());
+    let key = common.key("key", key)?;
     let get = GetRequest {
         keyspace: common.keyspace.clone(),
-        key: key.clone().into(),
-        sort: sort.into(),
+        key: key.clone(),
+        sort: common.key("sort", sort)?,
         options: Some(common.read_options()),
     };
-    let found = common.client()?.get(common.target.request(get)?).await;
-    let found = found.map_err(|status| common.target.failure(&status))?.into_inner();
+    let send = async |channel, request| client(channel).get(request).await;
+    let found = common.target.call(Effect::Read, get, send).await?.into_inner();
     if common.target.json {
-        let values: Vec<_> = found
-            .values
-            .iter()
-            .map(|it| {
-                let written = ("written_ms".to_owned(), it.written_ms.into());
-                serde_json::Value::from_iter([member("value", &it.value), written])
-            })
-            .collect();
-        let context = format!("{:x}", found.context);
-        println!("{}", json!({"key": key, "values": values, "context": context}));
-        return Ok(());
+        let siblings = found.values.iter().map(|it| {
+            let written = ("written_ms".to_owned(), it.written_ms.into());
+            serde_json::Value::from_iter([values.member("value", &it.value), written])
+        });
+        return output::print_json(&serde_json::Value::from_iter([
+            keys.member("key", &key),
+            ("values".to_owned(), siblings.collect()),
+            ("context".to_owned(), hex::encode(&found.context).into()),
+        ]));
     }
     let Some(latest) = found.values.first() else {
-        return Err(Error::Refused(format!("{key:?} has no value")));
+        return Err(Exit::Negative.with(format!("\"{}\" has no value", keys.display(&key))));
     };
-    write_line(&latest.value)?;
+    let printed = match (is_raw, std::io::stdout().is_terminal()) {
+        (true, _) => values.raw(&latest.value),
+        (false, true) => (values.display(&latest.value) + "\n").into(),
+        (false, false) => [&values.raw(&latest.value)[..], b"\n"].concat().into(),
+    };
+    output::write(&printed)?;
     if found.values.len() > 1 {
-        eprintln!(
+        output::note(&format!(
             "{} values were written without knowing of each other; this is the latest, --json shows all",
             found.values.len()
-        );
+        ));
     }
     Ok(())
 }
 
-async fn scan(common: &Common, key: Option<String>, limit: u64) -> Result<()> {
+async fn scan(common: &Common, key: Option<OsString>, limit: u64, is_raw: bool) -> Result<()> {
     let request = ScanRequest {
         keyspace: common.keyspace.clone(),
-        key: key.unwrap_or_default().into(),
+        key: common.key("key", key.unwrap_or_default())?,
         limit,
         options: Some(common.read_options()),
         ..ScanRequest::default()
     };
-    let pages = common.client()?.scan(common.target.request(request)?).await;
-    let mut pages = pages.map_err(|status| common.target.failure(&status))?.into_inner();
-    while let Some(page) = pages.message().await.map_err(|status| common.target.failure(&status))? {
-        for entry in page.entries {
-            let value = entry.values.first().map(|it| it.value.clone()).unwrap_or_default();
-            if common.target.json {
-                let line = serde_json::Value::from_iter([
-                    member("key", &entry.key),
-                    member("sort", &entry.sort),
-                    member("value", &value),
-                    ("values".to_owned(), entry.values.len().into()),
-                ]);
-                write_line(line.to_string().as_bytes())?;
-            } else {
-                let separator: &[u8] = if entry.sort.is_empty() { b"" } else { b"/" };
-                write_line(&[&entry.key, separator, &entry.sort, b" = ", &value].concat())?;
-            }
+    // Failover ends with the first page: another node would repeat the printed entries.
+    let open = async |channel, request| {
+        let mut pages = client(channel).scan(request).await?.into_inner();
+        Ok((pages.message().await?, pages))
+    };
+    let (mut next, mut pages) = common.target.call(Effect::Read, request, open).await?;
+    while let Some(page) = next {
+        let lines: Vec<_> = page.entries.iter().map(|it| common.scan_line(it, is_raw)).collect();
+        if !output::write(&lines.concat())? {
+            break;
         }
+        next = pages.message().await.map_err(|status| failure(&status, Effect::Read))?;
     }
     Ok(())
 }
 
-/// Bytes as they are, so that values can be piped.
-fn write_line(bytes: &[u8]) -> Result<()> {
-    let mut output = std::io::stdout().lock();
-    let written = output.write_all(bytes).and_then(|()| output.write_all(b"\n"));
-    written.map_err(|source| Error::File { path: "standard output".into(), source })
-}
-
+/// Reads standard input, and stops one byte after [`INPUT_BYTES_MAX`].
 fn read_input() -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let read = std::io::stdin().lock().read_to_end(&mut bytes);
+    let read = std::io::stdin().lock().take(INPUT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
     read.map_err(|source| Error::File { path: "standard input".into(), source })?;
     Ok(bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_document_loses_no_byte_of_a_value() {
-        let shown = |bytes: &'static [u8]| member("value", &Bytes::from_static(bytes));
-        assert_eq!(shown("Eibe".as_bytes()), ("value".to_owned(), "Eibe".into()));
-        assert_eq!(shown(b"\xff\x00"), ("value_hex".to_owned(), "ff00".into()));
-    }
 }

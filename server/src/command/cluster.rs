@@ -1,9 +1,10 @@
 //! What operators say: `status`, `compare`, `ring`, `keyspace`, `node`, `checkpoint`, `backup`.
 
-use super::calls::Target;
 use super::compare::Compared;
-use super::{backup, draw};
-use crate::base::error::{Error, Result};
+use super::exit::{Exit, Result};
+use super::target::{Effect, Target, failure};
+use super::{backup, draw, keyspaces, output};
+use crate::base::error::Error;
 use crate::base::wire::v1::admin_client::AdminClient;
 use crate::base::wire::v1::{
     BackupRequest, ChangeNodeRequest, CheckpointRequest, CreateKeyspaceRequest,
@@ -11,6 +12,8 @@ use crate::base::wire::v1::{
     StopMovesRequest,
 };
 use clap::Subcommand;
+use indicatif::HumanBytes;
+use serde_json::json;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -49,7 +52,7 @@ pub(super) enum ClusterCall {
         #[arg(long, short, default_value = "default")]
         keyspace: String,
     },
-    /// Make, change and drop keyspaces
+    /// List, create, change and drop keyspaces
     #[command(subcommand)]
     Keyspace(KeyspaceCall),
     /// Re-weigh, drain and remove nodes
@@ -76,6 +79,11 @@ pub(super) enum ClusterCall {
 /// Calls about keyspaces.
 #[derive(Debug, Subcommand)]
 pub(super) enum KeyspaceCall {
+    /// List the keyspaces and their settings
+    List {
+        #[command(flatten)]
+        target: Target,
+    },
     /// Make a keyspace
     Create {
         #[command(flatten)]
@@ -162,15 +170,14 @@ pub(super) enum NodeCall {
     },
 }
 
-fn client(target: &Target) -> Result<AdminClient<Channel>> {
-    Ok(AdminClient::new(target.channel()?)
-        .max_decoding_message_size(crate::base::wire::MESSAGE_BYTES_MAX))
+fn client(channel: Channel) -> AdminClient<Channel> {
+    AdminClient::new(channel).max_decoding_message_size(crate::base::wire::MESSAGE_BYTES_MAX)
 }
 
 async fn status(target: &Target, at_rest: bool, with_roots: bool) -> Result<StatusResponse> {
     let request = StatusRequest { is_local: false, at_rest, with_roots };
-    let status = client(target)?.status(target.request(request)?).await;
-    Ok(status.map_err(|status| target.failure(&status))?.into_inner())
+    let send = async |channel, request| client(channel).status(request).await;
+    Ok(target.call(Effect::Read, request, send).await?.into_inner())
 }
 
 /// `3`, or `dc1=3,dc2=2`.
@@ -188,11 +195,11 @@ fn factor(text: &str) -> Result<(u32, HashMap<String, u32>)> {
     Ok((0, each.ok_or_else(|| Error::setting("factor", detail()))?))
 }
 
-/// Calls one method of the service, and forgets its empty answer.
+/// Calls a method of the admin service that must not be sent twice, and returns its response.
 macro_rules! call {
     ($target:expr, $method:ident, $message:expr) => {{
-        let answer = client(&$target)?.$method($target.request($message)?).await;
-        answer.map_err(|status| $target.failure(&status))?.into_inner()
+        let send = async |channel, request| client(channel).$method(request).await;
+        $target.call(Effect::Change, $message, send).await?.into_inner()
     }};
 }
 
@@ -203,21 +210,21 @@ impl ClusterCall {
             ClusterCall::Status { target, wait } => {
                 let status = status(&target, wait, false).await?;
                 match target.json {
-                    true => println!("{}", draw::json(&status)),
-                    false => print!("{}", draw::status(&status)),
+                    true => output::print_json(&draw::json(&status))?,
+                    false => output::print(draw::status(&status))?,
                 }
             }
             ClusterCall::Compare { target, wait } => loop {
                 let compared = Compared::of(&status(&target, wait, true).await?);
                 if !wait || compared.is_equal() {
                     match target.json {
-                        true => println!("{}", compared.json()),
-                        false => print!("{compared}"),
+                        true => output::print_json(&compared.json())?,
+                        false => output::print(&compared)?,
                     }
                     return match compared.is_equal() {
                         true => Ok(()),
-                        false => Err(Error::Refused(
-                            "some replicas differ or are silent: anti-entropy makes them equal, unless a node is away; --wait waits for it".to_owned(),
+                        false => Err(Exit::Negative.with(
+                            "some replicas differ or are silent: anti-entropy makes them equal, unless a node is away; --wait waits for it",
                         )),
                     };
                 }
@@ -228,22 +235,22 @@ impl ClusterCall {
                 let found = status.keyspaces.iter().find(|it| it.name == keyspace);
                 let found = found.ok_or_else(|| {
                     let names: Vec<&str> = status.keyspaces.iter().map(|it| &it.name[..]).collect();
-                    Error::setting(
-                        "keyspace",
-                        format!("there is no {keyspace:?}, but {}", names.join(", ")),
-                    )
+                    Exit::Failed.with(format!("there is no keyspace {keyspace:?}, only {names:?}"))
                 })?;
                 match target.json {
-                    true => println!("{}", draw::keyspace_json(found)),
-                    false => print!("{}", draw::ring(&status, found)),
+                    true => output::print_json(&draw::keyspace_json(found))?,
+                    false => output::print(draw::ring(&status, found))?,
                 }
             }
             ClusterCall::Keyspace(call) => call.run().await?,
             ClusterCall::Node(call) => call.run().await?,
             ClusterCall::Backup { target, directory } => {
+                target.require_one_node("backup")?;
                 let mut copy = backup::Copy::begin(&directory, !target.json)?;
                 let mut pieces = call!(target, backup, BackupRequest {});
-                while let Some(piece) = pieces.message().await.map_err(|it| target.failure(&it))? {
+                while let Some(piece) =
+                    pieces.message().await.map_err(|it| failure(&it, Effect::Read))?
+                {
                     // However long the device takes, this thread goes on answering the node's pings.
                     let adding =
                         tokio::task::spawn_blocking(move || copy.add(&piece).map(|()| copy));
@@ -251,15 +258,16 @@ impl ClusterCall {
                 }
                 let (bytes, path) = (copy.finish()?, directory.display().to_string());
                 match target.json {
-                    true => println!("{}", serde_json::json!({"path": path, "bytes": bytes})),
-                    false => println!("{path}: {}", indicatif::HumanBytes(bytes)),
+                    true => output::print_json(&json!({"path": path, "bytes": bytes}))?,
+                    false => output::print_line(&format!("{path}: {}", HumanBytes(bytes)))?,
                 }
             }
             ClusterCall::Checkpoint { target, name } => {
+                target.require_one_node("checkpoint")?;
                 let made = call!(target, checkpoint, CheckpointRequest { name });
                 match target.json {
-                    true => println!("{}", serde_json::json!({"path": made.path})),
-                    false => println!("{}", made.path),
+                    true => output::print_json(&json!({"path": made.path}))?,
+                    false => output::print_line(&made.path)?,
                 }
             }
         }
@@ -270,6 +278,14 @@ impl ClusterCall {
 impl KeyspaceCall {
     async fn run(self) -> Result<()> {
         match self {
+            KeyspaceCall::List { target } => {
+                let mut list = status(&target, false, false).await?.keyspaces;
+                list.sort_by(|one, other| one.name.cmp(&other.name));
+                match target.json {
+                    true => output::print(keyspaces::json_lines(&list))?,
+                    false => output::print(keyspaces::table(&list))?,
+                }
+            }
             KeyspaceCall::Create {
                 target,
                 name,
@@ -318,9 +334,9 @@ impl NodeCall {
                 let request = ChangeNodeRequest { id, weight: Some(0), ..Default::default() };
                 call!(target, change_node, request);
                 if !target.json {
-                    println!(
+                    output::print_line(&format!(
                         "everything moves away from node {id}: `treering status` shows how far it is"
-                    );
+                    ))?;
                 }
             }
             NodeCall::Remove { target, id, dead } => {

@@ -1,5 +1,6 @@
 //! Whether the replicas of each tablet hold the same.
 
+use crate::base::text::escape;
 use crate::base::wire::v1::{KeyspaceStatus, StatusResponse};
 use serde_json::{Value, json};
 use std::fmt;
@@ -91,6 +92,7 @@ impl Keyspace {
 impl fmt::Display for Compared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for Keyspace { name, tablet_count, differences } in &self.0 {
+            let name = escape(name);
             if differences.is_empty() {
                 writeln!(f, "{name}: the replicas of all {tablet_count} tablets are equal")?;
                 continue;

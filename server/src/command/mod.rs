@@ -5,23 +5,28 @@ mod calls;
 mod cluster;
 mod compare;
 mod draw;
+mod encoding;
+mod exit;
+mod keyspaces;
+mod level;
+mod log;
+mod output;
+mod target;
 
-use crate::base::error::{Error, Result};
+use crate::base::error::Error;
+use crate::base::text::escape_message;
 use crate::serve;
-use crate::settings::{Given, Settings};
+use crate::settings::{Given, Settings, available_memory_bytes};
 use clap::{Args, Parser, Subcommand};
-use std::io::IsTerminal;
+use exit::{Exit, Failure, Result};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use tracing_subscriber::filter::{ParseError, Targets};
-use tracing_subscriber::layer::{Layer, SubscriberExt};
-use tracing_subscriber::util::SubscriberInitExt;
 
 /// A node of a Treering cluster, its client, and its operator's tool.
 ///
 /// Without a command it serves: a whole database of one node, for this machine alone.
 #[derive(Debug, Parser)]
-#[command(version, name = "treering")]
+#[command(version, name = "treering", after_help = exit::HELP)]
 pub struct Program {
     #[command(subcommand)]
     command: Option<Command>,
@@ -59,7 +64,7 @@ struct Serve {
 impl Serve {
     fn settings(self) -> Result<Settings> {
         let file = self.config.map(|path| Given::read(&path)).transpose()?;
-        self.given.or(file.unwrap_or_default()).complete()
+        Ok(self.given.or(file.unwrap_or_default()).complete()?)
     }
 }
 
@@ -69,31 +74,42 @@ impl Program {
         let done = match self.command {
             // What the environment says counts here, too.
             None => return Program::parse_from(["treering", "serve"]).run(),
-            Some(Command::Serve(serve)) => run(serve),
-            Some(Command::Config(serve)) => serve.settings().map(|it| print!("{}", it.to_toml())),
+            Some(Command::Serve(serve)) => run(serve).map_err(|failure| match failure.exit {
+                Exit::Usage => failure,
+                _ => Exit::Negative.with(failure.message),
+            }),
+            Some(Command::Config(serve)) => print_config(serve),
             Some(Command::Token { name, rights }) => make_token(&name, &rights),
             Some(Command::Call(call)) => wait_for(call.run()),
             Some(Command::Cluster(call)) => wait_for(call.run()),
         };
         match done {
             Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                eprintln!("treering: {error}");
-                ExitCode::FAILURE
+            Err(Failure { exit, message }) => {
+                output::note(&format!("treering: {message}"));
+                ExitCode::from(exit as u8)
             }
         }
     }
 }
 
+fn print_config(serve: Serve) -> Result<()> {
+    // TOML cannot hold every value, such as a path that is not UTF-8.
+    let text = toml::to_string(&serve.settings()?);
+    output::print(text.map_err(|error| Error::setting("config", error.to_string()))?)
+}
+
 fn make_token(name: &str, rights: &str) -> Result<()> {
     let parts = [crate::node::identity::draw()?, crate::node::identity::draw()?];
     let token: String = parts.iter().map(|part| format!("{part:016x}")).collect();
-    eprintln!("secret, shown once: {token}");
-    println!(
-        "[[token]]\nname = {name:?}\nsha256 = \"{}\"\nrights = {rights:?}",
+    output::note(&format!("secret, shown once: {token}"));
+    // An escaped JSON string is also a TOML string, on one line and without control characters.
+    let name = output::json_line(&name.into());
+    output::print(format_args!(
+        "[[token]]\nname = {}\nsha256 = \"{}\"\nrights = \"{rights}\"\n",
+        name.trim_end(),
         crate::net::tokens::hash(&token)
-    );
-    Ok(())
+    ))
 }
 
 /// Runs something on this thread.
@@ -105,24 +121,37 @@ fn wait_for<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 fn run(serve: Serve) -> Result<()> {
     let settings = serve.settings()?;
-    let filter: Targets = settings
-        .log
-        .parse()
-        .map_err(|error: ParseError| Error::setting("log", error.to_string()))?;
-    let is_terminal = std::io::stderr().is_terminal();
-    let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(is_terminal);
-    let log = match settings.log_json {
-        true => log.json().boxed(),
-        false => log.with_target(false).boxed(),
-    };
-    tracing_subscriber::registry().with(log.with_filter(filter)).init();
-    wait_for(serve::serve(settings, signal(), |settings, identity| {
-        println!("treering node {} of cluster {:?}", identity.node.0, settings.cluster);
-        println!("  clients  {}", settings.listen);
-        println!("  nodes    {}", settings.peer_listen);
-        println!("  data     {}", settings.data.display());
-        println!("  try      treering put oak '600 years'; treering get oak; treering status");
-    }))
+    log::init(&settings)?;
+    check_resource_limits(&settings);
+    let serving = serve::serve(settings, signal(), |settings, identity| {
+        let banner = [
+            format!("treering node {} of cluster {:?}", identity.node.0, settings.cluster),
+            format!("  clients  {}", settings.listen),
+            format!("  nodes    {}", settings.peer_listen),
+            format!("  data     {}", escape_message(&settings.data.display().to_string())),
+            "  try      treering put oak '600 years'; treering get oak; treering status".to_owned(),
+        ];
+        if let Err(failure) = output::print(banner.join("\n") + "\n") {
+            tracing::warn!("{}", failure.message);
+        }
+    });
+    wait_for(async { Ok(serving.await?) })
+}
+
+/// Raises the soft limit on open files, from which the engine sizes its table cache, and warns if
+/// the memory budget exceeds what the process can get.
+fn check_resource_limits(settings: &Settings) {
+    if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
+        tracing::warn!(%error, "cannot raise the limit on open files");
+    }
+    if let Some(available) = available_memory_bytes().filter(|bytes| *bytes < settings.memory) {
+        tracing::warn!(
+            "the memory setting of {} MiB exceeds the {} MiB available to this process: lower it, \
+             or the kernel may kill the node",
+            settings.memory >> 20,
+            available >> 20
+        );
+    }
 }
 
 /// Comes when the process is asked to end.

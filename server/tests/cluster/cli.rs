@@ -1,1 +1,214 @@
-//! The command line.
+//! The command-line client: input, output, exit codes and failover.
+
+use super::node::{Node, PROGRAM, free_port, run};
+use serde_json::{Value, json};
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::Write;
+use std::net::TcpListener;
+use std::os::unix::ffi::OsStrExt;
+use std::process::{Command, Stdio};
+
+/// Text that would forge a line and clear the screen.
+const HOSTILE: &str = "a\"b\nyew = fake\x1b[2J\u{9b}";
+
+fn command(node: &Node, arguments: &[&str]) -> Command {
+    let mut command = node.program();
+    command.args(arguments).env("TREERING_NODE", &node.client).stdin(Stdio::null());
+    command
+}
+
+fn closed_pipe() -> Stdio {
+    std::io::pipe().unwrap().1.into()
+}
+
+fn closed_address() -> String {
+    format!("127.0.0.1:{}", free_port())
+}
+
+#[track_caller]
+fn assert_printable(text: &str) {
+    assert!(!text.contains(|it: char| it.is_control() && it != '\n'), "{text:?}");
+    assert!(!text.lines().any(|line| line.starts_with("yew")), "{text:?}");
+}
+
+#[test]
+fn a_closed_pipe_changes_no_exit_code() {
+    let node = Node::start(&[]);
+    node.say(&["put", "oak", "600 years"]);
+    let elsewhere = tempfile::tempdir().unwrap();
+    let backup = format!("backup {}/copy", elsewhere.path().display());
+    let commands = [
+        "status",
+        "status --json",
+        "compare",
+        "ring",
+        "get oak",
+        "get oak --json",
+        "scan",
+        "put oak 1 --json",
+        "keyspace list",
+        "checkpoint monday",
+        &backup,
+        "config",
+        "token shop",
+        "--help",
+    ];
+    let expected = commands.map(|line| (line, 0)).into_iter().chain([("get yew", 1)]);
+    for (line, code) in expected {
+        let mut command = command(&node, &line.split(' ').collect::<Vec<_>>());
+        let status = command.stdout(closed_pipe()).stderr(closed_pipe()).status().unwrap();
+        assert_eq!(status.code(), Some(code), "{line}");
+    }
+    let full = File::options().write(true).open("/dev/full").unwrap();
+    let output = command(&node, &["status"]).stdout(full).output().unwrap();
+    assert_eq!(output.status.code(), Some(4), "other write errors are failures");
+}
+
+#[test]
+fn a_node_serves_with_closed_output() {
+    let mut node = Node::new(&["--log", "info"]);
+    let process = node.command().stdout(closed_pipe()).stderr(closed_pipe()).spawn().unwrap();
+    node.process = Some(process);
+    super::node::until("the node is ready", || {
+        assert!(node.process.as_mut().unwrap().try_wait().unwrap().is_none(), "it exited");
+        node.ask(&["put", "oak", "600 years"]).status.success()
+    });
+    assert!(node.stop());
+}
+
+#[test]
+fn binary_keys_and_values_round_trip() {
+    let node = Node::start(&[]);
+    let bytes: Vec<u8> = (0..=255).collect();
+    let mut put = command(&node, &["put", "file"]).stdin(Stdio::piped()).spawn().unwrap();
+    put.stdin.take().unwrap().write_all(&bytes).unwrap();
+    assert!(put.wait().unwrap().success());
+    assert_eq!(node.ask(&["get", "file", "--raw"]).stdout, bytes);
+    assert_eq!(node.ask(&["get", "file"]).stdout, [&bytes[..], b"\n"].concat());
+
+    node.say(&["put", "--key-hex", "00ff", "--sort", "0x0A00", "text"]);
+    assert_eq!(node.say(&["get", "--hex", "00ff", "--sort", "0a00"]), "74657874\n");
+    assert_eq!(node.say(&["scan", "--key-hex", "00ff"]), "00ff/0a00 = text\n");
+    assert!(node.say(&["scan"]).lines().any(|line| line == r"\x00\xff/\n\x00 = text"));
+    let entry: Value =
+        serde_json::from_str(&node.say(&["scan", "--key-hex", "00ff", "--json"])).unwrap();
+    assert_eq!(entry, json!({"key_hex": "00ff", "sort_hex": "0a00", "value": "text", "values": 1}));
+    node.say(&["delete", "--key-hex", "00ff", "--sort", "0a00"]);
+    assert_eq!(node.say(&["scan", "--key-hex", "00ff"]), "");
+
+    let latin1 = [&b"\xe9"[..], b"\xfc"].map(OsStr::from_bytes);
+    assert!(command(&node, &["put"]).args(latin1).status().unwrap().success());
+    assert_eq!(node.say(&["get", "--hex", "e9"]), "fc\n");
+}
+
+#[test]
+fn user_text_is_escaped_in_all_output() {
+    let node = Node::start(&[]);
+    node.say(&["keyspace", "create", HOSTILE, "--tablets", "4"]);
+    node.say(&["put", "oak = elm", HOSTILE]);
+    let escaped = r#"a"b\nyew = fake\x1b[2J\xc2\x9b"#;
+    assert_eq!(node.say(&["scan"]), format!("oak \\x3d elm = {escaped}\n"));
+    assert_eq!(node.say(&["scan", "--raw"]), format!("oak = elm = {HOSTILE}\n"));
+    for arguments in [
+        &["scan", "--json"][..],
+        &["get", "oak = elm", "--json"],
+        &["compare"],
+        &["ring", "-k", HOSTILE],
+        &["keyspace", "list"],
+        &["status", "--json"],
+    ] {
+        assert_printable(&node.say(arguments));
+    }
+    for arguments in [
+        &["get", HOSTILE][..],
+        &["get", "oak", "-k", "missing"],
+        &["ring", "-k", "missing"],
+        &["keyspace", "create", HOSTILE],
+        &["keyspace", "create", "forest", "--engine", HOSTILE],
+        &["backup", &format!("/nonexistent/{HOSTILE}")],
+    ] {
+        assert_printable(&node.refuse(arguments));
+    }
+
+    // script(1) runs the command on a pseudo-terminal.
+    let get = format!("'{PROGRAM}' get 'oak = elm' --node {}", node.client);
+    match Command::new("script").args(["-qec", &get, "/dev/null"]).output() {
+        Ok(output) => assert_eq!(String::from_utf8_lossy(&output.stdout).trim_end(), escaped),
+        Err(error) => eprintln!("skipped the terminal check: no script(1): {error}"),
+    }
+}
+
+#[test]
+fn token_output_is_valid_toml_for_any_name() {
+    let name = format!("{HOSTILE}\x7f\\ e\u{301} 🌳");
+    let printed = String::from_utf8(run(&["token", &name]).stdout).unwrap();
+    assert_printable(&printed);
+    let file: toml::Table = printed.parse().unwrap();
+    assert_eq!(file["token"][0]["name"].as_str(), Some(&name[..]));
+}
+
+#[test]
+fn exit_codes_distinguish_the_failures() {
+    let node = Node::start(&[]);
+    let code = |arguments: &[&str]| node.ask(arguments).status.code().unwrap();
+    assert_eq!(code(&["get", "oak"]), 1);
+    assert_eq!(code(&["get", "--key-hex", "oak"]), 2);
+    assert_eq!(code(&["put", "oak", "1", "--ttl", "0"]), 2);
+    assert_eq!(code(&["get", "oak", "-k", "missing"]), 4);
+    for arguments in [&["get", "oak"][..], &["put", "oak", "1"], &["status"]] {
+        let output = run(&[arguments, &["--node", &closed_address()]].concat());
+        assert_eq!(output.status.code(), Some(3), "{arguments:?}");
+    }
+
+    let tokens = tempfile::NamedTempFile::new().unwrap();
+    let guarded = Node::start(&["--tokens", tokens.path().to_str().unwrap()]);
+    assert_eq!(guarded.ask(&["get", "oak"]).status.code(), Some(7));
+}
+
+#[test]
+fn levels_are_accepted_in_any_case_and_as_numbers() {
+    let node = Node::start(&[]);
+    for level in ["QUORUM", "LOCAL_QUORUM", "each-quorum", "One", "1"] {
+        node.say(&["put", "oak", level, "--level", level]);
+        assert_eq!(node.say(&["get", "oak", "--level", level]), format!("{level}\n"));
+    }
+    // The number reaches the node, which has fewer replicas.
+    let error = node.refuse(&["put", "oak", "1", "--level", "3"]);
+    assert!(error.contains('3') && !error.contains("--level"), "{error}");
+}
+
+#[test]
+fn commands_fail_over_to_the_next_node() {
+    let node = Node::start(&[]);
+    let closed = closed_address();
+    // It accepts connections and never responds, like a stopped process.
+    let hung = TcpListener::bind("127.0.0.1:0").unwrap();
+    let hung_address = hung.local_addr().unwrap().to_string();
+    node.say(&["put", "oak", "600 years", "--node", &format!("{closed},{hung_address}")]);
+    assert_eq!(node.say(&["get", "oak", "--node", &closed]), "600 years\n");
+    assert_eq!(node.say(&["scan", "--node", &node.peer]), "oak = 600 years\n");
+    let mut create = command(&node, &["keyspace", "create", "forest"]);
+    create.env("TREERING_NODE", format!("{closed}, {}", node.client));
+    assert!(create.status().unwrap().success());
+    assert!(node.refuse(&["checkpoint", "monday", "--node", &closed]).contains("choose one"));
+
+    let other = closed_address();
+    let output = run(&["status", "--node", &closed, "--node", &other]);
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(3));
+    assert!(error.contains(&closed) && error.contains(&other), "{error}");
+}
+
+#[test]
+fn keyspace_list_shows_every_keyspace() {
+    let node = Node::start(&[]);
+    node.say(&["keyspace", "create", "birch", "--tablets", "4", "--last-writer-wins"]);
+    let table = node.say(&["keyspace", "list"]);
+    let rows: Vec<Vec<&str>> = table.lines().map(|it| it.split_whitespace().collect()).collect();
+    assert_eq!(rows.len(), 3, "{table}");
+    assert_eq!(rows[1], ["birch", "1", "quorum", "4", "last-writer-wins"]);
+    let name = |line| serde_json::from_str::<Value>(line).unwrap()["name"].clone();
+    let lines = node.say(&["keyspace", "list", "--json"]);
+    assert_eq!(lines.lines().map(name).collect::<Vec<_>>(), ["birch", "default"]);
+}

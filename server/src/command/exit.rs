@@ -1,0 +1,54 @@
+//! Failures of commands and their exit codes.
+
+use crate::base::error::Error;
+
+/// The exit codes, for `--help`. Scripts depend on the numbers.
+pub(super) const HELP: &str = "\
+Exit codes:
+  0  Success
+  1  `get`: the key has no value; `compare`: replicas differ; `serve`: the node failed
+  2  Invalid arguments or settings
+  3  No node could be reached
+  4  The request was rejected, or a local operation failed
+  5  The cluster is unavailable, overloaded or out of space; a retry may succeed
+  6  The write or change may or may not have been applied
+  7  The token is missing, unknown or lacks the right";
+
+/// The exit code of a failed command. See [`HELP`].
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Exit {
+    /// A missing key, differing replicas, or a server that failed.
+    Negative = 1,
+    /// The same code as for clap's own errors.
+    Usage = 2,
+    Unreachable = 3,
+    Failed = 4,
+    Unavailable = 5,
+    UnknownOutcome = 6,
+    Denied = 7,
+}
+
+/// Why a command failed.
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) exit: Exit,
+    pub(super) message: String,
+}
+
+pub(super) type Result<T> = std::result::Result<T, Failure>;
+
+impl Exit {
+    pub(super) fn with(self, message: impl Into<String>) -> Failure {
+        Failure { exit: self, message: message.into() }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        let exit = match error {
+            Error::Setting { .. } => Exit::Usage,
+            _ => Exit::Failed,
+        };
+        exit.with(error.to_string())
+    }
+}

@@ -1,0 +1,255 @@
+//! The connection of a command to the cluster: addresses, credentials and failover.
+
+use super::exit::{Exit, Failure, Result};
+use crate::base::error::Error;
+use crate::net::dial::Dialer;
+use clap::Args;
+use std::collections::VecDeque;
+use std::error::Error as _;
+use std::path::PathBuf;
+use std::time::Duration;
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
+use tonic_types::StatusExt;
+
+/// Time for a node to answer the health check while other nodes remain to be tried.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for the last node.
+const LAST_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The options that every client command has.
+#[derive(Args, Clone, Debug)]
+pub(super) struct Target {
+    /// Nodes of the cluster, comma-separated or repeated; they are tried in order
+    #[arg(
+        long,
+        env = "TREERING_NODE",
+        value_name = "HOST:PORT",
+        default_value = "127.0.0.1:4200",
+        value_delimiter = ',',
+        global = true
+    )]
+    node: Vec<String>,
+    /// Certificates that sign those of the nodes; with it the connection is under TLS
+    #[arg(long, env = "TREERING_CA", value_name = "FILE", global = true)]
+    ca: Option<PathBuf>,
+    /// Own certificate, where the nodes want one
+    #[arg(
+        long,
+        env = "TREERING_CERTIFICATE",
+        value_name = "FILE",
+        requires = "key_file",
+        requires = "ca",
+        global = true
+    )]
+    certificate: Option<PathBuf>,
+    /// Its key
+    #[arg(
+        long,
+        env = "TREERING_KEY",
+        value_name = "FILE",
+        requires = "certificate",
+        global = true
+    )]
+    key_file: Option<PathBuf>,
+    /// Token, where the nodes want one
+    #[arg(
+        long,
+        env = "TREERING_TOKEN",
+        value_name = "TOKEN",
+        hide_env_values = true,
+        global = true
+    )]
+    token: Option<String>,
+    /// Print what there is to say as JSON, one document a line; bytes that are no text in hexadecimal digits, as in `value_hex`
+    #[arg(long, global = true)]
+    pub(super) json: bool,
+}
+
+/// What a request does, which decides whether it may be sent to a second node.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Effect {
+    /// Changes nothing. It is resent after a lost connection or a temporary rejection.
+    Read,
+    /// Writes a key. It is resent only after a rejection that guarantees that nothing was written.
+    Write,
+    /// Changes the cluster or a node. It is never resent.
+    Change,
+}
+
+/// The result of a health check.
+enum Probe {
+    Serving(Channel),
+    /// The node is starting or shutting down.
+    NotServing(Channel),
+    Unreachable(String),
+}
+
+impl Target {
+    fn addresses(&self) -> impl Iterator<Item = &str> {
+        self.node.iter().map(|address| address.trim()).filter(|address| !address.is_empty())
+    }
+
+    /// Fails if several nodes were given to `command`, whose result depends on the node.
+    pub(super) fn require_one_node(&self, command: &str) -> Result<()> {
+        match self.addresses().count() {
+            0 | 1 => Ok(()),
+            count => Err(Exit::Usage.with(format!(
+                "`{command}` copies one node, but {count} were given: choose one with --node"
+            ))),
+        }
+    }
+
+    /// Sends `message` to the first node that is serving, and fails over as `effect` allows.
+    ///
+    /// Each node gets a health check first. A node that fails it has never seen the request, so
+    /// even a write can safely go elsewhere. Nodes that are not serving are tried last.
+    pub(super) async fn call<M: Clone, T>(
+        &self,
+        effect: Effect,
+        message: M,
+        send: impl AsyncFn(Channel, Request<M>) -> std::result::Result<T, Status>,
+    ) -> Result<T> {
+        let mut candidates: VecDeque<_> = self.addresses().map(|address| (address, None)).collect();
+        if candidates.is_empty() {
+            return Err(Exit::Usage.with("--node is empty: give HOST:PORT"));
+        }
+        let (mut unreachable, mut rejection) = (Vec::new(), None);
+        while let Some((address, channel)) = candidates.pop_front() {
+            let timeout = if candidates.is_empty() { LAST_PROBE_TIMEOUT } else { PROBE_TIMEOUT };
+            let channel = match channel {
+                Some(channel) => channel,
+                None => match self.probe(address, timeout).await? {
+                    Probe::Serving(channel) => channel,
+                    Probe::NotServing(channel) => {
+                        candidates.push_back((address, Some(channel)));
+                        continue;
+                    }
+                    Probe::Unreachable(cause) => {
+                        unreachable.push(format!("{address} ({cause})"));
+                        continue;
+                    }
+                },
+            };
+            let status = match send(channel, self.request(message.clone())?).await {
+                Ok(response) => return Ok(response),
+                Err(status) => status,
+            };
+            let failure = failure(&status, effect);
+            match failure.exit {
+                Exit::Unreachable => unreachable.push(format!("{address} ({})", cause(&status))),
+                Exit::Unavailable if effect != Effect::Change => rejection = Some(failure),
+                _ => return Err(failure),
+            }
+        }
+        Err(rejection.unwrap_or_else(|| {
+            Exit::Unreachable.with(format!(
+                "no node answers at {}: start one with `treering serve`, or name another with \
+                 --node HOST:PORT",
+                unreachable.join(", ")
+            ))
+        }))
+    }
+
+    async fn probe(&self, address: &str, timeout: Duration) -> Result<Probe> {
+        let identity = self.certificate.clone().zip(self.key_file.clone());
+        let channel = Dialer { authorities: self.ca.clone(), identity }.dial(address)?;
+        let mut health = HealthClient::new(channel.clone());
+        let check = health.check(self.request(HealthCheckRequest::default())?);
+        Ok(match tokio::time::timeout(timeout, check).await {
+            Err(_) => Probe::Unreachable(format!("no response in {} s", timeout.as_secs())),
+            Ok(Err(status)) if is_connection_error(&status) => Probe::Unreachable(cause(&status)),
+            Ok(Ok(response)) if response.get_ref().status() == ServingStatus::Serving => {
+                Probe::Serving(channel)
+            }
+            // A peer port or a proxy may have no health service, and still answer the request.
+            Ok(_) => Probe::NotServing(channel),
+        })
+    }
+
+    fn request<T>(&self, message: T) -> Result<Request<T>> {
+        let mut request = Request::new(message);
+        if let Some(token) = &self.token {
+            let bearer = MetadataValue::try_from(format!("Bearer {}", token.trim()));
+            let bearer = bearer
+                .map_err(|_| Error::setting("token", "it has characters that no token has"))?;
+            request.metadata_mut().insert("authorization", bearer);
+        }
+        Ok(request)
+    }
+}
+
+/// Returns true if the status comes from the transport or a proxy instead of a node.
+fn is_connection_error(status: &Status) -> bool {
+    status.source().is_some() || (status.code() == Code::Unavailable && status.details().is_empty())
+}
+
+/// Returns the innermost cause of a connection error, such as "Connection refused".
+fn cause(status: &Status) -> String {
+    let innermost = std::iter::successors(status.source(), |error| (*error).source()).last();
+    innermost.map_or_else(|| status.message().to_owned(), ToString::to_string)
+}
+
+/// Classifies the failure of a request that was sent.
+pub(super) fn failure(status: &Status, effect: Effect) -> Failure {
+    if is_connection_error(status) {
+        let lost = format!("the connection to the node was lost ({})", cause(status));
+        return match effect {
+            Effect::Read => Exit::Unreachable.with(lost),
+            _ => Exit::UnknownOutcome.with(format!("{lost}: the request may have been applied")),
+        };
+    }
+    let reason = status.get_details_error_info().map(|info| info.reason);
+    let exit = match (status.code(), reason.as_deref()) {
+        (Code::Unimplemented, _) if status.message().is_empty() => {
+            return Exit::Failed.with(
+                "the server does not know this command: --node takes the client port, which by \
+                 default is the one before the peer port",
+            );
+        }
+        (_, Some("UNKNOWN_OUTCOME" | "FORGOTTEN"))
+        | (Code::DeadlineExceeded | Code::Cancelled, None)
+        | (Code::Unknown | Code::Internal, _)
+            if effect != Effect::Read =>
+        {
+            Exit::UnknownOutcome
+        }
+        (Code::Unavailable | Code::ResourceExhausted | Code::DeadlineExceeded, _) => {
+            Exit::Unavailable
+        }
+        (Code::Unauthenticated | Code::PermissionDenied, _) => Exit::Denied,
+        _ => Exit::Failed,
+    };
+    exit.with(status.message())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tonic_types::ErrorDetails;
+
+    #[test]
+    fn a_write_that_may_have_been_applied_is_never_reported_as_retryable() {
+        let from_node = |code, reason: &str| {
+            let details = ErrorDetails::with_error_info(reason, "treering", []);
+            Status::with_error_details(code, "message", details)
+        };
+        let broken = Status::from_error(Box::new(std::io::Error::other("reset")));
+        for (status, exit) in [
+            (broken.clone(), Exit::UnknownOutcome),
+            (from_node(Code::DeadlineExceeded, "UNKNOWN_OUTCOME"), Exit::UnknownOutcome),
+            (from_node(Code::Aborted, "FORGOTTEN"), Exit::UnknownOutcome),
+            (Status::deadline_exceeded("proxy"), Exit::UnknownOutcome),
+            (from_node(Code::DeadlineExceeded, "TIMED_OUT"), Exit::Unavailable),
+            (from_node(Code::ResourceExhausted, "OVERLOADED"), Exit::Unavailable),
+            (from_node(Code::NotFound, "NO_SUCH_KEYSPACE"), Exit::Failed),
+        ] {
+            assert_eq!(failure(&status, Effect::Write).exit, exit, "{status:?}");
+        }
+        assert_eq!(failure(&broken, Effect::Read).exit, Exit::Unreachable);
+    }
+}
