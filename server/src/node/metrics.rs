@@ -3,6 +3,7 @@
 //! Histograms are added to by atomic operations; everything else is looked up when somebody asks. The page is `http://NODE/metrics`; where there are tokens it wants one that may read everything.
 
 use crate::base::clock::Clock;
+use crate::base::text::is_unprintable;
 use crate::driver::Driver;
 use crate::meta::Meta;
 use prometheus_client::collector::Collector;
@@ -36,6 +37,11 @@ const METHODS: [(Method, &str); 4] = [
     (Method::MultiGet, "multi_get"),
     (Method::Scan, "scan"),
 ];
+
+/// The replication gauge behind [`DEPRECATED_METRIC`].
+const UNVERIFIED_GAUGE: &str = "oldest tablet not verified, ms";
+/// A released name that breaks the Prometheus naming rules. Its successor ends in `_seconds`.
+const DEPRECATED_METRIC: &str = "treering_replication_oldest_tablet_not_verified_ms";
 
 /// Everything that is measured.
 pub struct Metrics {
@@ -80,13 +86,67 @@ impl Metrics {
         self.pipe_direct_reads.inc_by(count as u64);
     }
 
-    /// The page.
+    /// Returns all metrics in the Prometheus text format.
     pub fn page(&self) -> String {
         let mut page = String::new();
         // Writing to a string cannot fail.
         let _ = encode(&mut page, &self.registry);
-        page
+        describe_counter_samples(&page)
     }
+
+    /// Like [`Metrics::page`], without the metrics that are kept only for compatibility.
+    pub fn page_without_deprecated(&self) -> String {
+        let is_kept = |line: &&str| {
+            let line = line.trim_start_matches("# HELP ").trim_start_matches("# TYPE ");
+            line.split([' ', '{']).next() != Some(DEPRECATED_METRIC)
+        };
+        self.page().split_inclusive('\n').filter(is_kept).collect()
+    }
+}
+
+/// Adapts OpenMetrics output to the Prometheus text format.
+///
+/// OpenMetrics describes the counter `x_total` under the name `x`. The text format needs the full
+/// name, or the samples have neither type nor help. The `TYPE` line for `x` stays, because released
+/// versions print it; parsers ignore a family without samples.
+fn describe_counter_samples(open_metrics: &str) -> String {
+    let mut page = String::with_capacity(open_metrics.len());
+    let mut lines = open_metrics.split_inclusive('\n').peekable();
+    while let Some(line) = lines.next() {
+        if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|it| it.split_once(' '))
+            && let Some(type_line) = lines.next_if(|it| *it == format!("# TYPE {name} counter\n"))
+        {
+            page += type_line;
+            page += &format!("# HELP {name}_total {help}# TYPE {name}_total counter\n");
+        } else {
+            page += line;
+        }
+    }
+    page
+}
+
+/// Escapes a label value, which `prometheus-client` writes verbatim.
+///
+/// The format has escapes for backslash, quote and newline. Other unprintable characters become the
+/// text `\xNN`, and so does a backslash before an `x`: two names must never share a series.
+fn label_value(text: &str) -> String {
+    let mut value = String::with_capacity(text.len());
+    let mut characters = text.chars().peekable();
+    while let Some(character) = characters.next() {
+        match character {
+            '\\' if characters.peek() == Some(&'x') => value += r"\\x5c",
+            '\\' => value += r"\\",
+            '"' => value += r#"\""#,
+            '\n' => value += r"\n",
+            _ if is_unprintable(character) => {
+                for byte in character.encode_utf8(&mut [0; 4]).bytes() {
+                    value += &format!(r"\\x{byte:02x}");
+                }
+            }
+            _ => value.push(character),
+        }
+    }
+    value
 }
 
 /// What engine and replication say when they are asked.
@@ -168,27 +228,51 @@ impl Collector for State {
         let (keyspaces, counters) = self.driver.look(|node| (node.gauges(), node.counter_names()));
         let names: std::collections::BTreeSet<&str> =
             keyspaces.iter().flat_map(|(_, gauges)| gauges.iter().map(|(name, _)| *name)).collect();
+        let label = |id| match state.cluster.keyspace(id) {
+            Ok(keyspace) => label_value(&keyspace.settings().name),
+            Err(_) => id.to_string(),
+        };
+        let keyspaces: Vec<_> = keyspaces.iter().map(|(id, gauges)| (label(*id), gauges)).collect();
+        let samples = |name: &'static str| {
+            keyspaces.iter().filter_map(move |(keyspace, gauges)| {
+                let (_, value) = gauges.iter().find(|(other, _)| *other == name)?;
+                Some(([("keyspace", keyspace.as_str())], *value))
+            })
+        };
         for name in names {
             let full = format!("replication_{}", metric_name(name));
             let is_counter = counters.contains(&name);
             let kind = if is_counter { MetricType::Counter } else { MetricType::Gauge };
             let mut family = encoder.encode_descriptor(&full, name, None, kind)?;
-            for (id, gauges) in &keyspaces {
-                let keyspace = state
-                    .cluster
-                    .keyspace(*id)
-                    .map(|it| it.settings().name.clone())
-                    .unwrap_or_else(|_| id.to_string());
-                for (_, value) in gauges.iter().filter(|(other, _)| *other == name) {
-                    let labels = [("keyspace", keyspace.as_str())];
-                    let metric = family.encode_family(&labels)?;
-                    match is_counter {
-                        true => ConstCounter::new(*value).encode(metric)?,
-                        false => ConstGauge::new(*value as i64).encode(metric)?,
-                    }
+            for (labels, value) in samples(name) {
+                let metric = family.encode_family(&labels)?;
+                match is_counter {
+                    true => ConstCounter::new(value).encode(metric)?,
+                    false => ConstGauge::new(value as i64).encode(metric)?,
                 }
             }
         }
+        let mut family = encoder.encode_descriptor(
+            "replication_oldest_tablet_not_verified_seconds",
+            "Longest time since the replicas of a tablet were known to be equal",
+            None,
+            MetricType::Gauge,
+        )?;
+        for (labels, value_ms) in samples(UNVERIFIED_GAUGE) {
+            ConstGauge::new(value_ms as f64 / 1000.0).encode(family.encode_family(&labels)?)?;
+        }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_values_are_escaped_and_stay_distinct() {
+        assert_eq!(label_value("a\"b\\c\nd é"), r#"a\"b\\c\nd é"#);
+        assert_eq!(label_value("\x1b"), r"\\x1b");
+        assert_eq!(label_value(r"\x1b"), r"\\x5cx1b");
     }
 }

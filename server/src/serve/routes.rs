@@ -8,11 +8,21 @@ use crate::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX};
 use crate::net::tokens::{Right, Tokens};
 use crate::node::metrics::Metrics;
 use crate::service::{AdminService, KvService, PIPE_PATH, PeerService};
-use axum::http::{HeaderMap, StatusCode};
+use axum::Router;
+use axum::extract::Request;
+use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, get};
 use std::sync::Arc;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
-use tonic_health::server::HealthReporter;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_server::Health;
+use tonic_health::server::{HealthReporter, HealthService};
+
+/// The Prometheus text exposition format.
+const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Builds the routes of the client port and of the peer port, in that order.
 pub(super) fn services(
@@ -31,34 +41,111 @@ pub(super) fn services(
     };
     let built = |error: tonic_reflection::server::Error| Error::Refused(error.to_string());
     let pipe = kv.clone().pipe_route();
-    let mut client_routes = Routes::new(
+    let client_routes = Routes::new(
         KvServer::new(kv).max_decoding_message_size(limit).max_encoding_message_size(limit),
     )
     .add_service(AdminServer::new(admin.clone()))
     .add_service(health_service)
     .add_service(reflection().build_v1().map_err(built)?)
     .add_service(reflection().build_v1alpha().map_err(built)?);
-    let page = axum::routing::get(move |headers: HeaderMap| async move {
-        let headers = MetadataMap::from_headers(headers);
-        let allow = |tokens: &Arc<Tokens>| tokens.grant(&headers)?.check(Right::Read, None);
-        match tokens.as_ref().map(allow).transpose() {
-            // The engine's figures may have to wait until a manifest is written.
-            Ok(_) => {
-                let page = tokio::task::spawn_blocking(move || metrics.page()).await;
-                page.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")))
-            }
-            Err(denial) => Err((StatusCode::UNAUTHORIZED, format!("{denial}\n"))),
-        }
-    });
-    let router = std::mem::take(client_routes.axum_router_mut());
-    *client_routes.axum_router_mut() = router.route("/metrics", page).route(PIPE_PATH, pipe);
+    let client_routes = grpc_only(client_routes.into_axum_router().route(PIPE_PATH, pipe))
+        .route("/metrics", metrics_page(metrics, tokens))
+        .route("/healthz", get(|| async { "ok\n" }))
+        .route("/readyz", readiness(health.clone()));
     let peer_routes = Routes::new(
         PeerServer::new(peer)
             .max_decoding_message_size(2 * limit)
             .max_encoding_message_size(2 * limit),
     )
     // Nodes show certificates, no tokens.
-    .add_service(AdminServer::new(AdminService { tokens: None, is_for_nodes: true, ..admin }))
-    .prepare();
-    Ok((health, [client_routes.prepare(), peer_routes]))
+    .add_service(AdminServer::new(AdminService { tokens: None, is_for_nodes: true, ..admin }));
+    let peer_routes = grpc_only(peer_routes.into_axum_router());
+    Ok((health, [client_routes, peer_routes].map(|router| Routes::from(router).prepare())))
+}
+
+/// Restricts the routes added so far to gRPC requests, and handles unknown paths.
+///
+/// A browser sends a cross-origin POST with a form or text content type without a preflight, so
+/// any web page could otherwise call a node on localhost.
+fn grpc_only(router: Router) -> Router {
+    router.route_layer(axum::middleware::map_request(require_grpc)).fallback(unknown_path)
+}
+
+async fn require_grpc(request: Request) -> std::result::Result<Request, Response> {
+    if !is_grpc(request.headers()) {
+        let message = "this path requires content-type application/grpc\n";
+        return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, message).into_response());
+    }
+    if request.method() != Method::POST {
+        return Err((StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "POST")]).into_response());
+    }
+    Ok(request)
+}
+
+/// Returns true if the content type is gRPC with protobuf messages.
+fn is_grpc(headers: &HeaderMap) -> bool {
+    let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let media_type = value.and_then(|value| value.split(';').next()).unwrap_or_default().trim();
+    let accepted = ["application/grpc", "application/grpc+proto"];
+    accepted.iter().any(|it| media_type.eq_ignore_ascii_case(it))
+}
+
+async fn unknown_path(request: Request) -> Response {
+    match is_grpc(request.headers()) {
+        true => tonic::Status::unimplemented("").into_http(),
+        false => (StatusCode::NOT_FOUND, "not found\n").into_response(),
+    }
+}
+
+/// Answers 200 while the gRPC health status of the node is SERVING, and 503 otherwise.
+fn readiness(health: HealthReporter) -> MethodRouter {
+    let service = Arc::new(HealthService::from_health_reporter(health));
+    get(move || async move {
+        let checked = service.check(tonic::Request::new(HealthCheckRequest::default())).await;
+        match checked.is_ok_and(|it| it.get_ref().status() == ServingStatus::Serving) {
+            true => (StatusCode::OK, "ready\n"),
+            false => (StatusCode::SERVICE_UNAVAILABLE, "not ready\n"),
+        }
+    })
+}
+
+/// Serves the metrics to callers that may read all keyspaces.
+fn metrics_page(metrics: Arc<Metrics>, tokens: Option<Arc<Tokens>>) -> MethodRouter {
+    get(move |request: Request| async move {
+        let (request, _) = request.into_parts();
+        let headers = MetadataMap::from_headers(request.headers);
+        let allow = |tokens: &Arc<Tokens>| tokens.grant(&headers)?.check(Right::Read, None);
+        if let Some(Err(denial)) = tokens.as_ref().map(allow) {
+            return Err((StatusCode::UNAUTHORIZED, format!("{denial}\n")));
+        }
+        let query = request.uri.query().unwrap_or_default();
+        let omits_deprecated = query.split('&').any(|pair| pair == "deprecated=false");
+        // The engine's figures may have to wait until a manifest is written.
+        let page = tokio::task::spawn_blocking(move || match omits_deprecated {
+            true => metrics.page_without_deprecated(),
+            false => metrics.page(),
+        });
+        match page.await {
+            Ok(page) => Ok(([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], page)),
+            Err(error) => Err((StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n"))),
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tonic::codegen::Service;
+
+    #[tokio::test]
+    async fn readiness_follows_the_grpc_health_status() {
+        use tonic_health::ServingStatus::{NotServing, Serving};
+        let health = HealthReporter::new();
+        let mut route = readiness(health.clone());
+        for (status, code) in [(NotServing, 503), (Serving, 200), (NotServing, 503)] {
+            health.set_service_status("", status).await;
+            let response = route.call(Request::new(axum::body::Body::empty())).await.unwrap();
+            assert_eq!(response.status(), code);
+        }
+    }
 }
