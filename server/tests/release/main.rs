@@ -1,0 +1,20 @@
+//! Holds the working tree to the last release: its stored data opens and its interfaces work.
+//!
+//! `tests/compat/README.md` describes the fixtures and lists, and how they were recorded.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "tests panic on errors, read files and poll other processes"
+)]
+
+mod command_line;
+mod db_bench;
+mod fixture;
+mod json;
+mod lists;
+mod metrics;
+mod process;
+mod proto;
+mod settings;
+mod stored_data;

@@ -1,0 +1,130 @@
+//! Runs the programs under test.
+
+use crate::lists::recording_from;
+use serde_json::Value;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// Only a failing test waits this long.
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+fn path_of(name: &str) -> PathBuf {
+    match recording_from() {
+        Some(directory) => directory.join(name),
+        None => Path::new(env!("CARGO_BIN_EXE_treering")).with_file_name(name),
+    }
+}
+
+/// Returns whether a program of another package is built. In CI it must be.
+pub(crate) fn is_built(name: &str) -> bool {
+    if path_of(name).exists() {
+        return true;
+    }
+    let reason = format!("{name} is not built; run `cargo build --workspace --bins` first");
+    assert!(std::env::var_os("CI").is_none() && recording_from().is_none(), "{reason}");
+    // The test harness would hide the output of `eprintln!`.
+    writeln!(std::io::stderr(), "skipped: {reason}").unwrap();
+    false
+}
+
+/// Returns a command for the program `name` that ignores the caller's Treering settings.
+pub(crate) fn program(name: &str) -> Command {
+    let mut command = Command::new(path_of(name));
+    for (variable, _) in std::env::vars_os() {
+        if variable.to_string_lossy().starts_with("TREERING_") {
+            command.env_remove(variable);
+        }
+    }
+    command.stdin(Stdio::null());
+    command
+}
+
+/// Runs a command that must exit with `code`, and returns its standard output.
+pub(crate) fn output_with_code(command: &mut Command, code: i32) -> String {
+    let output = command.output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{command:?}: {stderr}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Runs a command that must succeed, and returns its standard output.
+pub(crate) fn output(command: &mut Command) -> String {
+    output_with_code(command, 0)
+}
+
+pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {description}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Returns two unused loopback addresses, for clients and for peers.
+pub(crate) fn free_addresses() -> [String; 2] {
+    let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    listeners.map(|listener| listener.local_addr().unwrap().to_string())
+}
+
+/// A server process, killed on drop.
+pub(crate) struct Node {
+    pub(crate) address: String,
+    process: Child,
+}
+
+impl Node {
+    /// Returns the command that serves `data` on a client address and a peer address.
+    pub(crate) fn serve_command(data: &Path, [client, peer]: &[String; 2]) -> Command {
+        let mut command = program("treering");
+        command.arg("serve").arg("--data").arg(data);
+        command.args(["--listen", client, "--peer-listen", peer]);
+        command.args(["--memory", "64MiB", "--threads", "1", "--log", "error,openraft=off"]);
+        command
+    }
+
+    /// Starts `command` without waiting for the node to serve.
+    pub(crate) fn spawn(mut command: Command, address: &str) -> Node {
+        let process = command.stdout(Stdio::piped()).spawn().unwrap();
+        Node { address: address.to_owned(), process }
+    }
+
+    /// Starts a node on unused ports and waits until it serves.
+    pub(crate) fn start(data: &Path) -> Node {
+        let addresses = free_addresses();
+        let mut node = Node::spawn(Node::serve_command(data, &addresses), &addresses[0]);
+        node.wait_until_serving();
+        node
+    }
+
+    pub(crate) fn wait_until_serving(&mut self) {
+        let mut line = String::new();
+        BufReader::new(self.process.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        assert!(line.starts_with("treering node"), "{} did not start: {line:?}", self.address);
+    }
+
+    /// Returns a client command for this node. `arguments` are separated by spaces.
+    pub(crate) fn command(&self, arguments: &str) -> Command {
+        let mut command = program("treering");
+        command.args(arguments.split(' ')).args(["--node", &self.address]);
+        command
+    }
+
+    pub(crate) fn status(&self) -> Value {
+        serde_json::from_str(&output(&mut self.command("status --json"))).unwrap()
+    }
+
+    pub(crate) async fn channel(&self) -> tonic::transport::Channel {
+        let endpoint = tonic::transport::Endpoint::new(format!("http://{}", self.address));
+        endpoint.unwrap().connect().await.unwrap()
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
+    }
+}
