@@ -27,7 +27,10 @@ impl Node {
     pub(super) fn send_control(&self, to: NodeId, control: &Control, actions: &mut Vec<Action>) {
         let mut bytes = Vec::new();
         put_envelope(&mut bytes, self.cluster.epoch(), KeyspaceId(0));
-        let message = postcard::to_extend(control, bytes).expect("it can be encoded");
+        let mut message = postcard::to_extend(control, bytes).expect("it can be encoded");
+        if matches!(control, Control::Heartbeat(_)) {
+            self.peers.put_trailer(&mut message);
+        }
         actions.push(Action::Send { to, message: Bytes::from(message) });
     }
 
@@ -39,10 +42,10 @@ impl Node {
         body: &[u8],
         actions: &mut Vec<Action>,
     ) {
-        let Ok(control) = postcard::from_bytes::<Control>(body) else { return };
+        let Ok((control, trailer)) = postcard::take_from_bytes::<Control>(body) else { return };
         match control {
             Control::Heartbeat(beat) => {
-                self.peers.heard(from, now.steady_us, beat);
+                self.peers.heard_with_trailer(from, now.steady_us, beat, trailer);
                 if let Some(last) = beat.named.filter(|last| last.incarnation.node == from) {
                     self.moments.note(now.steady_us, last);
                 }
