@@ -14,6 +14,7 @@
 //! A read that this replica can answer alone and out of memory does not need the node at all ([`Driver::read_directly`]).
 
 mod alarm;
+mod cluster_time;
 mod direct;
 mod sync;
 mod turn;
@@ -23,6 +24,7 @@ pub use direct::{DIRECT_BYTES_MAX, Get};
 use crate::base::clock::Clock;
 use crate::net::links::Links;
 use alarm::Alarm;
+use cluster_time::AtomicClusterTime;
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -70,6 +72,7 @@ pub struct Driver {
     turns: Turns<Running, Input>,
     /// By keyspace.
     direct_reads: RwLock<BTreeMap<KeyspaceId, Arc<dyn DirectReads>>>,
+    cluster_time: AtomicClusterTime,
     store: Arc<LsmStore>,
     links: Arc<Links>,
     clock: Clock,
@@ -165,6 +168,7 @@ impl Driver {
             me: Weak::clone(me),
             turns,
             direct_reads: RwLock::default(),
+            cluster_time: AtomicClusterTime::default(),
             store,
             links,
             clock,
@@ -355,6 +359,7 @@ impl Driver {
             running.epoch = epoch;
             *self.direct_reads.write() = running.node.direct_reads();
         }
+        self.cluster_time.store(running.node.peers().cluster_time());
         self.alarm.set(running.node.next_us());
         std::mem::forget(guard);
     }

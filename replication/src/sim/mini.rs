@@ -232,7 +232,11 @@ impl MiniCluster {
         let call = Call::Read(Table::Records(keyspace), [key.stored().clone()].into());
         let Reply::Values(stored) = self.carry_out(node, &call)?.ok()? else { return None };
         let stored = stored.first()?.as_deref();
-        let glance = reads.end(word, key.stored(), read.level, stored, self.wall_ms(node))?;
+        let now_ms = self.cluster_time_ms(node);
+        let glance = reads.end(word, key.stored(), read.level, stored, now_ms.unwrap_or(0))?;
+        if now_ms.is_none() && glance.expires.is_some() {
+            return None;
+        }
         let Glance { value, time, expires, .. } = glance;
         let value = value.map(|it| Value { value: Bytes::copy_from_slice(it), time, expires });
         let mut seen = Vec::new();
@@ -289,9 +293,20 @@ impl MiniCluster {
         (WALL_MS + self.now_us / 1000).saturating_add_signed(offset_ms)
     }
 
-    fn step(&mut self, id: NodeId, event: Event) {
+    /// Returns a node's estimate of the cluster time in milliseconds since 1970, which a server
+    /// adds to the TTL of a write. Returns `None` if the node is down or has no estimate yet.
+    pub fn cluster_time_ms(&self, id: NodeId) -> Option<u64> {
+        let Now { steady_us, wall_us } = self.now(id);
+        Some(self.nodes.get(&id)?.0.peers().cluster_time().wall_us(steady_us, wall_us)? / 1000)
+    }
+
+    fn now(&self, id: NodeId) -> Now {
         let wall_us = self.wall_ms(id).saturating_mul(1000) + self.now_us % 1000;
-        let now = Now { steady_us: self.now_us, wall_us };
+        Now { steady_us: self.now_us, wall_us }
+    }
+
+    fn step(&mut self, id: NodeId, event: Event) {
+        let now = self.now(id);
         // Nobody hears what is said to a node that is down.
         let Some((node, _)) = self.nodes.get_mut(&id) else { return };
         self.wanted.extend(node.step(now, event).into_iter().map(|action| (id, action)));

@@ -44,12 +44,14 @@ impl Driver {
         if begun.is_empty() {
             return;
         }
-        let wall_ms = self.clock.now().wall_ms();
+        let now_ms = self.cluster_time_ms();
         let keys: Vec<&[u8]> = begun.iter().map(|(key, ..)| &stored[key.clone()]).collect();
         self.store.visit_cached(Table::Records(keyspace), &keys, |place, record| {
             let (_, at, level, word) = begun[place];
             if record.is_none_or(|record| record.len() <= DIRECT_BYTES_MAX)
-                && let Some(glance) = &reads.end(word, keys[place], level, record, wall_ms)
+                && let Some(glance) = &reads.end(word, keys[place], level, record, now_ms.unwrap_or(0))
+                // The node holds a read of a value with a TTL until the cluster time is known.
+                && (now_ms.is_some() || glance.expires.is_none())
             {
                 answer(at, glance);
             }

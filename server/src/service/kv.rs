@@ -179,7 +179,7 @@ impl Kv for KvService {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<WriteResponse>, Status> {
         let (mut request, deadline) = self.open(request, Right::Write, |it| &it.keyspace)?;
         let keyspace = std::mem::take(&mut request.keyspace);
-        let question = question::put(request, &self.clock, deadline);
+        let question = question::put(request, &self.driver, deadline);
         self.ask(Method::Write, &keyspace, question, answer::write).await
     }
 
@@ -198,7 +198,7 @@ impl Kv for KvService {
     ) -> Result<Response<WriteResponse>, Status> {
         let (mut request, deadline) = self.open(request, Right::Write, |it| &it.keyspace)?;
         let keyspace = std::mem::take(&mut request.keyspace);
-        let question = question::batch(request, &self.clock, deadline);
+        let question = question::batch(request, &self.driver, deadline);
         self.ask(Method::Write, &keyspace, question, answer::write).await
     }
 

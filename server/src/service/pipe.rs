@@ -338,19 +338,19 @@ fn ask(
     service: &KvService,
     operation: Option<Operation>,
 ) -> (String, bool, Result<Request, Error>) {
-    let clock = &service.clock;
+    let driver = &service.driver;
     match operation {
         Some(Operation::Get(mut get)) => {
             (std::mem::take(&mut get.keyspace), true, question::get(&get, None))
         }
         Some(Operation::Put(mut put)) => {
-            (std::mem::take(&mut put.keyspace), false, question::put(put, clock, None))
+            (std::mem::take(&mut put.keyspace), false, question::put(put, driver, None))
         }
         Some(Operation::Delete(mut delete)) => {
             (std::mem::take(&mut delete.keyspace), false, question::delete(&delete, None))
         }
         Some(Operation::Write(mut write)) => {
-            (std::mem::take(&mut write.keyspace), false, question::batch(write, clock, None))
+            (std::mem::take(&mut write.keyspace), false, question::batch(write, driver, None))
         }
         None => {
             let message = "the message names no operation that this node knows; it may be older than the client";

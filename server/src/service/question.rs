@@ -1,11 +1,11 @@
 //! Messages of clients as requests to the node. What makes no sense is refused here, with what would.
 
 use super::answer::error;
-use crate::base::clock::Clock;
 use crate::base::wire::v1::{
     DeleteRequest, Error, ErrorReason, GetRequest, Level as WireLevel, PutRequest, ReadOptions,
     ScanRequest, WriteOptions, WriteRequest,
 };
+use crate::driver::Driver;
 use bytes::Bytes;
 use std::time::Duration;
 use tonic::Code;
@@ -92,8 +92,17 @@ fn seen(context: Option<&Bytes>) -> Result<Option<Seen>, Error> {
     context.map(decode).transpose()
 }
 
-fn expires(ttl_ms: u64, clock: &Clock) -> Option<u64> {
-    (ttl_ms > 0).then(|| clock.now().wall_ms().saturating_add(ttl_ms))
+/// Converts a TTL to an expiry in cluster time. A TTL of 0 means that the value does not expire.
+fn expires(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
+    if ttl_ms == 0 {
+        return Ok(None);
+    }
+    let now_ms = driver.cluster_time_ms().ok_or_else(|| {
+        let message = "the node is starting and does not know the cluster time yet: retry";
+        let starting = error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
+        Error { retry_after_ms: 100, ..starting }
+    })?;
+    Ok(Some(now_ms.saturating_add(ttl_ms)))
 }
 
 fn read(
@@ -140,14 +149,14 @@ pub(super) fn read_level(options: Option<ReadOptions>) -> Option<Level> {
 /// A write of one value.
 pub(super) fn put(
     request: PutRequest,
-    clock: &Clock,
+    driver: &Driver,
     deadline: Option<Duration>,
 ) -> Result<Request, Error> {
     let entry = Entry {
         key: key(&request.key, &request.sort)?,
         value: Some(request.value),
         seen: seen(request.context.as_ref())?,
-        expires: expires(request.ttl_ms, clock),
+        expires: expires(request.ttl_ms, driver)?,
     };
     write(vec![entry], request.options.as_ref(), deadline)
 }
@@ -165,7 +174,7 @@ pub(super) fn delete(
 /// A batch.
 pub(super) fn batch(
     request: WriteRequest,
-    clock: &Clock,
+    driver: &Driver,
     deadline: Option<Duration>,
 ) -> Result<Request, Error> {
     let entries = request.mutations.into_iter().map(|mutation| {
@@ -173,7 +182,7 @@ pub(super) fn batch(
             key: key(&request.key, &mutation.sort)?,
             value: mutation.value,
             seen: seen(mutation.context.as_ref())?,
-            expires: expires(mutation.ttl_ms, clock),
+            expires: expires(mutation.ttl_ms, driver)?,
         })
     });
     write(entries.collect::<Result<_, Error>>()?, request.options.as_ref(), deadline)
