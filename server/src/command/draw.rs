@@ -1,6 +1,11 @@
-//! The cluster as a person wants to see it.
+//! Renders the cluster status as text and as JSON.
+//!
+//! Names, addresses and error messages come from users and from other nodes, so the text forms
+//! escape them.
 
+use crate::base::text::escape;
 use crate::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse};
+use crate::node::health::{describe_skew, is_skewed};
 use serde_json::{Value, json};
 use std::fmt::Write;
 
@@ -35,90 +40,142 @@ fn held(keyspace: &KeyspaceStatus, node: u64) -> usize {
     keyspace.tablets.iter().filter(|tablet| tablet.members.contains(&node)).count()
 }
 
-/// Nodes, keyspaces, and what needs somebody's eyes.
-pub(super) fn status(status: &StatusResponse) -> String {
-    let mut text = String::new();
+/// Returns "1 node" or "3 nodes".
+fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+fn has_trouble(node: &NodeStatus) -> bool {
+    !node.trouble.is_empty() || is_skewed(node.clock_skew_ms)
+}
+
+fn voters(status: &StatusResponse) -> impl Iterator<Item = u64> {
+    status.nodes.iter().filter(|node| node.is_voter).map(|node| node.id)
+}
+
+/// Summarizes the faults of the cluster. The result is empty if the cluster is healthy.
+fn faults(status: &StatusResponse) -> Vec<String> {
     let down = status.nodes.iter().filter(|node| node.is_down).count();
-    let count = status.nodes.len();
-    let nodes = if count == 1 { "node" } else { "nodes" };
-    let all = if down == 0 { "all up".to_owned() } else { format!("{down} DOWN") };
-    let _ = writeln!(
-        text,
-        "cluster {:?}: {count} {nodes}, {all}; epoch {}\n",
-        status.cluster, status.epoch
-    );
-    let _ = writeln!(
-        text,
-        "  node  state   address                 place          weight  share  in tables  uptime   unverified for"
-    );
-    let slots: usize =
-        status.keyspaces.iter().flat_map(|it| &it.tablets).map(|it| it.members.len()).sum();
-    for node in &status.nodes {
-        let state = match (node.is_down, node.trouble.is_empty(), node.weight) {
-            (true, ..) => "DOWN",
-            (_, false, _) => "TROUBLE",
-            (.., 0) => "drains",
-            _ => "up",
-        };
-        let held: usize = status.keyspaces.iter().map(|it| held(it, node.id)).sum();
-        let share = 100.0 * held as f64 / slots.max(1) as f64;
-        let leads = if status.leader == node.id { "*" } else { " " };
-        let place = format!("{}/{}", node.datacenter, node.rack);
-        let unverified = gauge(node, "oldest tablet not verified, ms", u64::max) / 1000;
-        let (up, unverified) = match node.is_down {
-            true => ("-".to_owned(), "-".to_owned()),
-            false => (duration(node.uptime_s), duration(unverified)),
-        };
-        let _ = writeln!(
-            text,
-            "  {:>3}{leads}  {state:<7} {:<23} {place:<14} {:>6}  {share:>4.0}%  {:>9}  {up:<7}  {unverified}",
-            node.id,
-            node.address,
-            node.weight,
-            if node.is_down { "-".to_owned() } else { bytes(node.bytes) }
-        );
-        if !node.trouble.is_empty() {
-            let _ = writeln!(text, "        {}", node.trouble);
+    let troubled = status.nodes.iter().filter(|node| !node.is_down && has_trouble(node)).count();
+    let faults = [
+        (down > 0).then(|| format!("{down} DOWN")),
+        (troubled > 0).then(|| format!("{troubled} DEGRADED")),
+        (status.leader == 0).then(|| "NO LEADER".to_owned()),
+    ];
+    faults.into_iter().flatten().collect()
+}
+
+/// Renders the output of `treering status`.
+pub(super) fn status(status: &StatusResponse) -> String {
+    let keyspaces: String = status.keyspaces.iter().map(keyspace_line).collect();
+    format!("{}\n{}\n{keyspaces}", heading(status), node_table(status))
+}
+
+fn heading(status: &StatusResponse) -> String {
+    let faults = faults(status);
+    let health = if faults.is_empty() { "all up".to_owned() } else { faults.join(", ") };
+    let leader = match status.leader {
+        0 => "none (nodes and keyspaces cannot be changed)".to_owned(),
+        leader => format!("node {leader}"),
+    };
+    let voters: Vec<String> = voters(status).map(|id| id.to_string()).collect();
+    format!(
+        "cluster \"{}\": {}, {health}; epoch {}\nmetadata leader: {leader}; voters: {}\n",
+        escape(&status.cluster),
+        counted(status.nodes.len(), "node"),
+        status.epoch,
+        voters.join(", ")
+    )
+}
+
+fn node_table(status: &StatusResponse) -> String {
+    let header = [
+        "node",
+        "state",
+        "address",
+        "dc/rack",
+        "weight",
+        "owns",
+        "on disk",
+        "uptime",
+        "repair age",
+    ];
+    let mut rows = vec![(header.map(str::to_owned), Vec::new())];
+    rows.extend(status.nodes.iter().map(|node| (node_row(status, node), node_notes(node))));
+    let width = |column: usize| rows.iter().map(|(row, _)| row[column].chars().count()).max();
+    let widths: Vec<usize> = (0..header.len()).filter_map(width).collect();
+    let mut text = String::new();
+    for (row, notes) in &rows {
+        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("  {cell:<width$}"));
+        let _ = writeln!(text, "{}", cells.collect::<String>().trim_end());
+        for note in notes {
+            let _ = writeln!(text, "        {note}");
         }
-        let hints = ["hints noted", "hints delivered"];
-        let [noted, delivered] = hints.map(|name| gauge(node, name, u64::saturating_add));
-        if noted > 0 {
-            let _ = writeln!(
-                text,
-                "        hints since its start: others missed {noted} writes; {delivered} delivered (one for all writes of a key)"
-            );
-        }
-    }
-    let _ = writeln!(text, "  * changes of the cluster go through it\n");
-    for keyspace in &status.keyspaces {
-        let replicas = match keyspace.datacenters.is_empty() {
-            true => keyspace.replicas.to_string(),
-            false => {
-                let mut each: Vec<String> = keyspace
-                    .datacenters
-                    .iter()
-                    .map(|(name, count)| format!("{name}={count}"))
-                    .collect();
-                each.sort();
-                each.join(",")
-            }
-        };
-        let moves = match (keyspace.moves_left, keyspace.moves_left_s.map(duration)) {
-            (0, _) => " at rest".to_owned(),
-            (count, None) => format!(", {count} still to move"),
-            (count, Some(left)) => format!(", {count} still to move, about {left} left"),
-        };
-        let wins = if keyspace.last_writer_wins { ", last writer wins" } else { "" };
-        let _ = writeln!(
-            text,
-            "  keyspace {:?}: factor {}, engine {}, {} tablets{moves}{wins}",
-            keyspace.name,
-            replicas,
-            keyspace.engine,
-            keyspace.tablets.len()
-        );
     }
     text
+}
+
+fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 9] {
+    let held: usize = status.keyspaces.iter().map(|it| held(it, node.id)).sum();
+    let tablets = status.keyspaces.iter().flat_map(|it| &it.tablets);
+    let replica_count: usize = tablets.map(|it| it.members.len()).sum();
+    let state = match (node.weight, held) {
+        _ if node.is_down => "DOWN",
+        _ if has_trouble(node) => "DEGRADED",
+        (0, 0) => "drained",
+        (0, _) => "draining",
+        _ => "up",
+    };
+    let if_up = |text: String| if node.is_down { "-".to_owned() } else { text };
+    [
+        node.id.to_string(),
+        state.to_owned(),
+        escape(&node.address).to_string(),
+        format!("{}/{}", escape(&node.datacenter), escape(&node.rack)),
+        node.weight.to_string(),
+        format!("{:.0}%", 100.0 * held as f64 / replica_count.max(1) as f64),
+        if_up(bytes(node.bytes)),
+        if_up(duration(node.uptime_s)),
+        if_up(duration(gauge(node, "oldest tablet not verified, ms", u64::max) / 1000)),
+    ]
+}
+
+/// Returns the lines that are printed under the row of a node.
+fn node_notes(node: &NodeStatus) -> Vec<String> {
+    let [stored, delivered] =
+        ["hints noted", "hints delivered"].map(|name| gauge(node, name, u64::saturating_add));
+    let skew = is_skewed(node.clock_skew_ms).then(|| describe_skew(node.clock_skew_ms));
+    let notes = [
+        (!node.trouble.is_empty()).then(|| escape(&node.trouble).to_string()),
+        skew.map(|skew| format!("clock is {skew}: check its time synchronization")),
+        (stored > 0).then(|| {
+            format!("hints since startup: {stored} stored, {delivered} delivered (one per key)")
+        }),
+    ];
+    notes.into_iter().flatten().collect()
+}
+
+fn keyspace_line(keyspace: &KeyspaceStatus) -> String {
+    let datacenters = keyspace.datacenters.iter();
+    let mut datacenters: Vec<String> =
+        datacenters.map(|(name, count)| format!("{}={count}", escape(name))).collect();
+    datacenters.sort();
+    let factor = match datacenters.is_empty() {
+        true => keyspace.replicas.to_string(),
+        false => datacenters.join(","),
+    };
+    let rebalancing = match (keyspace.moves_left, keyspace.moves_left_s.map(duration)) {
+        (0, _) => "no pending moves".to_owned(),
+        (count, None) => format!("rebalancing ({count} to move)"),
+        (count, Some(left)) => format!("rebalancing ({count} to move, about {left} left)"),
+    };
+    format!(
+        "  keyspace \"{}\": replication factor {factor}, engine {}{}, {}, {rebalancing}\n",
+        escape(&keyspace.name),
+        escape(&keyspace.engine),
+        if keyspace.last_writer_wins { ", last writer wins" } else { "" },
+        counted(keyspace.tablets.len(), "tablet")
+    )
 }
 
 /// Who holds which part of the ring: a row a node, a column a part.
@@ -128,9 +185,9 @@ pub(super) fn ring(status: &StatusResponse, keyspace: &KeyspaceStatus) -> String
     let each = keyspace.tablets.len().div_ceil(cells).max(1);
     let _ = writeln!(
         text,
-        "keyspace {:?}: {} tablets, {each} in a column\n",
-        keyspace.name,
-        keyspace.tablets.len()
+        "keyspace \"{}\": {}, {each} per column\n",
+        escape(&keyspace.name),
+        counted(keyspace.tablets.len(), "tablet")
     );
     for node in &status.nodes {
         let row: String = keyspace
@@ -152,25 +209,124 @@ pub(super) fn ring(status: &StatusResponse, keyspace: &KeyspaceStatus) -> String
             .collect();
         let _ = writeln!(text, "  {:>3} {row} {:>5} tablets", node.id, held(keyspace, node.id));
     }
-    let _ = writeln!(text, "\n  █ holds all of it   ▄ some   · none   + is being copied there");
+    let _ = writeln!(text, "\n  █ replica of all tablets   ▄ of some   · of none   + incoming");
     text
 }
 
-/// A keyspace and who holds its tablets, for programs.
-pub(super) fn keyspace_json(it: &KeyspaceStatus) -> Value {
-    let tablets: Vec<Value> = it.tablets.iter().map(|it| json!({"members": it.members, "moves_to": it.moves_to, "is_switched": it.is_switched})).collect();
-    json!({"name": it.name, "engine": it.engine, "replicas": it.replicas, "datacenters": it.datacenters, "last_writer_wins": it.last_writer_wins, "tablets": tablets, "moves_left": it.moves_left, "moves_left_s": it.moves_left_s})
+/// Renders a keyspace and the replicas of its tablets as JSON.
+pub(super) fn keyspace_json(keyspace: &KeyspaceStatus) -> Value {
+    let tablets = keyspace.tablets.iter().map(
+        |it| json!({"members": it.members, "moves_to": it.moves_to, "is_switched": it.is_switched}),
+    );
+    json!({
+        "name": keyspace.name,
+        "engine": keyspace.engine,
+        "replicas": keyspace.replicas,
+        "datacenters": keyspace.datacenters,
+        "last_writer_wins": keyspace.last_writer_wins,
+        "tablets": tablets.collect::<Value>(),
+        "moves_left": keyspace.moves_left,
+        "moves_left_s": keyspace.moves_left_s,
+    })
 }
 
-/// All that is known, for programs.
+fn node_json(node: &NodeStatus) -> Value {
+    let gauges = node.gauges.iter();
+    let gauges =
+        gauges.map(|it| json!({"keyspace": it.keyspace, "name": it.name, "value": it.value}));
+    json!({
+        "id": node.id,
+        "address": node.address,
+        "peer_address": node.peer_address,
+        "datacenter": node.datacenter,
+        "rack": node.rack,
+        "weight": node.weight,
+        "is_down": node.is_down,
+        "is_voter": node.is_voter,
+        "version": node.version,
+        "uptime_s": node.uptime_s,
+        "bytes": node.bytes,
+        "trouble": node.trouble,
+        "clock_skew_ms": node.clock_skew_ms,
+        "gauges": gauges.collect::<Value>(),
+    })
+}
+
+/// Renders the output of `treering status --json`.
 pub(super) fn json(status: &StatusResponse) -> Value {
-    let nodes: Vec<Value> = status.nodes.iter().map(|node| {
-        let gauges: Vec<Value> = node.gauges.iter().map(|it| json!({"keyspace": it.keyspace, "name": it.name, "value": it.value})).collect();
-        json!({
-            "id": node.id, "address": node.address, "peer_address": node.peer_address, "datacenter": node.datacenter, "rack": node.rack, "weight": node.weight,
-            "is_down": node.is_down, "is_voter": node.is_voter, "version": node.version, "uptime_s": node.uptime_s, "bytes": node.bytes, "trouble": node.trouble, "gauges": gauges,
-        })
-    }).collect();
-    let keyspaces: Vec<Value> = status.keyspaces.iter().map(keyspace_json).collect();
-    json!({"cluster": status.cluster, "epoch": status.epoch, "node": status.node, "leader": status.leader, "nodes": nodes, "keyspaces": keyspaces})
+    json!({
+        "cluster": status.cluster,
+        "epoch": status.epoch,
+        "node": status.node,
+        "leader": status.leader,
+        "voters": voters(status).collect::<Value>(),
+        "is_healthy": faults(status).is_empty(),
+        "nodes": status.nodes.iter().map(node_json).collect::<Value>(),
+        "keyspaces": status.keyspaces.iter().map(keyspace_json).collect::<Value>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::wire::v1::TabletStatus;
+
+    fn healthy() -> StatusResponse {
+        let node = |id| NodeStatus { id, weight: 100, is_voter: id != 3, ..NodeStatus::default() };
+        let tablets = vec![TabletStatus { members: vec![1, 2], ..TabletStatus::default() }];
+        StatusResponse {
+            leader: 2,
+            nodes: (1..=3).map(node).collect(),
+            keyspaces: vec![KeyspaceStatus { tablets, ..KeyspaceStatus::default() }],
+            ..StatusResponse::default()
+        }
+    }
+
+    #[test]
+    fn heading_is_all_up_only_without_faults() {
+        let with = |change: fn(&mut StatusResponse)| {
+            let mut cluster = healthy();
+            change(&mut cluster);
+            let text = status(&cluster);
+            assert_eq!(json(&cluster)["is_healthy"], text.contains("all up"));
+            text
+        };
+        let text = with(|it| it.nodes[0].clock_skew_ms = 500);
+        assert!(
+            text.contains("all up; epoch 0\nmetadata leader: node 2; voters: 1, 2\n"),
+            "{text}"
+        );
+        for (text, expected) in [
+            (with(|it| it.nodes[0].is_down = true), "3 nodes, 1 DOWN;"),
+            (with(|it| it.nodes[0].trouble = "disk full".to_owned()), "3 nodes, 1 DEGRADED;"),
+            (with(|it| it.nodes[0].clock_skew_ms = -501), "3 nodes, 1 DEGRADED;"),
+            (with(|it| it.leader = 0), "3 nodes, NO LEADER; epoch 0\nmetadata leader: none"),
+        ] {
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn user_text_cannot_add_lines_or_control_the_terminal() {
+        let render = |text: &str| {
+            let mut cluster = healthy();
+            let (node, keyspace) = (&mut cluster.nodes[0], &mut cluster.keyspaces[0]);
+            keyspace.datacenters.insert(text.to_owned(), 1);
+            for field in [
+                &mut cluster.cluster,
+                &mut node.address,
+                &mut node.datacenter,
+                &mut node.rack,
+                &mut node.trouble,
+                &mut keyspace.name,
+                &mut keyspace.engine,
+            ] {
+                *field = text.to_owned();
+            }
+            status(&cluster) + &ring(&cluster, &cluster.keyspaces[0])
+        };
+        let text = render("a\n\x1b[2J");
+        assert_eq!(text.lines().count(), render("a").lines().count(), "{text}");
+        assert_eq!(text.matches(r"a\n\x1b[2J").count(), 9, "{text}");
+    }
 }

@@ -1,5 +1,7 @@
 //! The service `Admin`: how the cluster is, and what operators change.
 
+mod until_revoked;
+
 use super::answer::{denied, error, status};
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
@@ -17,6 +19,7 @@ use crate::meta::{Change, Meta, MetaError, MetaState, usual_settings};
 use crate::net::dial::Dialer;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::checkpoint;
+use crate::node::health::StorageFault;
 use crate::node::mover::Mover;
 use crate::node::moves::Moves;
 use std::collections::HashMap;
@@ -33,9 +36,10 @@ use treering_replication::cluster::{Command, Keyspace, Phase};
 use treering_replication::placement::Factor;
 use treering_replication::store::roots;
 use treering_replication::version::Conflict;
+use until_revoked::UntilRevoked;
 
-/// Other nodes are asked how they are for so long.
-const STATUS_PATIENCE: Duration = Duration::from_secs(1);
+/// The timeout for a peer's status. It covers a new TLS connection at 500 ms round trips.
+const STATUS_PATIENCE: Duration = Duration::from_secs(3);
 /// And for so long what their replicas hold.
 const ROOTS_PATIENCE: Duration = Duration::from_secs(30);
 
@@ -99,6 +103,19 @@ impl AdminService {
         allowed.map_err(|denial| status(denied(&denial)))
     }
 
+    /// Returns a future that resolves to the error for the caller once it loses `right`.
+    fn revoked<T>(
+        &self,
+        request: &Request<T>,
+        right: Right,
+    ) -> impl Future<Output = Status> + use<T> {
+        let (tokens, headers) = (self.tokens.clone(), request.metadata().clone());
+        async move {
+            let Some(tokens) = tokens else { return std::future::pending().await };
+            status(denied(&tokens.revoked(&headers, right, None).await))
+        }
+    }
+
     async fn change(&self, command: Command) -> Result<(), Status> {
         let changing = async {
             if let Command::RemoveNode { node, is_dead: true } = command {
@@ -130,8 +147,8 @@ impl AdminService {
     fn own_status(&self) -> NodeStatus {
         let state = self.meta.state();
         let stats = self.driver.store().db().stats();
-        let health = self.driver.store().db().health();
-        let trouble = if health.takes_writes() { String::new() } else { health.to_string() };
+        let fault = StorageFault::of(&self.driver.store().db().health());
+        let trouble = fault.map(|fault| fault.to_string()).unwrap_or_default();
         let gauges = self.driver.look(|node| node.gauges());
         let gauges = gauges.into_iter().flat_map(|(id, gauges)| {
             let name = state.cluster.keyspace(id).map(|keyspace| keyspace.settings().name.clone());
@@ -189,6 +206,62 @@ impl AdminService {
         status
     }
 
+    /// Builds the response to `Status`, after waiting for rebalancing if the request asks for that.
+    async fn cluster_status(&self, request: &StatusRequest) -> Result<StatusResponse, Status> {
+        if request.at_rest {
+            let mut states = self.meta.watch();
+            let rests = states.wait_for(|state| !state.cluster.is_moving()).await;
+            rests.map_err(|_| Status::unavailable("the node is going down"))?;
+        }
+        let state = self.meta.state();
+        let (leader, _) = self.meta.leader_and_voters();
+        let mut response = StatusResponse {
+            cluster: state.name.clone(),
+            epoch: state.cluster.epoch().0,
+            node: self.node.0,
+            leader: leader.map_or(0, |leader| leader.0),
+            ..StatusResponse::default()
+        };
+        let with_roots = request.with_roots;
+        if request.is_local {
+            response.nodes.push(self.full_status(with_roots).await);
+            self.set_clock_skews(&mut response.nodes);
+            return Ok(response);
+        }
+        let down: Vec<NodeId> = self.driver.look(|node| node.down().collect());
+        let mut addresses = self.meta.addresses();
+        addresses.retain(|id, _| *id != self.node && state.addresses.contains_key(id));
+        let asked = addresses.into_iter().map(|(id, address)| {
+            let (service, address) = (self.clone(), address.peer);
+            (id, tokio::spawn(async move { service.ask_status(address, with_roots).await }))
+        });
+        let asked: Vec<_> = asked.collect();
+        response.nodes.push(self.full_status(with_roots).await);
+        for (id, answer) in asked {
+            let known = self.known_status(&state, id);
+            let told = answer.await.ok().flatten();
+            let is_down = told.is_none() || down.contains(&id);
+            let is_voter = known.is_voter;
+            response.nodes.push(NodeStatus { is_down, is_voter, ..told.unwrap_or(known) });
+        }
+        self.set_clock_skews(&mut response.nodes);
+        response.nodes.sort_by_key(|node| node.id);
+        response.keyspaces = state
+            .cluster
+            .keyspaces()
+            .map(|(id, it)| keyspace_status(it, self.moves.time_left(self.clock.elapsed(), id)))
+            .collect();
+        Ok(response)
+    }
+
+    /// Fills in this node's measurements, which also cover peers that run an older version.
+    fn set_clock_skews(&self, nodes: &mut [NodeStatus]) {
+        let skews_ms = self.driver.clock_skews_ms();
+        for node in nodes {
+            node.clock_skew_ms = skews_ms.get(&NodeId(node.id)).copied().unwrap_or(0);
+        }
+    }
+
     /// What another node says of itself, if it says anything.
     async fn ask_status(&self, address: String, with_roots: bool) -> Option<NodeStatus> {
         let channel = self.dialer.dial(&address).ok()?;
@@ -241,48 +314,12 @@ impl Admin for AdminService {
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
         self.allow(&request, Right::Read)?;
-        if request.get_ref().at_rest {
-            let mut states = self.meta.watch();
-            let rests = states.wait_for(|state| !state.cluster.is_moving()).await;
-            rests.map_err(|_| Status::unavailable("the node is going down"))?;
+        tokio::select! {
+            // The revocation takes precedence if both are ready.
+            biased;
+            denial = self.revoked(&request, Right::Read) => Err(denial),
+            response = self.cluster_status(request.get_ref()) => response.map(Response::new),
         }
-        let state = self.meta.state();
-        let (leader, _) = self.meta.leader_and_voters();
-        let mut response = StatusResponse {
-            cluster: state.name.clone(),
-            epoch: state.cluster.epoch().0,
-            node: self.node.0,
-            leader: leader.map_or(0, |leader| leader.0),
-            ..StatusResponse::default()
-        };
-        let with_roots = request.get_ref().with_roots;
-        if request.get_ref().is_local {
-            response.nodes.push(self.full_status(with_roots).await);
-            return Ok(Response::new(response));
-        }
-        let down: Vec<NodeId> = self.driver.look(|node| node.down().collect());
-        let mut addresses = self.meta.addresses();
-        addresses.retain(|id, _| *id != self.node && state.addresses.contains_key(id));
-        let asked = addresses.into_iter().map(|(id, address)| {
-            let (service, address) = (self.clone(), address.peer);
-            (id, tokio::spawn(async move { service.ask_status(address, with_roots).await }))
-        });
-        let asked: Vec<_> = asked.collect();
-        response.nodes.push(self.full_status(with_roots).await);
-        for (id, answer) in asked {
-            let known = self.known_status(&state, id);
-            let told = answer.await.ok().flatten();
-            let is_down = told.is_none() || down.contains(&id);
-            let is_voter = known.is_voter;
-            response.nodes.push(NodeStatus { is_down, is_voter, ..told.unwrap_or(known) });
-        }
-        response.nodes.sort_by_key(|node| node.id);
-        response.keyspaces = state
-            .cluster
-            .keyspaces()
-            .map(|(id, it)| keyspace_status(it, self.moves.time_left(self.clock.elapsed(), id)))
-            .collect();
-        Ok(Response::new(response))
     }
 
     async fn create_keyspace(
@@ -420,6 +457,8 @@ impl Admin for AdminService {
             let message = "another backup of this node is under way: wait for its end";
             status(error(Code::ResourceExhausted, ErrorReason::Overloaded, message))
         })?;
-        Ok(Response::new(Box::pin(ReceiverStream::new(pieces).map(|it| it.map_err(store_failed)))))
+        let pieces = ReceiverStream::new(pieces).map(|it| it.map_err(store_failed));
+        let revoked = self.revoked(&request, Right::Admin);
+        Ok(Response::new(Box::pin(UntilRevoked::new(pieces, revoked))))
     }
 }
