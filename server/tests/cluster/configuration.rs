@@ -120,8 +120,8 @@ fn the_default_log_has_no_raft_errors_while_a_node_is_down() {
     second.kill();
     until("the second node is down", || first.say(&["status"]).contains("DOWN"));
     let unavailable = first.ask(&["put", "oak", "600 years", "--level", "all"]);
-    assert!(matches!(unavailable.status.code(), Some(5 | 6)), "{unavailable:?}");
     assert!(first.stop());
     let log = std::fs::read_to_string(log).unwrap();
     assert!(log.contains("INFO") && !log.contains("RPCError") && !log.contains("ERROR"), "{log}");
+    assert!(matches!(unavailable.status.code(), Some(5 | 6)), "{unavailable:?}");
 }
