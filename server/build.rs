@@ -17,14 +17,15 @@ fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-/// As tonic makes them, with small buffers for small messages; but `Pipe` is served by `service/pipe.rs` alone.
+/// As tonic makes them, with small buffers for small messages.
+/// `Pipe` and `Link` are left to `service/pipe.rs` and `service/link.rs`.
 struct Services;
 
 impl ServiceGenerator for Services {
     fn generate(&mut self, mut service: Service, code: &mut String) {
         let tonic = tonic_prost_build::configure().codec_path("crate::base::wire::SmallCodec");
         tonic.clone().build_server(false).service_generator().generate(service.clone(), code);
-        service.methods.retain(|method| method.proto_name != "Pipe");
+        service.methods.retain(|method| !["Pipe", "Link"].contains(&&*method.proto_name));
         tonic.build_client(false).service_generator().generate(service, code);
     }
 }

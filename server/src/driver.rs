@@ -16,16 +16,20 @@
 mod alarm;
 mod cluster_time;
 mod direct;
+mod results;
 mod sync;
 mod turn;
 
 pub use direct::{DIRECT_BYTES_MAX, Get};
 
+use crate::admission::{Admission, MemoryPlan};
 use crate::base::clock::Clock;
+use crate::base::gate::Permit;
 use crate::net::links::Links;
 use alarm::Alarm;
 use cluster_time::AtomicClusterTime;
 use parking_lot::RwLock;
+use results::Results;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc;
@@ -52,6 +56,8 @@ const RECEIVED_BYTES_MAX: usize = 64 << 20;
 const WAITING_SLOWLY_COUNT_MAX: usize = 1 << 10;
 /// So many inputs are worked on together; what the node says of them waits for no others.
 const WAVE_COUNT_MAX: usize = 64;
+/// Messages of this size and above count against the memory of a batch.
+const LARGE_MESSAGE_BYTES: usize = 256 << 10;
 /// When to come again.
 const RETRY_MS: u32 = 100;
 
@@ -61,20 +67,22 @@ pub type Reaction = Box<dyn FnOnce(Answer) + Send>;
 enum Input {
     Request(KeyspaceId, Request, Reaction),
     Event(Event),
+    /// Memory of the preceding event, released once that has been processed.
+    Release(Permit),
 }
 
 type Scan = (Ticket, Box<dyn FnOnce() -> Result<Reply, StoreError> + Send>);
 
 /// A node and what it works with.
 pub struct Driver {
-    /// Itself, for what comes back later.
-    me: Weak<Driver>,
     turns: Turns<Running, Input>,
     /// By keyspace.
     direct_reads: RwLock<BTreeMap<KeyspaceId, Arc<dyn DirectReads>>>,
     cluster_time: AtomicClusterTime,
     store: Arc<LsmStore>,
     links: Arc<Links>,
+    admission: Arc<Admission>,
+    results: Results,
     clock: Clock,
     runtime: Handle,
     syncs: mpsc::Sender<Vec<Ticket>>,
@@ -105,12 +113,27 @@ struct Running {
     messages: Vec<(NodeId, bytes::Bytes)>,
     answers: Vec<(Reaction, Answer)>,
     commands: Vec<Command>,
+    /// Size of the large ones among `messages`.
+    message_bytes: usize,
+    /// Released at the end of the batch.
+    permits: Vec<Permit>,
 }
 
 impl Running {
-    fn note(&mut self, action: Action) {
+    fn note(&mut self, action: Action, message_bytes_max: usize) {
         match action {
-            Action::Send { to, message } => self.messages.push((to, message)),
+            Action::Send { to, message } if message.len() < LARGE_MESSAGE_BYTES => {
+                self.messages.push((to, message));
+            }
+            // One batch can produce more than the links would accept. Drop the excess right away.
+            Action::Send { to, message } => {
+                let is_shared =
+                    self.messages.last().is_some_and(|it| it.1.as_ptr() == message.as_ptr());
+                if is_shared || self.message_bytes < message_bytes_max {
+                    self.message_bytes += if is_shared { 0 } else { message.len() };
+                    self.messages.push((to, message));
+                }
+            }
             Action::Answer { request, answer } => {
                 if let Some(react) = self.reactions.remove(&request.0) {
                     self.answers.push((react, answer));
@@ -142,8 +165,20 @@ impl Driver {
         links: Arc<Links>,
         clock: Clock,
     ) -> std::io::Result<(Arc<Driver>, tokio::sync::mpsc::Receiver<Command>)> {
+        Driver::start_with(node, store, links, Admission::new(MemoryPlan::default(), clock))
+    }
+
+    /// Like [`Driver::start`], within the limits of `admission`.
+    pub(crate) fn start_with(
+        mut node: Node,
+        store: Arc<LsmStore>,
+        links: Arc<Links>,
+        admission: Arc<Admission>,
+    ) -> std::io::Result<(Arc<Driver>, tokio::sync::mpsc::Receiver<Command>)> {
+        let clock = admission.clock;
+        node.limit_request_memory(admission.plan.replication_bytes);
         let (syncs, unsynced) = mpsc::channel();
-        let (scans, unscanned) = mpsc::channel();
+        let (scans, unscanned) = mpsc::channel::<Scan>();
         let (proposals, proposed) = tokio::sync::mpsc::channel(PROPOSAL_COUNT_MAX);
         let running = Running {
             node,
@@ -158,6 +193,8 @@ impl Driver {
             messages: Vec::new(),
             answers: Vec::new(),
             commands: Vec::new(),
+            message_bytes: 0,
+            permits: Vec::new(),
         };
         let (call_relief, relief) = mpsc::sync_channel(1);
         let turns = Turns::new(running, move || {
@@ -165,12 +202,13 @@ impl Driver {
             let _ = call_relief.try_send(());
         });
         let driver = Arc::new_cyclic(|me| Driver {
-            me: Weak::clone(me),
             turns,
             direct_reads: RwLock::default(),
             cluster_time: AtomicClusterTime::default(),
             store,
             links,
+            admission,
+            results: Results::new(Weak::clone(me)),
             clock,
             runtime: Handle::current(),
             syncs,
@@ -191,12 +229,11 @@ impl Driver {
         std::thread::Builder::new().name("treering-sync".to_owned()).spawn(move || {
             sync::run(&syncing, &unsynced);
         })?;
-        let scanning = Arc::downgrade(&driver);
+        let (results, runtime) = (driver.results.clone(), driver.runtime.clone());
         std::thread::Builder::new().name("treering-scan".to_owned()).spawn(move || {
             while let Ok((ticket, scan)) = unscanned.recv() {
-                let reply = scan();
-                let Some(driver) = scanning.upgrade() else { return };
-                driver.submit([Input::Event(Event::Stored { ticket, reply })]);
+                runtime.block_on(results.room());
+                results.deliver(ticket, scan());
             }
         })?;
         let (ticking, alarm) = (Arc::downgrade(&driver), Arc::clone(&driver.alarm));
@@ -287,6 +324,10 @@ impl Driver {
         seen
     }
 
+    pub(crate) fn admission(&self) -> &Arc<Admission> {
+        &self.admission
+    }
+
     /// The store under the node.
     pub fn store(&self) -> &Arc<LsmStore> {
         &self.store
@@ -341,6 +382,10 @@ impl Driver {
                     }
                     event
                 }
+                Input::Release(permit) => {
+                    running.permits.push(permit);
+                    continue;
+                }
                 Input::Request(keyspace, request, reaction) => {
                     running.last_request += 1;
                     let id = RequestId(running.last_request);
@@ -371,7 +416,9 @@ impl Driver {
             let now = self.clock.now();
             while let Some(event) = running.events.pop_front() {
                 running.node.step_into(now, event, &mut actions);
-                actions.drain(..).for_each(|action| running.note(action));
+                actions
+                    .drain(..)
+                    .for_each(|action| running.note(action, self.admission.plan.link_bytes));
             }
             self.ask_store(running);
         }
@@ -381,6 +428,8 @@ impl Driver {
 
     /// Lets go of what the node has said, once the store has all that it was asked before. The first message wakes the thread that sends it, so what follows at once leaves in the same packet, and what follows later in one of its own.
     fn say(&self, running: &mut Running) {
+        running.message_bytes = 0;
+        running.permits.clear();
         for (to, message) in running.messages.drain(..) {
             self.links.send(to, message);
         }
@@ -403,14 +452,8 @@ impl Driver {
         for (ticket, progress) in running.tickets.drain(..).zip(begun) {
             match progress {
                 Progress::Done(reply) => running.events.push_back(Event::Stored { ticket, reply }),
-                Progress::Reading(reply) => {
-                    let me = Weak::clone(&self.me);
-                    self.runtime.spawn(async move {
-                        let reply = reply.await;
-                        if let Some(driver) = me.upgrade() {
-                            driver.tell(Event::Stored { ticket, reply });
-                        }
-                    });
+                Progress::Reading(read) => {
+                    drop(self.runtime.spawn(self.results.clone().read(ticket, read)))
                 }
                 Progress::Scanning(scan) => drop(self.scans.send((ticket, scan))),
                 Progress::Unsynced => running.unsynced.push(ticket),

@@ -5,6 +5,7 @@
 //! | floor | what stands there |
 //! | --- | --- |
 //! | [`base`] | messages, clocks, errors |
+//! | `admission` | limits on the work and memory that clients and peers can cause |
 //! | [`net`] | connections, both ways; certificates and tokens |
 //! | [`client`] | the client for Rust programs |
 //! | [`settings`] | what a node is started with |
@@ -15,6 +16,7 @@
 //! | [`serve`] | a whole node |
 //! | [`command`] | the program |
 
+mod admission;
 pub mod base;
 pub mod client;
 pub mod command;

@@ -1,10 +1,14 @@
 //! `treering`: a node, its client, and its operator's tool.
 
+mod allocator;
+
+use allocator::Allocator;
 use clap::Parser;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> std::process::ExitCode {
+    Allocator::configure();
     treering_server::command::Program::parse().run()
 }

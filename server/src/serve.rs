@@ -1,8 +1,10 @@
 //! Floor 9: a whole node: opens the data, finds out who it is, starts everything, and ends it in order.
 
+mod control;
 mod routes;
 mod threads;
 
+use crate::admission::{Admission, MemoryPlan};
 use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
 use crate::base::wire::v1::kv_server::KvServer;
@@ -86,10 +88,12 @@ pub async fn serve(
     let mut threads = Threads::start(settings.threads)?;
     // On a thread that serves: what is said to other nodes mostly follows from what has come in there, and needs no other thread to be woken.
     let runtime = threads.runtimes[0].clone();
-    let links = Arc::new(Links::new(identity.node, identity.cluster, dialer.clone(), runtime));
+    let admission = Admission::new(MemoryPlan::new(settings.memory), clock);
+    let links = Links::new(identity.node, identity.cluster, dialer.clone(), runtime);
+    let links = Arc::new(links.with_plan(&admission.plan));
     let node = Node::new(identity.node, life, make_engine);
     let store = Arc::new(LsmStore::new(db.clone(), KeyspaceOptions::default()));
-    let (driver, proposed) = Driver::start(node, store, Arc::clone(&links), clock)
+    let (driver, proposed) = Driver::start_with(node, store, Arc::clone(&links), admission)
         .map_err(|error| Error::Refused(format!("no thread could be started: {error}")))?;
     let names = Arc::new(Names::new(meta.watch()));
     let (fate, mut fated) = watch::channel(Fate::Serves);
@@ -136,7 +140,7 @@ pub async fn serve(
     say_health(&health, ServingStatus::NotServing).await;
 
     let (end, ending) = watch::channel(false);
-    threads.serve(&services, &certificates, &ending)?;
+    threads.serve(&services, &certificates, driver.admission(), &ending)?;
     tokio::spawn(accept::accept(clients, threads.clients.clone()));
     tokio::spawn(accept::accept(peers, threads.peers.clone()));
     let getting_ready = async {
@@ -204,7 +208,7 @@ impl Fate {
 fn open(settings: &Settings) -> Result<Db> {
     checkpoint::check_unmarked(&settings.data)?;
     let mut options = Options::default();
-    options.memory_limit = settings.memory;
+    options.memory_limit = MemoryPlan::new(settings.memory).engine_bytes;
     Db::open(&settings.data, options)
         .map_err(|source| Error::Database { path: settings.data.clone(), source })
 }

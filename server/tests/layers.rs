@@ -6,7 +6,16 @@ mod floors;
 #[test]
 fn no_file_imports_from_a_higher_floor() {
     let floors = floors::Floors(&[
-        "base", "net", "client", "settings", "driver", "meta", "node", "service", "serve",
+        "base",
+        "admission",
+        "net",
+        "client",
+        "settings",
+        "driver",
+        "meta",
+        "node",
+        "service",
+        "serve",
         "command",
     ]);
     floors.check(env!("CARGO_MANIFEST_DIR"));

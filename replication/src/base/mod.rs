@@ -1,5 +1,6 @@
 //! Floor 0: names for things, and what can go wrong.
 
+pub(crate) mod budget;
 pub(crate) mod chunk;
 pub mod coding;
 pub mod error;

@@ -1,6 +1,7 @@
 //! What an engine sees of the world in one step, and how it changes it.
 
 use super::{Answer, Refusal};
+use crate::base::budget::Budgets;
 use crate::base::chunk::Chunk;
 use crate::base::coding::put_varint;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
@@ -169,6 +170,7 @@ pub struct Scope<'a> {
     /// The newest epoch with a move that is on the device, or was refused there for lack of room.
     pub(crate) kept: Epoch,
     pub(crate) timers: &'a mut Timers,
+    pub(crate) budgets: &'a Budgets,
     pub(crate) chunk: &'a mut Chunk,
     pub(crate) actions: &'a mut Vec<Action>,
 }

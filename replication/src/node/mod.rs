@@ -14,6 +14,7 @@
 
 mod control;
 
+use crate::base::budget::Budgets;
 use crate::base::chunk::Chunk;
 use crate::base::coding::take_varint;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
@@ -129,6 +130,7 @@ pub struct Node {
     is_loaded: bool,
     is_being_born: bool,
     chunk: Chunk,
+    budgets: Budgets,
 }
 
 /// A write of the cluster to the store.
@@ -180,7 +182,14 @@ impl Node {
             is_loaded: false,
             is_being_born: false,
             chunk: Chunk::default(),
+            budgets: Budgets::default(),
         }
+    }
+
+    /// Limits the memory of the requests that this node coordinates to about `bytes`. Requests
+    /// beyond the limit end with [`Refusal::Overloaded`]. By default there is no limit.
+    pub fn limit_request_memory(&mut self, bytes: usize) {
+        self.budgets = Budgets::new(bytes);
     }
 
     /// Its id.
@@ -356,6 +365,7 @@ impl Node {
             saved: self.saved,
             kept: self.kept,
             timers: &mut self.timers,
+            budgets: &self.budgets,
             chunk: &mut self.chunk,
             actions,
         };

@@ -4,7 +4,7 @@
 
 use super::exchange::Step;
 use super::message::{Joined, Message, Records};
-use super::{Quorum, RESEND_US};
+use super::{Quorum, RESEND_US, resend_at_us};
 use crate::base::ids::NodeId;
 use crate::engine::Scope;
 use crate::version::{Dot, Floor};
@@ -50,6 +50,11 @@ pub(super) struct Questions {
     open: BTreeMap<u64, Question>,
 }
 
+/// Returns the retransmission timeout of a message: 1/16 s more for each full MiB.
+fn timeout_us(message: &[u8]) -> u64 {
+    RESEND_US + (message.len() as u64 >> 20) * 62_500
+}
+
 impl Quorum {
     /// Asks; `message` makes the question out of its id.
     pub(super) fn ask(
@@ -62,8 +67,8 @@ impl Quorum {
         let id = self.next_id();
         let message = message(id).encode();
         scope.send(to, &message);
-        let now = scope.now.steady_us;
-        let (resend_us, give_up_us) = (now + RESEND_US, now + GIVE_UP_US);
+        let resend_us = resend_at_us(scope, timeout_us(&message));
+        let give_up_us = scope.now.steady_us + GIVE_UP_US;
         let question = Question { to, message, topic, resend_us, give_up_us };
         self.questions.open.insert(id, question);
     }
@@ -85,7 +90,7 @@ impl Quorum {
             if question.give_up_us <= now {
                 given_up.push(*id);
             } else if question.resend_us <= now {
-                question.resend_us = now + RESEND_US;
+                question.resend_us = resend_at_us(scope, timeout_us(&question.message));
                 scope.send(question.to, &question.message);
             }
         }

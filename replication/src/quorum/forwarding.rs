@@ -3,8 +3,9 @@
 //! Under [`Level::Any`] a write that reaches no member at all is kept here, and the client is told so; it gets its dots when a member takes it, which may be hours later. Until then no read finds it.
 
 use super::message::Message;
-use super::writing::{age_ms, clock_refusal};
-use super::{Origin, Purpose, Quorum, RESEND_US, saved};
+use super::writing::{age_ms, clock_refusal, memory_bytes};
+use super::{OVER_BUDGET, Origin, Purpose, Quorum, RESEND_US, resend_at_us, saved};
+use crate::base::budget::Charge;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
 use crate::engine::{Answer, Level, Receipt, Refusal, Scope, Write};
@@ -34,6 +35,7 @@ pub(super) struct Forwarding {
     began_us: u64,
     next_us: u64,
     answer_us: u64,
+    _charge: Charge,
 }
 
 /// Writes that other nodes coordinate for this one.
@@ -89,6 +91,9 @@ impl Quorum {
             let refusal = Refusal::Overloaded { retry_after_ms: 50 };
             return self.reply(scope, origin, Answer::Refused(refusal));
         }
+        let Some(charge) = scope.budgets.forwards.try_charge(memory_bytes(&write)) else {
+            return self.refuse_write(scope, origin, &write, OVER_BUDGET);
+        };
         let id = self.next_id();
         let answer_us = scope.now.steady_us + u64::from(write.timeout_ms) * 1000;
         let is_unknown = write.age_ms.is_some();
@@ -102,6 +107,7 @@ impl Quorum {
             began_us,
             next_us: 0,
             answer_us,
+            _charge: charge,
         };
         self.forwards.open.insert(id, forwarding);
         self.try_next(scope, id, refusal);
@@ -131,13 +137,13 @@ impl Quorum {
             let left_ms = forwarding.answer_us.saturating_sub(now) / 1000;
             write.timeout_ms = u32::try_from(left_ms).unwrap_or(u32::MAX);
             forwarding.tried.push(node);
-            forwarding.next_us = now + NEXT_US;
+            forwarding.next_us = resend_at_us(scope, NEXT_US);
             forwarding.numbers.push(number);
             self.forwards.by_number.insert(number, id);
             let birth = scope.identity.process();
             let to = scope.peers.birth(node);
             let message = Message::Forward { id: number, birth, sent_us: now, write, to };
-            return scope.send(node, &message.encode());
+            return scope.send_all([node], |bytes| message.put(bytes));
         }
         let was_asked = !forwarding.tried.is_empty();
         if was_asked && last.is_none() {

@@ -67,6 +67,19 @@ const WORK_COUNT_MAX: usize = 100_000;
 /// The token of the sweep.
 const SWEEP: u64 = 0;
 
+/// The response to a request that does not fit the node's memory budget.
+const OVER_BUDGET: Refusal = Refusal::Overloaded { retry_after_ms: 50 };
+
+/// Returns when to retransmit a message that is sent now: after `timeout_us`, or later under load.
+fn resend_at_us(scope: &Scope<'_>, timeout_us: u64) -> u64 {
+    scope.now.steady_us + timeout_us + scope.budgets.queueing_delay_us()
+}
+
+/// Returns the total size of encoded records and their keys.
+fn size_of_records(records: &[(Bytes, Bytes)]) -> usize {
+    records.iter().map(|(key, record)| key.len() + record.len()).sum()
+}
+
 /// Whom the end of a request concerns.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Origin {

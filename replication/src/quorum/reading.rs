@@ -11,7 +11,8 @@ use super::message::{Joined, Message, Records};
 use super::replica::Keyed;
 use super::work::{Concern, Work};
 use super::writing::{encode, reached};
-use super::{Origin, Purpose, Quorum, RESEND_US};
+use super::{OVER_BUDGET, Origin, Purpose, Quorum, RESEND_US, resend_at_us, size_of_records};
+use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::{
@@ -60,6 +61,8 @@ pub(super) struct Reading {
     awaits_time: bool,
     resend_us: u64,
     answer_us: u64,
+    /// For the records in `heard`.
+    charge: Charge,
 }
 
 impl Reading {
@@ -144,7 +147,8 @@ impl Quorum {
             joined: None,
             holders: Vec::new(),
             awaits_time: false,
-            resend_us: now + HEDGE_US,
+            resend_us: resend_at_us(scope, HEDGE_US),
+            charge: scope.budgets.records.empty_charge(),
             answer_us: now + u64::from(read.timeout_ms) * 1000,
             read,
         };
@@ -250,7 +254,7 @@ impl Quorum {
         if to == scope.node {
             self.read_answered(scope, id, to, page);
         } else {
-            scope.send(to, &Message::Fetched { id, page }.encode());
+            scope.send_all([to], |bytes| Message::Fetched { id, page }.put(bytes));
         }
     }
 
@@ -271,6 +275,12 @@ impl Quorum {
             return self.ask_replicas(scope, id, Whom::Others);
         };
         reading.heard.push(Holding { node, records, until });
+        let bytes = reading.heard.iter().map(|holding| size_of_records(&holding.records)).sum();
+        if !reading.charge.try_grow_to(bytes) {
+            let origin = reading.origin;
+            self.reads.remove(&id);
+            return self.end_read(scope, origin, Err(OVER_BUDGET));
+        }
         let heard = |node| reading.heard.iter().any(|holding| holding.node == node);
         let members = scope.members(reading.tablet).read;
         if reached(scope, reading.read.level, members, heard) || planted(Bug::OneIsQuorum) {
@@ -305,7 +315,7 @@ impl Quorum {
         reading.holders =
             reading.heard.iter().map(|holding| holding.node).filter(up_to_date).collect();
         reading.joined = Some((joined, until));
-        reading.resend_us = scope.now.steady_us + RESEND_US;
+        reading.resend_us = resend_at_us(scope, RESEND_US);
         let is_one = reading.read.level == Level::ONE;
         let is_nothing = reading.joined.as_ref().is_some_and(|(joined, _)| joined.is_empty());
         if behind.is_empty() && (is_one || is_nothing || is_learning || is_held(scope, reading)) {
@@ -349,7 +359,7 @@ impl Quorum {
         let records = encode(&records);
         let message =
             Message::Replicate { id, records, is_synced: true, floor: None, is_blind: false };
-        scope.send(node, &message.encode());
+        scope.send_all([node], |bytes| message.put(bytes));
     }
 
     pub(super) fn read_repaired(
@@ -433,7 +443,7 @@ impl Quorum {
                 self.end_read(scope, origin, Err(Refusal::TimedOut { heard }));
                 continue;
             }
-            reading.resend_us = now + RESEND_US;
+            reading.resend_us = resend_at_us(scope, RESEND_US);
             if reading.awaits_time {
                 continue;
             }

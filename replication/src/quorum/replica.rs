@@ -10,11 +10,13 @@
 //! 2. A dot leaves this node (in a message or an answer) only after the record under which it was made has been given to the store. If that write fails, the node's life ends
 //!    ([`Identity::end`](crate::engine::Identity::end)): the dot may be known elsewhere and not here, and the next one of that life would claim to have seen it.
 
+use super::OVER_BUDGET;
 use super::direct::Unsynced;
 use super::following::{add, bury, follow, follows, steps};
 use super::message::{Joined, Records, Steps};
 use super::work::{Concern, Done, Ended, Named, Work};
 use super::writing::{age_ms, clock_refusal};
+use crate::base::budget::Charge;
 use crate::base::id_map::IdMap;
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
@@ -54,6 +56,8 @@ struct Job {
     is_counted: bool,
     /// The store has made the change; what is left is to sync it.
     is_made: bool,
+    /// For stored records that a coordinated write has read and may keep as siblings.
+    charge: Option<Charge>,
 }
 
 /// What is to be known of a record as it was before a job has changed it.
@@ -171,6 +175,7 @@ impl Replica {
             is_synced,
             is_counted,
             is_made,
+            charge: None,
         };
         self.last_job = id;
         self.jobs.insert(id, job);
@@ -234,6 +239,16 @@ impl Replica {
                 return (None, self.finish(scope, id, Some(StoreError::Failed)));
             };
             job.work = Work::Join { records, encoded, floor: Floor::NONE, is_synced };
+        }
+        if let Work::Coordinate { write, .. } = &job.work
+            && write.entries.iter().any(|entry| entry.seen.is_some())
+        {
+            let bytes = values.iter().flatten().map(Bytes::len).sum();
+            job.charge = scope.budgets.records.try_charge(bytes);
+            if job.charge.is_none() {
+                let job = self.release(scope, id);
+                return (None, job.map(|job| (job.concern, Done::Refused(OVER_BUDGET))));
+            }
         }
         let mut old: SmallVec<[Old<'_>; 1]> = SmallVec::new();
         job.records.reserve_exact(values.len());

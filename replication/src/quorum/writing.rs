@@ -14,7 +14,8 @@
 use super::level::{self, is_reached};
 use super::message::{Joined, Message, Records, Steps};
 use super::work::{Concern, Done, Named, Work};
-use super::{Origin, Quorum, RESEND_US};
+use super::{OVER_BUDGET, Origin, Quorum, RESEND_US, resend_at_us, size_of_records};
+use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
@@ -34,6 +35,9 @@ const LEARNT_US: u64 = 200_000;
 
 /// After its disk was full a replica coordinates nothing for so long.
 const FULL_US: u64 = 500_000;
+
+/// Memory of the bookkeeping for one write.
+const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
 
 #[derive(Debug)]
 pub(super) struct Writing {
@@ -64,6 +68,9 @@ pub(super) struct Writing {
     answer_us: u64,
     resend_us: u64,
     missed_us: u64,
+    /// Against the write budget at first, against the straggler budget once `is_straggling`.
+    charge: Charge,
+    is_straggling: bool,
 }
 
 impl Writing {
@@ -71,6 +78,29 @@ impl Writing {
     pub(super) fn origin(&self) -> Option<Origin> {
         self.origin
     }
+
+    /// Moves an answered write to the straggler budget, so that a slow replica does not hold up new
+    /// writes. Returns false if that budget is exhausted: the replica then gets a hint instead.
+    fn keep_for_stragglers(&mut self, scope: &Scope<'_>) -> bool {
+        if self.is_straggling {
+            return true;
+        }
+        // Retransmissions need only the encoded records.
+        if let Some(write) = Arc::get_mut(&mut self.write) {
+            write.entries.clear();
+        }
+        let bytes = WRITE_OVERHEAD_BYTES + size_of_records(&self.records);
+        let Some(charge) = scope.budgets.stragglers.try_charge(bytes) else { return false };
+        (self.charge, self.is_straggling) = (charge, true);
+        true
+    }
+}
+
+/// Estimates the memory of a write in flight: its entries, and their encoded records.
+pub(super) fn memory_bytes(write: &Write) -> usize {
+    let entries = write.entries.iter();
+    let bytes = entries.map(|it| it.key.stored().len() + it.value.as_ref().map_or(0, Bytes::len));
+    WRITE_OVERHEAD_BYTES + 2 * bytes.sum::<usize>()
 }
 
 impl Quorum {
@@ -110,6 +140,9 @@ impl Quorum {
         if let Err(refusal) = self.check_reachable(scope, write.level, tablet) {
             return self.refuse_write(scope, origin, &write, refusal);
         }
+        let Some(charge) = scope.budgets.writes.try_charge(memory_bytes(&write)) else {
+            return self.refuse_write(scope, origin, &write, OVER_BUDGET);
+        };
         let id = self.next_id();
         let now = scope.now.steady_us;
         let learns_at = learns_at(&write, members.read.len());
@@ -135,9 +168,11 @@ impl Quorum {
             beside: Records::new(),
             ignorant: SmallVec::new(),
             answer_us: now + u64::from(timeout_ms) * 1000,
-            resend_us: now + RESEND_US,
+            resend_us: resend_at_us(scope, RESEND_US),
             missed_us: now + MISSED_US,
             write: Arc::clone(&write),
+            charge,
+            is_straggling: false,
         };
         self.writes.insert(id, writing);
         if let Some(level) = learns_at {
@@ -192,7 +227,7 @@ impl Quorum {
     }
 
     /// Refuses a try of a write. If it is not the first one, that does not say that the write was not made.
-    fn refuse_write(
+    pub(super) fn refuse_write(
         &mut self,
         scope: &mut Scope<'_>,
         origin: Origin,
@@ -304,6 +339,8 @@ impl Quorum {
         let Some(writing) = self.writes.get_mut(&id) else { return };
         (writing.records, writing.seen, writing.time) = (named.records, named.seen, named.time);
         (writing.steps, writing.dot) = (named.steps, named.dot);
+        // With their siblings, the records can be much larger than the write.
+        writing.charge.grow_to(size_of_records(&writing.records));
         self.replan_write(scope, id);
         self.send_write(scope, id);
     }
@@ -336,7 +373,7 @@ impl Quorum {
             }
             _ => {}
         }
-        writing.resend_us = scope.now.steady_us + RESEND_US;
+        writing.resend_us = resend_at_us(scope, RESEND_US);
     }
 
     /// True if this answer came from a node that knew the members as they are now: one that knew others may have left since, dropped the tablet, and come back.
@@ -416,10 +453,11 @@ impl Quorum {
         }
         let answered = answer.and_then(|answer| Some((writing.origin.take()?, answer)));
         writing.is_blind &= writing.origin.is_some();
+        let is_stored_here = writing.holders.iter().any(|holder| holder.0 == scope.node);
         let is_over = writing.origin.is_none()
-            && members.all().all(|node| holds(writing, node) || !scope.is_reachable(node))
-            && (writing.holders.iter().any(|holder| holder.0 == scope.node)
-                || !members.contains(scope.node));
+            && (is_stored_here || !members.contains(scope.node))
+            && (members.all().all(|node| holds(writing, node) || !scope.is_reachable(node))
+                || is_stored_here && !writing.keep_for_stragglers(scope));
         if let Some((origin, answer)) = answered {
             self.reply(scope, origin, answer);
         }

@@ -3,6 +3,7 @@
 pub mod clock;
 pub(crate) mod directory;
 pub mod error;
+pub(crate) mod gate;
 pub mod text;
 pub(crate) mod toml_file;
 pub mod wire;

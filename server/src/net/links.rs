@@ -1,35 +1,51 @@
-//! What a node says to the others: one stream of packets to each of them.
+//! The sending end of the links between nodes: streams of packets of protocol messages.
 //!
-//! Whatever is ready goes into one packet, so a busy link costs a fraction of a call for each message. Messages may be lost, and are rather lost than late: while there is no connection they are dropped, and so
-//! they are when the queue is full. The protocols send again what matters.
+//! All messages that are ready go into one packet, so a busy link costs a fraction of a call for
+//! each. Messages may be lost, and losing them is better than delaying them: they are dropped while
+//! there is no connection and when the queue is full. The protocols retransmit what matters.
+//!
+//! Large messages take a second connection, which is opened on first use, so that heartbeats and
+//! acknowledgements do not wait behind them.
 
-use crate::base::wire::MESSAGE_BYTES_MAX;
-use crate::base::wire::peer::Packet;
-use crate::base::wire::peer::peer_client::PeerClient;
+use crate::admission::MemoryPlan;
 use crate::net::dial::Dialer;
+use axum::http::{self, header};
 use bytes::Bytes;
+use http_body::Frame;
 use parking_lot::RwLock;
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
-use tokio_stream::Stream;
-use tonic::metadata::MetadataValue;
+use tokio::sync::{mpsc, oneshot};
+use tonic::body::Body;
+use tonic::client::GrpcService;
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::transport::Channel;
+use treering_replication::base::coding::put_varint;
 use treering_replication::base::ids::NodeId;
 
 /// Messages that wait for a connection that is there but slow.
 const QUEUE_COUNT_MAX: usize = 16 << 10;
-/// Bytes of them, but for the last one.
+/// Bounds of a queue's share of the node's link memory. A queue below its limit accepts a message
+/// of any size.
+const QUEUE_BYTES_MIN: usize = 4 << 20;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// Messages of up to this size, such as heartbeats, are limited by count alone.
+const TINY_BYTES_MAX: usize = 256;
+/// Larger messages take the bulk connection, and are sent without being copied.
+const SMALL_BYTES_MAX: usize = 384 << 10;
 /// Messages of one packet.
 const PACKET_COUNT_MAX: usize = 64;
-/// A packet ends once it has so many bytes.
-const PACKET_BYTES_MAX: usize = 1 << 20;
+/// A packet ends once it has this many bytes.
+const PACKET_BYTES_MAX: usize = 96 << 10;
+/// The protobuf tag of `Packet::messages`.
+const MESSAGES_TAG: u8 = 0x0a;
 /// Time between two tries to connect.
 const RETRY: Duration = Duration::from_millis(200);
 /// The header that says who speaks.
@@ -38,18 +54,20 @@ pub const NODE_HEADER: &str = "treering-node";
 pub const TARGET_HEADER: &str = "treering-target";
 /// The header that says of which cluster.
 pub const CLUSTER_HEADER: &str = "treering-cluster";
+/// The path of the `Link` call.
+pub(crate) const LINK_PATH: &str = "/treering.peer.v1.Peer/Link";
 
-struct Link {
-    address: String,
+/// The sending side of a queue.
+struct Sender {
     messages: mpsc::Sender<Bytes>,
     /// Of those in the queue.
     bytes: Arc<AtomicUsize>,
 }
 
-impl Link {
-    fn send(&self, message: Bytes) {
+impl Sender {
+    fn send(&self, message: Bytes, queue_bytes_max: usize) {
         let length = message.len();
-        if self.bytes.load(Ordering::Relaxed) < QUEUE_BYTES_MAX {
+        if length <= TINY_BYTES_MAX || self.bytes.load(Ordering::Relaxed) < queue_bytes_max {
             // Before it can be taken out.
             self.bytes.fetch_add(length, Ordering::Relaxed);
             if self.messages.try_send(message).is_err() {
@@ -59,7 +77,7 @@ impl Link {
     }
 }
 
-/// The other end of a link.
+/// The receiving side of a queue.
 struct Queue {
     messages: mpsc::Receiver<Bytes>,
     bytes: Arc<AtomicUsize>,
@@ -76,6 +94,23 @@ impl Queue {
     async fn recv(&mut self) -> Option<Bytes> {
         poll_fn(|context| self.poll_recv(context)).await
     }
+
+    /// Drops messages until `work` is done. Returns `None` if the link was closed first.
+    async fn discard_during<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                done = &mut work => return Some(done),
+                message = self.recv() => drop(message?),
+            }
+        }
+    }
+}
+
+struct Link {
+    address: String,
+    small: Sender,
+    bulk: Sender,
 }
 
 /// The links of a node.
@@ -84,20 +119,30 @@ pub struct Links {
     cluster: u64,
     dialer: Dialer,
     runtime: Handle,
+    /// Shared by the queues of all links.
+    memory_bytes: usize,
     links: RwLock<HashMap<NodeId, Link>>,
 }
 
 impl Links {
     /// No links yet; they will run there.
     pub fn new(from: NodeId, cluster: u64, dialer: Dialer, runtime: Handle) -> Links {
-        Links { from, cluster, dialer, runtime, links: RwLock::default() }
+        let memory_bytes = MemoryPlan::default().link_bytes;
+        Links { from, cluster, dialer, runtime, memory_bytes, links: RwLock::default() }
+    }
+
+    /// Limits the queues according to `plan`.
+    pub(crate) fn with_plan(self, plan: &MemoryPlan) -> Links {
+        Links { memory_bytes: plan.link_bytes, ..self }
     }
 
     /// Sends a message, or drops it.
     pub fn send(&self, to: NodeId, message: Bytes) {
-        if let Some(link) = self.links.read().get(&to) {
-            link.send(message);
-        }
+        let links = self.links.read();
+        let Some(link) = links.get(&to) else { return };
+        let share = (self.memory_bytes / links.len()).clamp(QUEUE_BYTES_MIN, QUEUE_BYTES_MAX);
+        let sender = if message.len() <= SMALL_BYTES_MAX { &link.small } else { &link.bulk };
+        sender.send(message, share);
     }
 
     /// From now on these are the others and their addresses.
@@ -107,107 +152,140 @@ impl Links {
         for (node, address) in addresses.into_iter().filter(|(node, _)| *node != self.from) {
             let link = match old.remove(&node) {
                 Some(link) if link.address == address => link,
-                _ => self.open(node, address),
+                _ => {
+                    let [small, bulk] = [false, true].map(|it| self.open(node, &address, it));
+                    Link { address, small, bulk }
+                }
             };
             links.insert(node, link);
         }
     }
 
-    fn open(&self, target: NodeId, address: String) -> Link {
+    fn open(&self, target: NodeId, address: &str, is_bulk: bool) -> Sender {
         let (messages, queue) = mpsc::channel(QUEUE_COUNT_MAX);
         let bytes = Arc::new(AtomicUsize::new(0));
         let mut queue = Queue { messages: queue, bytes: Arc::clone(&bytes) };
         let headers =
             [(NODE_HEADER, self.from.0), (TARGET_HEADER, target.0), (CLUSTER_HEADER, self.cluster)];
-        let (dialer, to) = (self.dialer.clone(), address.clone());
+        let connection = Connection {
+            dialer: self.dialer.clone(),
+            address: address.to_owned(),
+            headers,
+            is_bulk,
+        };
         self.runtime.spawn(async move {
-            while !queue.messages.is_closed() {
-                match run(&dialer, &to, headers, queue).await {
-                    Ok(back) => queue = back,
-                    Err(Gone) => return,
-                }
+            while let Some(back) = connection.run(queue).await {
+                queue = back;
             }
         });
-        Link { address, messages, bytes }
+        Sender { messages, bytes }
     }
 }
 
-/// Nobody sends on the link any more.
-struct Gone;
-
-/// One connection, until it breaks.
-async fn run(
-    dialer: &Dialer,
-    to: &str,
+/// How a queue reaches its peer.
+struct Connection {
+    dialer: Dialer,
+    address: String,
     headers: [(&'static str, u64); 3],
-    mut queue: Queue,
-) -> Result<Queue, Gone> {
-    let connecting = async {
-        let channel = dialer.endpoint(to).ok()?.connect().await.ok()?;
-        Some(PeerClient::new(channel).max_encoding_message_size(2 * MESSAGE_BYTES_MAX))
-    };
-    let mut connecting = std::pin::pin!(connecting);
-    let client = loop {
-        tokio::select! {
-            client = &mut connecting => break client,
-            message = queue.recv() => if message.is_none() { return Err(Gone) },
+    is_bulk: bool,
+}
+
+impl Connection {
+    /// Connects and sends until the connection breaks. Returns `None` once the link is closed.
+    async fn run(&self, mut queue: Queue) -> Option<Queue> {
+        let connect = async { self.dialer.endpoint(&self.address).ok()?.connect().await.ok() };
+        let (first, channel) = match self.is_bulk {
+            true => (Some(queue.recv().await?), connect.await),
+            false => (None, queue.discard_during(connect).await?),
+        };
+        if let Some(channel) = channel {
+            let (give_back, back) = oneshot::channel();
+            let packets = Packets { queue: Some((queue, give_back)), next: first, payload: None };
+            let ended = self.call(channel, packets).await;
+            tracing::debug!(to = self.address, ?ended, "link ended");
+            queue = back.await.ok()?;
         }
-    };
-    if let Some(mut client) = client {
-        let (give_back, mut back) = mpsc::channel(1);
-        let packets = Packets { queue: Some(queue), give_back, messages: Vec::new() };
-        let mut request = tonic::Request::new(packets);
-        for (name, value) in headers {
-            request.metadata_mut().insert(name, MetadataValue::from(value));
-        }
-        let ended = client.link(request).await;
-        tracing::debug!(to, ?ended, "link ended");
-        queue = back.recv().await.ok_or(Gone)?;
+        queue.discard_during(tokio::time::sleep(RETRY)).await?;
+        Some(queue)
     }
-    let pause = tokio::time::sleep(RETRY);
-    let mut pause = std::pin::pin!(pause);
-    loop {
-        tokio::select! {
-            () = &mut pause => return Ok(queue),
-            message = queue.recv() => if message.is_none() { return Err(Gone) },
+
+    /// Makes the `Link` call. The peer responds only when it ends the stream.
+    async fn call(
+        &self,
+        mut channel: Channel,
+        packets: Packets,
+    ) -> Result<Option<tonic::Status>, Box<dyn std::error::Error + Send + Sync>> {
+        let mut request = http::Request::post(LINK_PATH)
+            .version(http::Version::HTTP_2)
+            .header(header::CONTENT_TYPE, GRPC_CONTENT_TYPE)
+            .header(header::TE, "trailers");
+        for (name, value) in self.headers {
+            request = request.header(name, value);
         }
+        let request = request.body(Body::new(packets))?;
+        poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await?;
+        Ok(tonic::Status::from_header_map(channel.call(request).await?.headers()))
     }
 }
 
-/// The queue as packets; it is given back when the connection is dropped.
+/// A queue as the body of a `Link` call. tonic's encoder would copy each message, and keep a buffer
+/// of the largest one for as long as the link lives.
 struct Packets {
-    queue: Option<Queue>,
-    give_back: mpsc::Sender<Queue>,
-    messages: Vec<Bytes>,
+    /// The queue is given back when the connection drops its body.
+    queue: Option<(Queue, oneshot::Sender<Queue>)>,
+    /// A message that was taken from the queue before the connection was made.
+    next: Option<Bytes>,
+    /// A large message whose header has been sent.
+    payload: Option<Bytes>,
 }
 
-impl Stream for Packets {
-    type Item = Packet;
+impl http_body::Body for Packets {
+    type Data = Bytes;
+    type Error = Infallible;
 
-    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Packet>> {
-        let packets = self.get_mut();
-        let Some(queue) = &mut packets.queue else { return Poll::Ready(None) };
-        let mut bytes = 0;
-        while packets.messages.len() < PACKET_COUNT_MAX && bytes < PACKET_BYTES_MAX {
-            match queue.poll_recv(context) {
-                Poll::Ready(Some(message)) => {
-                    bytes += message.len();
-                    packets.messages.push(message);
-                }
-                Poll::Ready(None) if packets.messages.is_empty() => return Poll::Ready(None),
-                Poll::Pending if packets.messages.is_empty() => return Poll::Pending,
-                _ => break,
-            }
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let Packets { queue: Some((queue, _)), next, payload } = self.get_mut() else {
+            return Poll::Ready(None);
+        };
+        if let Some(payload) = payload.take() {
+            return Poll::Ready(Some(Ok(Frame::data(payload))));
         }
-        Poll::Ready(Some(Packet { messages: std::mem::take(&mut packets.messages) }))
+        let first = match next.take() {
+            None => ready!(queue.poll_recv(context)),
+            first => first,
+        };
+        let Some(mut message) = first else { return Poll::Ready(None) };
+        // The gRPC prefix: a compression flag, and the length that is filled in below.
+        let mut packet = Vec::with_capacity(1 << 10);
+        packet.extend_from_slice(&[0; 5]);
+        for count in 1.. {
+            packet.push(MESSAGES_TAG);
+            put_varint(&mut packet, message.len() as u64);
+            if message.len() > SMALL_BYTES_MAX {
+                *payload = Some(message);
+                break;
+            }
+            packet.extend_from_slice(&message);
+            if count == PACKET_COUNT_MAX || packet.len() >= PACKET_BYTES_MAX {
+                break;
+            }
+            let Poll::Ready(Some(more)) = queue.poll_recv(context) else { break };
+            message = more;
+        }
+        let length = packet.len() - 5 + payload.as_ref().map_or(0, Bytes::len);
+        packet[1..5].copy_from_slice(&(length as u32).to_be_bytes());
+        Poll::Ready(Some(Ok(Frame::data(packet.into()))))
     }
 }
 
 impl Drop for Packets {
     fn drop(&mut self) {
-        if let Some(queue) = self.queue.take() {
-            // Its receiver waits for just this, or is gone with the link.
-            let _ = self.give_back.try_send(queue);
+        if let Some((queue, give_back)) = self.queue.take() {
+            // Fails only if the runtime is shutting down.
+            drop(give_back.send(queue));
         }
     }
 }

@@ -127,10 +127,20 @@ impl Tokens {
         right: Right,
         keyspace: Option<&str>,
     ) -> Denial {
+        self.denied(|| self.grant(headers)?.check(right, keyspace)).await
+    }
+
+    /// Resolves once the token in `headers` is no longer in the file.
+    pub async fn removed(&self, headers: &MetadataMap) -> Denial {
+        self.denied(|| self.grant(headers).map(drop)).await
+    }
+
+    /// Runs `check` now and after every reload, until it fails.
+    async fn denied(&self, check: impl Fn() -> std::result::Result<(), Denial>) -> Denial {
         loop {
             // Created before the check, so that a reload in between is not missed.
             let reloaded = self.reloaded.notified();
-            if let Err(denial) = self.grant(headers).and_then(|it| it.check(right, keyspace)) {
+            if let Err(denial) = check() {
                 return denial;
             }
             reloaded.await;
@@ -165,7 +175,9 @@ impl Grant {
         if token.rights >= right && has_keyspace {
             return Ok(());
         }
-        let place = keyspace.map(|it| format!(" in {it:?}")).unwrap_or_default();
+        // The name comes from the caller and may be of any length.
+        let place =
+            keyspace.map(|it| format!(" in {:?}", format!("{it:.256}"))).unwrap_or_default();
         let wanted = format!("{}{place}", format!("{right:?}").to_lowercase());
         Err(Denial::NotAllowed { name: token.name.clone(), wanted })
     }

@@ -171,6 +171,8 @@ fn metric_name(name: &str) -> String {
 impl Collector for State {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let stats = self.driver.store().db().stats();
+        let admission = self.driver.admission();
+        let (in_flight_bytes, window_bytes) = admission.window.usage();
         let counters = [
             (
                 "engine_written_bytes",
@@ -187,6 +189,11 @@ impl Collector for State {
             ("engine_cache_hits", "Blocks found in the cache", stats.block_cache_hits),
             ("engine_cache_misses", "Blocks that were read", stats.block_cache_misses),
             ("engine_stalls", "Writes that waited for a flush", stats.stall_count),
+            (
+                "admission_rejections",
+                "Requests and connections that admission control rejected",
+                admission.rejection_count(),
+            ),
         ];
         for (name, help, value) in counters {
             let metric = ConstCounter::new(value);
@@ -196,6 +203,8 @@ impl Collector for State {
         let (leader, _) = self.meta.leader_and_voters();
         let state = self.meta.state();
         let gauges = [
+            ("admission_in_flight_bytes", "Admitted work that is not done", in_flight_bytes as u64),
+            ("admission_window_bytes", "Current limit on admitted work", window_bytes as u64),
             ("engine_memory_bytes", "Memory that the engine uses", stats.memory_used),
             ("engine_debt_bytes", "Bytes that compactions owe", stats.debt_bytes),
             (

@@ -1,16 +1,17 @@
 //! The HTTP and gRPC routes of a node.
 
+use super::control;
 use crate::base::error::{Error, Result};
 use crate::base::wire::peer::peer_server::PeerServer;
 use crate::base::wire::v1::admin_server::AdminServer;
-use crate::base::wire::v1::kv_server::KvServer;
 use crate::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX};
 use crate::net::tokens::{Right, Tokens};
 use crate::node::metrics::Metrics;
-use crate::service::{AdminService, KvService, PIPE_PATH, PeerService};
+use crate::service::{AdminService, KvService, PeerService};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use std::sync::Arc;
@@ -40,18 +41,27 @@ pub(super) fn services(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let built = |error: tonic_reflection::server::Error| Error::Refused(error.to_string());
-    let pipe = kv.clone().pipe_route();
-    let client_routes = Routes::new(
-        KvServer::new(kv).max_decoding_message_size(limit).max_encoding_message_size(limit),
-    )
-    .add_service(AdminServer::new(admin.clone()))
-    .add_service(health_service)
-    .add_service(reflection().build_v1().map_err(built)?)
-    .add_service(reflection().build_v1alpha().map_err(built)?);
-    let client_routes = grpc_only(client_routes.into_axum_router().route(PIPE_PATH, pipe))
+    let control_limit = control::REQUEST_BYTES_MAX;
+    let control_routes =
+        Routes::new(AdminServer::new(admin.clone()).max_decoding_message_size(control_limit))
+            .add_service(health_service.max_decoding_message_size(control_limit))
+            .add_service(
+                reflection().build_v1().map_err(built)?.max_decoding_message_size(control_limit),
+            )
+            .add_service(
+                reflection()
+                    .build_v1alpha()
+                    .map_err(built)?
+                    .max_decoding_message_size(control_limit),
+            );
+    let admission = Arc::clone(admin.driver.admission());
+    let admit = move |request, next| control::admit(Arc::clone(&admission), request, next);
+    let control_routes = control_routes.into_axum_router().route_layer(from_fn(admit));
+    let client_routes = grpc_only(control_routes.merge(kv.routes()))
         .route("/metrics", metrics_page(metrics, tokens))
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", readiness(health.clone()));
+    let link = peer.clone().link_route();
     let peer_routes = Routes::new(
         PeerServer::new(peer)
             .max_decoding_message_size(2 * limit)
@@ -59,7 +69,7 @@ pub(super) fn services(
     )
     // Nodes show certificates, no tokens.
     .add_service(AdminServer::new(AdminService { tokens: None, is_for_nodes: true, ..admin }));
-    let peer_routes = grpc_only(peer_routes.into_axum_router());
+    let peer_routes = grpc_only(peer_routes.into_axum_router().merge(link));
     Ok((health, [client_routes, peer_routes].map(|router| Routes::from(router).prepare())))
 }
 

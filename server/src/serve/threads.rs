@@ -1,20 +1,26 @@
 //! The serving threads. Each runs its own runtime and owns the connections assigned to it.
 
 use super::Pair;
+use crate::admission::{Admission, Metered};
 use crate::base::error::{Error, Result};
 use crate::base::wire::{CALL_COUNT_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX};
-use crate::net::accept::{self, Connections, Deal};
+use crate::net::accept::{self, Deal};
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt};
 use tonic::service::Routes;
 use tonic::transport::Server;
+use tonic::transport::server::Connected;
 
 /// What a thread needs to serve.
 struct Work {
     services: [Routes; 2],
     certificates: Pair,
+    admission: Arc<Admission>,
     ending: watch::Receiver<bool>,
     send_deals: std::sync::mpsc::Sender<(Deal, Deal)>,
 }
@@ -44,7 +50,9 @@ impl Threads {
             let serve = move || {
                 runtime.block_on(async move {
                     // Nothing comes if the node does not get so far.
-                    let Ok(Work { services, certificates, ending, send_deals }) = work.await else {
+                    let Ok(Work { services, certificates, admission, ending, send_deals }) =
+                        work.await
+                    else {
                         return;
                     };
                     let [client_certificates, peer_certificates] = certificates;
@@ -52,9 +60,18 @@ impl Threads {
                     let (peers, peer_connections) = accept::take(peer_certificates);
                     let _ = send_deals.send((clients, peers));
                     let [client_routes, peer_routes] = services;
+                    let plan = admission.plan;
+                    let for_clients = server()
+                        .initial_stream_window_size(plan.stream_window_bytes as u32)
+                        .max_frame_size(plan.frame_bytes as u32);
+                    let admit = move |it: std::io::Result<_>| {
+                        it.map(|it| Metered::new(it, &admission)).transpose()
+                    };
+                    let clients = ReceiverStream::new(client_connections).filter_map(admit);
+                    let peers = ReceiverStream::new(peer_connections);
                     tokio::join!(
-                        answer(client_routes, client_connections, ending.clone()),
-                        answer(peer_routes, peer_connections, ending),
+                        answer(for_clients, client_routes, clients, ending.clone()),
+                        answer(server(), peer_routes, peers, ending),
                     );
                 });
                 let _ = ended.send(());
@@ -73,12 +90,14 @@ impl Threads {
         &mut self,
         services: &[Routes; 2],
         certificates: &Pair,
+        admission: &Arc<Admission>,
         ending: &watch::Receiver<bool>,
     ) -> Result<()> {
         for wait in self.waiting.drain(..) {
             let (send_deals, deals) = std::sync::mpsc::channel();
             let (services, certificates) = (services.clone(), certificates.clone());
-            let _ = wait.send(Work { services, certificates, ending: ending.clone(), send_deals });
+            let (admission, ending) = (Arc::clone(admission), ending.clone());
+            let _ = wait.send(Work { services, certificates, admission, ending, send_deals });
             let (clients, peers) =
                 deals.recv().map_err(|_| Error::Refused("a thread ended at once".to_owned()))?;
             self.clients.push(clients);
@@ -100,20 +119,27 @@ impl Threads {
     }
 }
 
-async fn answer(routes: Routes, connections: Connections, mut ending: watch::Receiver<bool>) {
-    let connections = ReceiverStream::new(connections);
-    let end = async move {
-        let _ = ending.wait_for(|is_ending| *is_ending).await;
-    };
-    let served = Server::builder()
+/// Returns the HTTP settings that both ports share.
+fn server() -> Server {
+    Server::builder()
         // For the page of metrics.
         .accept_http1(true)
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX)
         .max_concurrent_streams(CALL_COUNT_MAX)
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(connections, end);
+}
+
+async fn answer<C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static>(
+    mut server: Server,
+    routes: Routes,
+    connections: impl Stream<Item = std::io::Result<C>>,
+    mut ending: watch::Receiver<bool>,
+) {
+    let end = async move {
+        let _ = ending.wait_for(|is_ending| *is_ending).await;
+    };
+    let served = server.add_routes(routes).serve_with_incoming_shutdown(connections, end);
     if let Err(error) = served.await {
         tracing::error!(%error, "a thread serves no more");
     }

@@ -1,5 +1,6 @@
 //! Answers of the node as messages, and its refusals as errors that programs can tell apart.
 
+use crate::admission::Admission;
 use crate::base::wire::v1::{Error, ErrorReason, GetResponse, Value, WriteResponse};
 use crate::net::tokens::Denial;
 use bytes::Bytes;
@@ -18,6 +19,27 @@ const CONTEXT_BYTES: usize = 48;
 pub(super) fn error(code: Code, reason: ErrorReason, message: impl Into<String>) -> Error {
     let (code, reason) = (code as i32, reason as i32);
     Error { code, reason, message: message.into(), retry_after_ms: 0 }
+}
+
+/// Counts and returns the rejection of a request because the node has reached `limit`.
+pub(super) fn overloaded(admission: &Admission, limit: &str) -> Error {
+    admission.count_rejection(limit);
+    let message = format!(
+        "the node is overloaded (limit: {limit}) and did not execute the request; retry later"
+    );
+    Error {
+        retry_after_ms: 100,
+        ..error(Code::ResourceExhausted, ErrorReason::Overloaded, message)
+    }
+}
+
+/// The error for a record that does not fit in a message.
+pub(super) fn too_many_siblings(bytes: usize) -> Error {
+    let message = format!(
+        "the values of this key take {bytes} bytes, which exceeds the size of a response; \
+         overwrite the key to replace them"
+    );
+    error(Code::FailedPrecondition, ErrorReason::TooManySiblings, message)
 }
 
 /// The error as the status of a call.

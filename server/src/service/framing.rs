@@ -7,11 +7,16 @@
 //! tonic hands over each message by itself, in a buffer of its own: with it that was a tenth of the samples in a profile of reads on `Pipe`.
 
 use crate::base::wire::MESSAGE_BYTES_MAX;
-use bytes::{Bytes, BytesMut};
+use axum::body::Body;
+use axum::http::{self, HeaderValue, header};
+use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
+use std::future::poll_fn;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use tonic::Status;
+use tonic::metadata::GRPC_CONTENT_TYPE;
 
 /// What stands before a message.
 pub(super) const PREFIX_BYTES: usize = 5;
@@ -19,6 +24,18 @@ pub(super) const PREFIX_BYTES: usize = 5;
 pub(super) const BURST_COUNT_MAX: usize = 256;
 /// With so many bytes there, no more are fetched, unless the first message needs them.
 const BURST_BYTES: usize = 64 << 10;
+/// A sender that holds reserved memory must send [`BURST_BYTES`] within this time.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// [`Bursts::skip_large`] returns this much of a message: enough for a tag and a varint.
+const HEAD_BYTES: usize = 11;
+
+/// Returns a gRPC response with this body.
+pub(super) fn response(body: Body) -> http::Response<Body> {
+    let mut response = http::Response::new(body);
+    response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response.headers_mut().insert("grpc-accept-encoding", HeaderValue::from_static("identity"));
+    response
+}
 
 /// The prefix of a message of so many bytes.
 pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
@@ -34,98 +51,172 @@ pub(super) fn put(bytes: &mut Vec<u8>, message: &impl Message) {
     message.encode(bytes).expect("a vector grows");
 }
 
-/// Takes a message off the front, if all of it is there.
-#[inline]
-fn take<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, Status> {
-    let Some(([compressed, length @ ..], rest)) = bytes.split_first_chunk::<PREFIX_BYTES>() else {
-        return Ok(None);
-    };
-    let length = u32::from_be_bytes(*length) as usize;
-    if *compressed != 0 || length > MESSAGE_BYTES_MAX {
-        return Err(refuse(*compressed, length));
-    }
-    Ok(rest.split_at_checked(length).map(|(message, rest)| {
-        *bytes = rest;
-        message
-    }))
-}
-
-#[cold]
-fn refuse(compressed: u8, length: usize) -> Status {
-    match compressed {
-        0 => Status::out_of_range(format!(
-            "a message of {length} bytes; at most {MESSAGE_BYTES_MAX} are possible"
-        )),
-        1 => Status::unimplemented("a compressed message: send them as they are"),
-        _ => Status::internal("these bytes are no message of gRPC"),
-    }
-}
-
-/// The whole messages at the front of these bytes.
+/// Returns the complete, uncompressed messages at the front of `bytes`.
 pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    std::iter::from_fn(move || take(&mut bytes).ok()?)
+    std::iter::from_fn(move || {
+        let ([0, length @ ..], rest) = bytes.split_first_chunk::<PREFIX_BYTES>()? else {
+            return None;
+        };
+        let message;
+        (message, bytes) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+        Some(message)
+    })
 }
 
-/// What a client sends.
+/// The next part of a stream.
+pub(super) enum Next {
+    /// One or more small messages, for [`messages`].
+    Burst(Bytes),
+    /// A message of this length, for which no memory has been allocated. The caller must continue
+    /// with [`Bursts::read_large`] or [`Bursts::skip_large`].
+    Large(usize),
+    End,
+}
+
+/// Reads the messages of a request body.
 pub(super) struct Bursts<B> {
     /// `None` once it has ended.
     body: Option<B>,
     bytes: BytesMut,
     /// Why it has ended, if it broke off.
     failure: Option<Status>,
+    small_bytes_max: usize,
+    message_bytes_max: usize,
 }
 
 impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> Bursts<B> {
-    pub(super) fn new(body: B) -> Bursts<B> {
-        Bursts { body: Some(body), bytes: BytesMut::new(), failure: None }
+    /// Messages of more than `small_bytes_max` are announced by [`Next::Large`].
+    pub(super) fn new(body: B, small_bytes_max: usize) -> Bursts<B> {
+        let (bytes, message_bytes_max) = (BytesMut::new(), MESSAGE_BYTES_MAX);
+        Bursts { body: Some(body), bytes, failure: None, small_bytes_max, message_bytes_max }
     }
 
-    /// Waits for a message, and gives it with those that are there behind it, for [`messages`]. `None` at the end. An error comes after all that stands before it.
-    pub(super) fn poll_next(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Poll<Result<Option<Bytes>, Status>> {
-        while let Some(body) = &mut self.body
-            && (take(&mut &self.bytes[..])?.is_none() || self.bytes.len() < BURST_BYTES)
-        {
-            match Pin::new(body).poll_frame(context) {
-                Poll::Ready(Some(Ok(frame))) => {
-                    self.bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
-                }
-                Poll::Ready(Some(Err(error))) => {
-                    (self.body, self.failure) = (None, Some(Status::cancelled(error.to_string())));
-                }
-                Poll::Ready(None) => self.body = None,
-                Poll::Pending => break,
-            }
-        }
-        if let Some(first) = take(&mut &self.bytes[..])? {
-            let is_large = first.len() > BURST_BYTES;
-            let burst = messages(&self.bytes).take(if is_large { 1 } else { BURST_COUNT_MAX });
-            let length = burst.map(|message| PREFIX_BYTES + message.len()).sum();
-            let burst = self.bytes.split_to(length).freeze();
-            if is_large {
-                // Its memory goes with it: a small message that waits for long, or an idle stream, would keep all of that.
-                self.bytes = BytesMut::from(&self.bytes[..]);
-            }
-            return Poll::Ready(Ok(Some(burst)));
-        }
-        if self.body.is_some() {
-            return Poll::Pending;
-        }
-        Poll::Ready(match self.failure.take() {
-            Some(failure) => Err(failure),
-            None if self.bytes.is_empty() => Ok(None),
-            None => Err(Status::internal("the stream ends in the middle of a message")),
-        })
+    /// Replaces the limit on the length of a message.
+    pub(super) fn with_limit(self, message_bytes_max: usize) -> Bursts<B> {
+        Bursts { message_bytes_max, ..self }
     }
+
+    /// Waits for the next message. An error is returned after all messages that precede it.
+    pub(super) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Next, Status>> {
+        loop {
+            let length = self.front_length()?;
+            if let Some(length) = length.filter(|it| *it > self.small_bytes_max) {
+                self.bytes.advance(PREFIX_BYTES);
+                return Poll::Ready(Ok(Next::Large(length)));
+            }
+            let is_complete = length.is_some_and(|it| PREFIX_BYTES + it <= self.bytes.len());
+            if is_complete && self.bytes.len() >= BURST_BYTES {
+                break;
+            }
+            match self.poll_data(context) {
+                Poll::Ready(Some(data)) => self.bytes.extend_from_slice(&data),
+                _ if is_complete => break,
+                Poll::Pending => {
+                    if self.bytes.is_empty() {
+                        // An idle stream keeps no buffer.
+                        self.bytes = BytesMut::new();
+                    }
+                    return Poll::Pending;
+                }
+                Poll::Ready(None) if self.bytes.is_empty() && self.failure.is_none() => {
+                    return Poll::Ready(Ok(Next::End));
+                }
+                Poll::Ready(None) => return Poll::Ready(Err(self.truncated())),
+            }
+        }
+        let burst = messages(&self.bytes).take_while(|it| it.len() <= self.small_bytes_max);
+        let length = burst.take(BURST_COUNT_MAX).map(|it| PREFIX_BYTES + it.len()).sum();
+        Poll::Ready(Ok(Next::Burst(self.bytes.split_to(length).freeze())))
+    }
+
+    /// Like [`Bursts::poll_next`], for a sender that must not stay silent.
+    pub(super) async fn next_soon(&mut self) -> Result<Next, Status> {
+        let next = tokio::time::timeout(PROGRESS_TIMEOUT, poll_fn(|it| self.poll_next(it)));
+        next.await.unwrap_or_else(|_| Err(too_slow()))
+    }
+
+    /// Reads an announced message into a buffer of its own.
+    pub(super) async fn read_large(&mut self, length: usize) -> Result<Vec<u8>, Status> {
+        self.consume(length, length).await
+    }
+
+    /// Discards an announced message, and returns its first bytes.
+    pub(super) async fn skip_large(&mut self, length: usize) -> Result<Vec<u8>, Status> {
+        self.consume(length, HEAD_BYTES.min(length)).await
+    }
+
+    /// Consumes `length` bytes and returns the first `kept_length` of them.
+    async fn consume(&mut self, length: usize, kept_length: usize) -> Result<Vec<u8>, Status> {
+        let mut kept = Vec::with_capacity(kept_length);
+        let mut remaining = length;
+        let mut data = std::mem::take(&mut self.bytes).freeze();
+        while remaining > 0 {
+            let goal = remaining.saturating_sub(BURST_BYTES);
+            let step = poll_fn(|context| {
+                while remaining > goal {
+                    if data.is_empty() {
+                        data = ready!(self.poll_data(context)).ok_or_else(|| self.truncated())?;
+                    }
+                    let part = data.split_to(data.len().min(remaining));
+                    kept.extend_from_slice(&part[..part.len().min(kept_length - kept.len())]);
+                    remaining -= part.len();
+                }
+                Poll::Ready(Ok(()))
+            });
+            tokio::time::timeout(PROGRESS_TIMEOUT, step)
+                .await
+                .unwrap_or_else(|_| Err(too_slow()))?;
+        }
+        self.bytes.extend_from_slice(&data);
+        Ok(kept)
+    }
+
+    /// Checks the prefix of the first buffered message and returns its length.
+    #[inline]
+    fn front_length(&self) -> Result<Option<usize>, Status> {
+        let Some([compressed, length @ ..]) = self.bytes.first_chunk::<PREFIX_BYTES>() else {
+            return Ok(None);
+        };
+        match (compressed, u32::from_be_bytes(*length) as usize, self.message_bytes_max) {
+            (0, length, limit) if length <= limit => Ok(Some(length)),
+            (0, length, limit) => Err(Status::out_of_range(format!(
+                "the message has {length} bytes; the limit is {limit}"
+            ))),
+            (1, ..) => Err(Status::unimplemented("compressed messages are not supported")),
+            _ => Err(Status::internal("the request body is not a gRPC message")),
+        }
+    }
+
+    /// Returns the next bytes of the body, or `None` if it has ended or failed.
+    fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let Some(body) = &mut self.body else { return Poll::Ready(None) };
+        match ready!(Pin::new(body).poll_frame(context)) {
+            Some(Ok(frame)) => return Poll::Ready(Some(frame.into_data().unwrap_or_default())),
+            Some(Err(error)) => self.failure = Some(Status::cancelled(error.to_string())),
+            None => {}
+        }
+        self.body = None;
+        Poll::Ready(None)
+    }
+
+    fn truncated(&mut self) -> Status {
+        let failure = self.failure.take();
+        failure.unwrap_or_else(|| Status::internal("the stream ends in the middle of a message"))
+    }
+}
+
+fn too_slow() -> Status {
+    Status::deadline_exceeded(format!(
+        "the request arrived too slowly: the minimum is {} KiB in {} s",
+        BURST_BYTES >> 10,
+        PROGRESS_TIMEOUT.as_secs()
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use http_body::Frame;
-    use std::task::Waker;
     use tonic::Code;
 
     /// Gives its bytes in pieces of a size, and is not ready between them.
@@ -137,11 +228,12 @@ mod tests {
 
         fn poll_frame(
             self: Pin<&mut Self>,
-            _: &mut Context<'_>,
+            context: &mut Context<'_>,
         ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
             let Pieces(bytes, size, is_ready) = self.get_mut();
             *is_ready = !*is_ready;
             if !*is_ready {
+                context.waker().wake_by_ref();
                 return Poll::Pending;
             }
             let piece = bytes.split_to(bytes.len().min(*size));
@@ -149,13 +241,14 @@ mod tests {
         }
     }
 
-    #[test]
-    fn every_message_comes_however_it_is_cut_and_whatever_is_wrong_behind_it() {
+    #[tokio::test]
+    async fn every_message_comes_however_it_is_cut_and_whatever_is_wrong_behind_it() {
         let lengths = (0..600).map(|number| number % 7).chain([2 * BURST_BYTES, 0, 3]);
         let sent: Vec<Vec<u8>> = lengths.map(|length| vec![length as u8; length]).collect();
         let whole: Vec<u8> =
             sent.iter().flat_map(|it| [&prefix(it.len())[..], it].concat()).collect();
-        let ends: [(&[u8], Code); 6] = [
+        let ends: [(&[u8], Code); 7] = [
+            (&prefix(2000), Code::Internal),
             (&[], Code::Ok),
             (&[0, 0], Code::Internal),
             (&prefix(1), Code::Internal),
@@ -166,17 +259,20 @@ mod tests {
         for ((end, wanted), size) in
             ends.into_iter().flat_map(|it| [3, 1000, usize::MAX].map(|size| (it, size)))
         {
-            let mut bursts = Bursts::new(Pieces([&whole, end].concat().into(), size, false));
+            let mut bursts = Bursts::new(Pieces([&whole, end].concat().into(), size, false), 1000);
             let mut received = Vec::new();
             let code = loop {
-                match bursts.poll_next(&mut Context::from_waker(Waker::noop())) {
-                    Poll::Ready(Ok(Some(burst))) => {
+                match bursts.next_soon().await {
+                    Ok(Next::Burst(burst)) => {
                         assert!((1..=BURST_COUNT_MAX).contains(&messages(&burst).count()));
                         received.extend(messages(&burst).map(<[u8]>::to_vec));
                     }
-                    Poll::Ready(Ok(None)) => break Code::Ok,
-                    Poll::Ready(Err(status)) => break status.code(),
-                    Poll::Pending => {}
+                    Ok(Next::Large(length)) => match bursts.read_large(length).await {
+                        Ok(message) => received.push(message),
+                        Err(status) => break status.code(),
+                    },
+                    Ok(Next::End) => break Code::Ok,
+                    Err(status) => break status.code(),
                 }
             };
             assert!(code == wanted && received == sent, "{code} for {end:?} in pieces of {size}");

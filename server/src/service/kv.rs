@@ -1,17 +1,20 @@
-//! The service `Kv`: a thin skin over [`Driver::request`].
+//! The `Kv` service: checks permissions, admits operations and passes them to the [`Driver`].
 
-use super::answer::{self, error, status};
+use super::answer::{self, error, overloaded, status};
+use super::operation::{DeferredTurn, Timing, check_count};
 use super::peer::number;
 use super::question;
+use crate::admission::{Admission, Cost, Reservation, Responses};
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::kv_server::Kv;
+use crate::base::wire::v1::pipe_request::Operation;
 use crate::base::wire::v1::{
     DeleteRequest, Error, ErrorReason, GetRequest, GetResponse, MultiGetRequest, MultiGetResponse,
     PutRequest, RouteRequest, RouteResponse, ScanRequest, ScanResponse, WriteRequest,
     WriteResponse,
     multi_get_response::{Outcome, outcome},
-    route_response, scan_response,
+    route_response,
 };
 use crate::driver::{Driver, Get};
 use crate::meta::keyspace_name;
@@ -19,9 +22,9 @@ use crate::net::links::CLUSTER_HEADER;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::metrics::{Method, Metrics};
 use crate::node::names::Names;
+use parking_lot::Mutex;
 use prost::Message;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -29,13 +32,76 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
-use treering_replication::engine::{self, Found};
-use treering_replication::version::Glance;
+use treering_replication::engine::{Answer, Refusal};
+use treering_replication::version::{Glance, OperationId};
 
-/// Keys of one `MultiGet`.
-const KEY_COUNT_MAX: usize = 1024;
 /// Bytes of what one `MultiGet` finds: its answer is one message.
 const FOUND_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
+/// A unary call waits this long for admission at most, and for no more than half of its timeout.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
+/// Errors quote at most this many characters of a keyspace name.
+const QUOTED_NAME_LENGTH_MAX: usize = 256;
+
+/// The timing and the response memory of a unary call.
+pub(super) struct CallState {
+    pub(super) responses: Arc<Responses>,
+    /// The call's `grpc-timeout`.
+    pub(super) timeout: Option<Duration>,
+    /// How long the call has waited for memory for its message.
+    pub(super) waited: Duration,
+    reserved: Mutex<Option<Reservation>>,
+}
+
+impl CallState {
+    pub(super) fn new(
+        responses: Arc<Responses>,
+        timeout: Option<Duration>,
+        waited: Duration,
+    ) -> CallState {
+        CallState { responses, timeout, waited, reserved: Mutex::new(None) }
+    }
+
+    /// Returns the reservation for a response of `bytes`.
+    pub(super) fn take_reservation(&self, bytes: usize) -> Reservation {
+        self.reserved.lock().take().unwrap_or_else(|| self.responses.reserve(bytes))
+    }
+
+    /// Returns how much longer an operation with this timeout option may wait for admission.
+    fn patience(&self, timeout_ms: u32) -> Duration {
+        let timeout = Duration::from_millis(question::timeout_ms(timeout_ms, self.timeout).into());
+        WAIT_MAX.min(timeout / 2).saturating_sub(self.waited)
+    }
+
+    /// Returns the timing of an operation that has waited `waited` for the in-flight window.
+    fn timing(&self, timeout_ms: u32, waited: Duration) -> Timing {
+        let waited = self.waited + waited;
+        let timeout_ms = question::timeout_ms(timeout_ms, self.timeout);
+        Timing { waited, timeout_ms: timeout_ms.saturating_sub(waited.as_millis() as u32).max(1) }
+    }
+
+    /// Reserves memory for a result as soon as it exists, or drops it.
+    fn keep(
+        &self,
+        found: GetResponse,
+        bytes_max: usize,
+        admission: &Admission,
+    ) -> Result<GetResponse, Error> {
+        let (bytes, mut reserved) = (found.encoded_len(), self.reserved.lock());
+        if reserved.as_ref().map_or(0, Reservation::bytes) + bytes > bytes_max {
+            return Err(match bytes_max {
+                FOUND_BYTES_MAX => multi_get_too_large(),
+                _ => answer::too_many_siblings(bytes),
+            });
+        }
+        let more = self.responses.try_reserve(bytes);
+        let more = more.ok_or_else(|| overloaded(admission, "unsent responses"))?;
+        match &mut *reserved {
+            Some(reserved) => reserved.merge(more),
+            none => *none = Some(more),
+        }
+        Ok(found)
+    }
+}
 
 /// What all calls of clients need.
 #[derive(Clone)]
@@ -62,6 +128,17 @@ impl KvService {
         KvService { driver, names, clock, tokens, metrics, cluster }
     }
 
+    pub(super) fn admission(&self) -> &Arc<Admission> {
+        self.driver.admission()
+    }
+
+    /// Resolves with the status of a stream whose deadline, a time of the node's clock, has passed.
+    pub(super) async fn expire(&self, deadline: Option<Duration>) -> Status {
+        let Some(deadline) = deadline else { return std::future::pending().await };
+        tokio::time::sleep(deadline.saturating_sub(self.clock.elapsed())).await;
+        Status::deadline_exceeded("the deadline of the stream has passed")
+    }
+
     /// Sends away who means another cluster, which was here before.
     pub(super) fn check_cluster(&self, headers: &MetadataMap) -> Result<(), Status> {
         if number(headers, CLUSTER_HEADER).is_none_or(|meant| meant == self.cluster) {
@@ -71,13 +148,13 @@ impl KvService {
         Err(status(error(Code::FailedPrecondition, ErrorReason::OtherCluster, message)))
     }
 
-    /// What a call says, and how long its caller waits, if he may do that in its keyspace.
-    fn open<T>(
+    /// Checks that the caller has `right` in the request's keyspace, and unwraps the request.
+    pub(super) fn open<T>(
         &self,
         request: Request<T>,
         right: Right,
         keyspace: impl FnOnce(&T) -> &str,
-    ) -> Result<(T, Option<Duration>), Status> {
+    ) -> Result<(T, Arc<CallState>), Status> {
         self.check_cluster(request.metadata())?;
         if let Some(tokens) = &self.tokens {
             let keyspace = keyspace_name(keyspace(request.get_ref()));
@@ -85,8 +162,12 @@ impl KvService {
             let allowed = grant.and_then(|it| it.check(right, Some(keyspace)));
             allowed.map_err(|denial| status(answer::denied(&denial)))?;
         }
-        let deadline = question::deadline(request.metadata());
-        Ok((request.into_inner(), deadline))
+        // Only the node's own routes provide the state.
+        let call = request.extensions().get().cloned().unwrap_or_else(|| {
+            let timeout = question::deadline(request.metadata());
+            Arc::new(CallState::new(self.admission().new_responses(), timeout, Duration::ZERO))
+        });
+        Ok((request.into_inner(), call))
     }
 
     pub(super) async fn keyspace(&self, name: &str) -> Result<(KeyspaceId, Tablets), Error> {
@@ -99,8 +180,9 @@ impl KvService {
                 let error = error(Code::Unavailable, ErrorReason::Unavailable, message);
                 return Error { retry_after_ms: 200, ..error };
             }
+            let name: String = name.chars().take(QUOTED_NAME_LENGTH_MAX).collect();
             let message = format!(
-                "there is no keyspace {name:?}: make it with `treering keyspace create`, or look for a slip in the name"
+                "there is no keyspace {name:?}: check the name, or run `treering keyspace create`"
             );
             error(Code::NotFound, ErrorReason::NoSuchKeyspace, message)
         })
@@ -121,41 +203,62 @@ impl KvService {
         found.inspect(|_| self.metrics.end(Method::Get, began, true))
     }
 
-    async fn ask<T>(
+    /// Admits and executes one operation. `convert` runs as soon as the result exists.
+    async fn execute<T: Send + 'static>(
         &self,
-        method: Method,
-        keyspace: &str,
-        request: Result<engine::Request, Error>,
-        read: impl FnOnce(engine::Answer) -> Result<T, Error>,
+        operation: Operation,
+        call: &CallState,
+        convert: impl FnOnce(Answer) -> Result<T, Error> + Send + 'static,
     ) -> Result<Response<T>, Status> {
+        let method = if operation.is_read() { Method::Get } else { Method::Write };
         let began = self.metrics.begin();
-        let asking = async {
-            let request = request?;
-            let (keyspace, _) = self.keyspace(keyspace).await?;
+        let executing = async {
+            let cost = self.cost(&operation)?;
+            let (keyspace, _) = self.keyspace(operation.keyspace()).await?;
+            let timeout_ms = operation.timeout_ms();
+            let (permit, waited) = self.admit(cost, call.patience(timeout_ms)).await?;
             if self.driver.is_draining() {
                 return Err(draining());
             }
-            read(self.driver.ask(keyspace, request).await)
+            let request = self.request(operation, call.timing(timeout_ms, waited))?;
+            let (sender, result) = oneshot::channel();
+            // Sending fails only if the client has gone.
+            let react = move |answer| drop(sender.send(convert(answer)));
+            if self.submit(keyspace, request, (cost, permit), react) {
+                self.driver.take_turn();
+            }
+            // The node may shut down before it answers.
+            result.await.unwrap_or_else(|_| match method {
+                Method::Get => Err(draining()),
+                _ => Err(answer::refused(&Refusal::Unknown {
+                    operation: OperationId::NONE,
+                    acknowledged: 0,
+                })),
+            })
         };
-        let answer = asking.await;
-        self.metrics.end(method, began, answer.is_ok());
-        answer.map(Response::new).map_err(status)
+        let result = executing.await;
+        self.metrics.end(method, began, result.is_ok());
+        result.map(Response::new).map_err(status)
+    }
+
+    /// Returns a function that converts the result of a read and reserves memory for it.
+    fn keeper(
+        &self,
+        call: &Arc<CallState>,
+        bytes_max: usize,
+    ) -> impl FnOnce(Answer) -> Result<GetResponse, Error> + Send + 'static {
+        let (call, admission) = (Arc::clone(call), Arc::clone(self.admission()));
+        move |answer| call.keep(answer::get(answer)?, bytes_max, &admission)
     }
 }
 
-/// Lets go of what is too much for one message, as soon as it is there.
-fn fit(found: GetResponse, found_bytes: &AtomicUsize) -> Result<GetResponse, Error> {
-    let bytes = found.encoded_len();
-    if found_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= FOUND_BYTES_MAX {
-        return Ok(found);
-    }
-    found_bytes.fetch_sub(bytes, Ordering::Relaxed);
+fn multi_get_too_large() -> Error {
     let message = format!(
-        "the values of all keys are more than {} MiB: ask for this one in another call",
+        "the values of all keys exceed {} MiB: request this key in another call",
         FOUND_BYTES_MAX >> 20
     );
     let error = error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
-    Err(Error { retry_after_ms: 1, ..error })
+    Error { retry_after_ms: 1, ..error }
 }
 
 /// Why a node that goes down takes nothing new.
@@ -168,91 +271,81 @@ pub(super) fn draining() -> Error {
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let (request, deadline) = self.open(request, Right::Read, |it| &it.keyspace)?;
+        let (request, call) = self.open(request, Right::Read, |it| &it.keyspace)?;
         if let Some(found) = self.get_directly(&request) {
             return Ok(Response::new(found));
         }
-        let question = question::get(&request, deadline);
-        self.ask(Method::Get, &request.keyspace, question, answer::get).await
+        self.execute(Operation::Get(request), &call, self.keeper(&call, MESSAGE_BYTES_MAX)).await
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<WriteResponse>, Status> {
-        let (mut request, deadline) = self.open(request, Right::Write, |it| &it.keyspace)?;
-        let keyspace = std::mem::take(&mut request.keyspace);
-        let question = question::put(request, &self.driver, deadline);
-        self.ask(Method::Write, &keyspace, question, answer::write).await
+        let (request, call) = self.open(request, Right::Write, |it| &it.keyspace)?;
+        self.execute(Operation::Put(request), &call, answer::write).await
     }
 
     async fn delete(
         &self,
         request: Request<DeleteRequest>,
     ) -> Result<Response<WriteResponse>, Status> {
-        let (request, deadline) = self.open(request, Right::Write, |it| &it.keyspace)?;
-        let question = question::delete(&request, deadline);
-        self.ask(Method::Write, &request.keyspace, question, answer::write).await
+        let (request, call) = self.open(request, Right::Write, |it| &it.keyspace)?;
+        self.execute(Operation::Delete(request), &call, answer::write).await
     }
 
     async fn write(
         &self,
         request: Request<WriteRequest>,
     ) -> Result<Response<WriteResponse>, Status> {
-        let (mut request, deadline) = self.open(request, Right::Write, |it| &it.keyspace)?;
-        let keyspace = std::mem::take(&mut request.keyspace);
-        let question = question::batch(request, &self.driver, deadline);
-        self.ask(Method::Write, &keyspace, question, answer::write).await
+        let (request, call) = self.open(request, Right::Write, |it| &it.keyspace)?;
+        self.execute(Operation::Write(request), &call, answer::write).await
     }
 
     async fn multi_get(
         &self,
         request: Request<MultiGetRequest>,
     ) -> Result<Response<MultiGetResponse>, Status> {
-        let (request, deadline) = self.open(request, Right::Read, |it| &it.keyspace)?;
+        let (request, call) = self.open(request, Right::Read, |it| &it.keyspace)?;
         let began = self.metrics.begin();
-        if request.keys.len() > KEY_COUNT_MAX {
-            let count = request.keys.len();
-            let message = format!("{count} keys; at most {KEY_COUNT_MAX} are possible in one call");
-            return Err(status(error(Code::InvalidArgument, ErrorReason::Invalid, message)));
-        }
+        check_count(request.keys.len(), "keys").map_err(status)?;
         let (keyspace, _) = self.keyspace(&request.keyspace).await.map_err(status)?;
         if self.driver.is_draining() {
             return Err(status(draining()));
         }
-        let found_bytes = Arc::new(AtomicUsize::new(0));
         let mut known = vec![None; request.keys.len()];
         if let Some(level) = question::read_level(request.options) {
             let gets = request.keys.iter().map(|it| Get { key: &it.key, sort: &it.sort, level });
             self.driver.read_directly(keyspace, gets, |at, glance| {
-                known[at] = Some(fit(answer::glanced(glance), &found_bytes));
+                let found = answer::glanced(glance);
+                known[at] = Some(call.keep(found, FOUND_BYTES_MAX, self.admission()));
             });
         }
-        // All others are asked for before the first answer is waited for, and before the node looks.
-        let mut is_owed = false;
-        let answers = request.keys.into_iter().zip(known).map(|(key, known)| {
+        // As far as the window allows, all other keys are queued before the node takes a step.
+        let (options, mut waited) = (request.options, Duration::ZERO);
+        let timeout_ms = options.map_or(0, |it| it.timeout_ms);
+        let mut turns = DeferredTurn::new(&self.driver);
+        let mut answers = Vec::with_capacity(known.len());
+        for (key, known) in request.keys.into_iter().zip(known) {
             let (sender, answer) = oneshot::channel();
+            answers.push(answer);
+            // Sending fails only if the client has gone.
             if let Some(known) = known {
                 drop(sender.send(known));
-                return answer;
+                continue;
             }
-            let options = request.options;
+            let patience = call.patience(timeout_ms).saturating_sub(waited);
+            let admitted = turns.wait(self.admit(Cost::Get, patience)).await;
+            waited += admitted.as_ref().map_or(patience, |(_, waited)| *waited);
             let get = GetRequest { keyspace: String::new(), key: key.key, sort: key.sort, options };
-            match question::get(&get, deadline) {
-                Ok(request) => {
-                    // Who has gone away needs no answer.
-                    let found_bytes = Arc::clone(&found_bytes);
-                    let react = move |answer| {
-                        let found = answer::get(answer).and_then(|it| fit(it, &found_bytes));
-                        drop(sender.send(found));
-                    };
-                    is_owed |= self.driver.put_request(keyspace, request, react);
+            let timing = call.timing(timeout_ms, waited);
+            match admitted.and_then(|it| Ok((it.0, self.request(Operation::Get(get), timing)?))) {
+                Ok((permit, request)) => {
+                    let keep = self.keeper(&call, FOUND_BYTES_MAX);
+                    let react = move |answer| drop(sender.send(keep(answer)));
+                    turns.is_owed |= self.submit(keyspace, request, (Cost::Get, permit), react);
                 }
                 Err(error) => drop(sender.send(Err(error))),
             }
-            answer
-        });
-        let answers: Vec<oneshot::Receiver<Result<GetResponse, Error>>> = answers.collect();
-        if is_owed {
-            self.driver.take_turn();
         }
+        drop(turns);
         let mut outcomes = Vec::with_capacity(answers.len());
         for answer in answers {
             let outcome = match answer.await {
@@ -272,18 +365,9 @@ impl Kv for KvService {
         &self,
         request: Request<ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
-        // The deadline is for the whole stream; each page has its own time.
-        let (request, _) = self.open(request, Right::Read, |it| &it.keyspace)?;
-        let (keyspace, tablets) = self.keyspace(&request.keyspace).await.map_err(status)?;
-        let spans = question::spans(&request, tablets).map_err(status)?;
-        let (sender, pages) = mpsc::channel(2);
-        let service = self.clone();
-        tokio::spawn(async move {
-            if let Err(error) = service.scan_spans(keyspace, &request, spans, &sender).await {
-                // Who has gone away needs no answer.
-                let _ = sender.send(Err(status(error))).await;
-            }
-        });
+        let (scanner, expiry) = self.open_scan(request).await?;
+        let (sender, pages) = mpsc::channel(1);
+        tokio::spawn(scanner.send_to_channel(expiry, sender));
         Ok(Response::new(ReceiverStream::new(pages)))
     }
 
@@ -303,52 +387,5 @@ impl Kv for KvService {
         });
         let (epoch, tablets) = (state.cluster.epoch().0, tablets.unwrap_or_default());
         Ok(Response::new(RouteResponse { epoch, addresses, tablets, cluster: self.cluster }))
-    }
-}
-
-impl KvService {
-    async fn scan_spans(
-        &self,
-        keyspace: KeyspaceId,
-        request: &ScanRequest,
-        spans: Vec<treering_replication::store::Span>,
-        pages: &mpsc::Sender<Result<ScanResponse, Status>>,
-    ) -> Result<(), Error> {
-        let mut left = if request.limit == 0 { u64::MAX } else { request.limit };
-        for mut span in spans {
-            loop {
-                if self.driver.is_draining() {
-                    return Err(draining());
-                }
-                let question = question::scan(span.clone(), request.options.as_ref(), None)?;
-                let began = self.metrics.begin();
-                let page = answer::page(self.driver.ask(keyspace, question).await);
-                self.metrics.end(Method::Scan, began, page.is_ok());
-                let page = page?;
-                let count = usize::try_from(left).unwrap_or(usize::MAX).min(page.entries.len());
-                left -= count as u64;
-                let time = page.entries.iter().map(|found| found.time.0).max().unwrap_or(0);
-                let entries = page.entries.into_iter().take(count).map(entry).collect();
-                if pages.send(Ok(ScanResponse { entries, time })).await.is_err() || left == 0 {
-                    return Ok(());
-                }
-                match page.next {
-                    Some(next) => span.start = next,
-                    None => break,
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-fn entry(found: Found) -> scan_response::Entry {
-    let stored = found.key.stored();
-    let (key, sort) = found.key.parts().unwrap_or_default();
-    scan_response::Entry {
-        key: stored.slice_ref(key),
-        sort: stored.slice_ref(sort),
-        context: answer::context(&found.seen),
-        values: found.values.into_iter().map(answer::value).collect(),
     }
 }

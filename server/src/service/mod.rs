@@ -2,13 +2,17 @@
 
 mod admin;
 mod answer;
+mod calls;
 mod framing;
 mod get_bytes;
 mod kv;
+mod link;
+mod operation;
+mod outbox;
 mod peer;
 mod pipe;
 mod question;
-mod window;
+mod scan;
 
 pub use admin::AdminService;
 pub use kv::KvService;

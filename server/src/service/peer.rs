@@ -2,21 +2,20 @@
 
 use crate::base::wire::peer::peer_server::Peer;
 use crate::base::wire::peer::{
-    Farewell, HelloRequest, HelloResponse, Packet, ProposeRequest, ProposeResponse, RaftRequest,
-    RaftResponse,
+    HelloRequest, HelloResponse, ProposeRequest, ProposeResponse, RaftRequest, RaftResponse,
 };
 use crate::driver::Driver;
 use crate::meta::Meta;
 use crate::net::links::{CLUSTER_HEADER, NODE_HEADER, TARGET_HEADER};
 use std::sync::Arc;
 use tonic::metadata::MetadataMap;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 use treering_replication::base::ids::NodeId;
 
 /// The service of a node.
 #[derive(Clone)]
 pub struct PeerService {
-    driver: Arc<Driver>,
+    pub(super) driver: Arc<Driver>,
     meta: Meta,
     node: NodeId,
     cluster: u64,
@@ -35,6 +34,17 @@ impl PeerService {
     ) -> PeerService {
         PeerService { driver, meta, node, cluster, life }
     }
+
+    /// Checks that a link is meant for this node, and returns the node that opened it.
+    pub(super) fn link_sender(&self, headers: &MetadataMap) -> Result<NodeId, Status> {
+        if number(headers, TARGET_HEADER) != Some(self.node.0) {
+            return Err(Status::permission_denied("another node was here before"));
+        }
+        if number(headers, CLUSTER_HEADER) != Some(self.cluster) {
+            return Err(Status::permission_denied("this node is of another cluster"));
+        }
+        number(headers, NODE_HEADER).map(NodeId).ok_or_else(unreadable)
+    }
 }
 
 pub(super) fn number(headers: &MetadataMap, name: &str) -> Option<u64> {
@@ -49,26 +59,6 @@ fn unreadable() -> Status {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    async fn link(
-        &self,
-        request: Request<Streaming<Packet>>,
-    ) -> Result<Response<Farewell>, Status> {
-        let headers = request.metadata();
-        let (from, cluster) = (number(headers, NODE_HEADER), number(headers, CLUSTER_HEADER));
-        if number(headers, TARGET_HEADER) != Some(self.node.0) {
-            return Err(Status::permission_denied("another node was here before"));
-        }
-        if cluster != Some(self.cluster) {
-            return Err(Status::permission_denied("this node is of another cluster"));
-        }
-        let from = NodeId(from.ok_or_else(unreadable)?);
-        let mut packets = request.into_inner();
-        while let Some(packet) = packets.message().await? {
-            self.driver.receive(from, packet.messages);
-        }
-        Ok(Response::new(Farewell {}))
-    }
-
     async fn raft(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
         let result = self.meta.take_raft(request.into_inner()).await.ok_or_else(unreadable)?;
         Ok(Response::new(RaftResponse { result }))

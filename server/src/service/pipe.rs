@@ -1,51 +1,57 @@
 //! `Pipe`: many operations on one stream, answered in the order in which they are ready.
 //!
-//! The task that reads the stream takes all operations that are there at once. Reads of memory among them are answered there and then, together; what must be read from the device, or from other nodes, holds up nothing behind it. A stream has
-//! a [`Window`] of operations in work: then it is not read on, so a client that does not take its answers is held up by HTTP/2 itself.
+//! The task that reads the stream takes all available operations at once. It answers reads of
+//! memory among them immediately and together; reads from disk or from other nodes do not hold up
+//! later operations. The task stops reading while the node has no room for more work or the client
+//! does not receive its responses, so HTTP/2 flow control pushes back on the client.
 
-use super::answer::{self, error};
-use super::framing::{self, BURST_COUNT_MAX, Bursts};
+use super::answer::{self, error, overloaded, status};
+use super::framing::{self, BURST_COUNT_MAX, Bursts, Next};
 use super::get_bytes::{FoundBytes, PipeGet};
 use super::kv::{KvService, draining};
+use super::operation::{self, DeferredTurn, Timing};
+use super::outbox::{Outbox, RESPONSE_OVERHEAD_BYTES};
 use super::question;
-use super::window::{Hold, OPERATION_BYTES_MIN, Window};
+use crate::admission::Cost;
+use crate::base::gate::Permit;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::pipe_request::Operation;
 use crate::base::wire::v1::pipe_response::Outcome;
 use crate::base::wire::v1::{Error, ErrorReason, PipeRequest, PipeResponse};
-use crate::driver::{DIRECT_BYTES_MAX, Driver};
 use crate::meta::keyspace_name;
 use crate::net::tokens::{Denial, Grant, Right, Tokens};
-use crate::node::metrics::{Method, Metrics};
+use crate::node::metrics::Method;
 use axum::body::Body;
-use axum::http::{self, HeaderMap, HeaderValue, header};
+use axum::http;
 use axum::routing::MethodRouter;
 use bytes::Bytes;
-use http_body::Frame;
 use prost::Message;
-use std::future::{Future, poll_fn};
-use std::pin::{Pin, pin};
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::sync::mpsc;
-use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
+use treering_replication::base::coding::take_varint;
 use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::Request;
 
 /// Where it is served.
 pub const PIPE_PATH: &str = "/treering.v1.Kv/Pipe";
 
-/// When to ask again for what was not taken.
-const RETRY_MS: u32 = 20;
-/// Answers that are ready leave together, until they have so many bytes.
-const PACKET_BYTES: usize = 32 << 10;
+/// Memory of an open stream, including a partly received small message.
+const STREAM_BYTES: usize = 24 << 10;
+/// Larger messages are read only once memory has been reserved for them.
+const SMALL_BYTES_MAX: usize = 16 << 10;
+/// Upper bound of the unsent responses at which a stream is no longer read.
+const UNSENT_BYTES_MAX: usize = 32 << 20;
+/// A stream takes up to this much of the in-flight window at once, so that its operations stay
+/// batched when several streams take turns.
+const CREDIT_BYTES_MAX: usize = 256 << 10;
+/// Memory of a task that waits for an unknown keyspace, without its operation.
+const TASK_BYTES: usize = 2 << 10;
 /// Hardly any read takes fewer bytes on the wire.
 const GET_BYTES_MIN: usize = 16;
-
-// What is answered at once has its room in the window, even in a vector that has just doubled.
-const _: () = assert!(2 * DIRECT_BYTES_MAX <= OPERATION_BYTES_MIN as usize);
+/// The protobuf tag of `PipeRequest::id`.
+const ID_TAG: u8 = 0x08;
 
 /// Who sends the operations, and what they may do.
 struct Caller {
@@ -75,51 +81,12 @@ impl Caller {
     }
 }
 
-/// What is ready for the client.
-enum Ready {
-    Answer(PipeResponse, Hold),
-    /// Several of them, as they go on the wire.
-    Encoded(Vec<u8>, Hold),
-    /// How the stream of requests has ended. That is told last, behind the answers to all that came before.
-    End(Status),
-}
-
-/// Answers on their way to the client.
-struct Answers {
-    ready: mpsc::UnboundedReceiver<Ready>,
-    /// What the stream ends with; `None` once it has.
-    status: Option<Status>,
-}
-
-impl http_body::Body for Answers {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let mut bytes = Vec::new();
-        while bytes.len() < PACKET_BYTES {
-            match self.ready.poll_recv(context) {
-                Poll::Ready(Some(ready)) => match ready {
-                    Ready::Answer(response, _hold) => framing::put(&mut bytes, &response),
-                    Ready::Encoded(encoded, _hold) if bytes.is_empty() => bytes = encoded,
-                    Ready::Encoded(encoded, _hold) => bytes.extend_from_slice(&encoded),
-                    Ready::End(status) => self.status = Some(status),
-                },
-                _ if !bytes.is_empty() => break,
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(None) => {
-                    let mut trailers = HeaderMap::new();
-                    let Some(status) = self.status.take() else { return Poll::Ready(None) };
-                    status.add_header(&mut trailers)?;
-                    return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
-                }
-            }
-        }
-        Poll::Ready(Some(Ok(Frame::data(bytes.into()))))
-    }
+/// The state that the reader of a stream shares with its operations in flight.
+struct Stream {
+    service: KvService,
+    outbox: Outbox,
+    /// From `grpc-timeout`, as a time of the node's clock.
+    deadline: Option<Duration>,
 }
 
 impl KvService {
@@ -131,142 +98,210 @@ impl KvService {
     }
 }
 
-/// Begins to serve a stream.
+/// Starts to serve a stream.
 fn open(service: KvService, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
     let (head, body) = request.into_parts();
+    let (slot, responses) = service.open_call(&head, STREAM_BYTES)?;
     let headers = MetadataMap::from_headers(head.headers);
     service.check_cluster(&headers)?;
     let caller = Caller::new(service.tokens.clone(), &headers);
-    let caller = caller.map_err(|denial| answer::status(answer::denied(&denial)))?;
-    let (answers, ready) = mpsc::unbounded_channel();
-    let asking = Asking { driver: Arc::clone(&service.driver), is_owed: false };
-    let mut reader = Reader { service, caller, window: Window::new(), asking, answers };
+    let caller = caller.map_err(|denial| status(answer::denied(&denial)))?;
+    let deadline =
+        question::deadline(&headers).map(|it| service.clock.elapsed().saturating_add(it));
+    let unsent_bytes_max = UNSENT_BYTES_MAX.min(service.admission().plan.response_bytes / 4);
+    let (outbox, response) = Outbox::open(responses, unsent_bytes_max, slot);
+    let stream = Arc::new(Stream { service, outbox, deadline });
     tokio::spawn(async move {
-        let status = reader.read(Bursts::new(body)).await.err().unwrap_or(Status::ok(""));
-        // Who has gone away needs no answer.
-        let _ = reader.answers.send(Ready::End(status));
+        let Stream { service, outbox, .. } = &*stream;
+        let removed = async {
+            let Some(tokens) = &service.tokens else { return std::future::pending().await };
+            tokens.removed(&headers).await
+        };
+        let turn = DeferredTurn::new(&service.driver);
+        let mut reader = Reader { stream: &stream, caller, turn, credit: None };
+        // Operations in flight are completed and answered, however the stream ends.
+        tokio::select! {
+            biased;
+            denial = removed => outbox.finish(Err(status(answer::denied(&denial)))),
+            expired = service.expire(deadline) => outbox.finish(Err(expired)),
+            () = outbox.closed() => {}
+            result = reader.read(Bursts::new(body, SMALL_BYTES_MAX)) => outbox.finish(result),
+        }
     });
-    let status = Some(Status::internal("the node has not read this stream to its end"));
-    let answers = Answers { ready, status };
-    let mut response = http::Response::new(Body::new(answers));
-    response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
-    response.headers_mut().insert("grpc-accept-encoding", HeaderValue::from_static("identity"));
     Ok(response)
 }
 
-/// An operation that waits for its answer.
-struct Asked {
+/// An operation that has not been answered yet.
+struct Pending {
+    stream: Arc<Stream>,
     id: u64,
     is_read: bool,
-    hold: Hold,
-    answers: mpsc::UnboundedSender<Ready>,
-    metrics: Arc<Metrics>,
     began: Duration,
+    /// Covers a large request message.
+    _memory: Option<Permit>,
 }
 
-impl Asked {
-    fn answer(mut self, outcome: Result<Outcome, Error>) {
-        let outcome = Some(outcome.unwrap_or_else(Outcome::Error));
-        let mut response = PipeResponse { id: self.id, outcome };
-        let bytes = response.encoded_len();
-        if bytes > MESSAGE_BYTES_MAX {
-            // It would break the stream, and so all that is on it.
-            let message = format!(
-                "the values of this key take {bytes} bytes, which is more than an answer can hold: write one in place of all of them"
-            );
-            let error = error(Code::FailedPrecondition, ErrorReason::TooManySiblings, message);
-            response.outcome = Some(Outcome::Error(error));
-        } else if self.is_read && !self.hold.has_room(bytes) {
-            // A receipt is of the size of its request, which counts; and nobody may hear that a write that was made was refused.
-            let message = "too many large answers of this stream wait for being taken";
-            let error = error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
-            response.outcome = Some(Outcome::Error(Error { retry_after_ms: RETRY_MS, ..error }));
-        }
-        let method = if self.is_read { Method::Get } else { Method::Write };
-        self.metrics.end(method, self.began, !matches!(response.outcome, Some(Outcome::Error(_))));
-        // Who has gone away needs no answer.
-        let _ = self.answers.send(Ready::Answer(response, self.hold));
-    }
-
-    /// True if the node is owed a turn.
-    #[must_use]
-    fn ask(self, service: &KvService, keyspace: KeyspaceId, question: Request) -> bool {
-        let react = move |answer| {
-            let outcome = match self.is_read {
-                true => answer::get(answer).map(Outcome::Found),
-                false => answer::write(answer).map(Outcome::Written),
-            };
-            self.answer(outcome);
-        };
-        service.driver.put_request(keyspace, question, react)
-    }
-}
-
-/// The node, as a stream asks it: what is there at once is put to it together, so that what it says of that to other nodes leaves together, too.
-struct Asking {
-    driver: Arc<Driver>,
-    is_owed: bool,
-}
-
-impl Asking {
-    /// Waits for something, but not before the node has worked on what it was asked.
-    async fn wait<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let mut work = pin!(work);
-        let wait = |context: &mut Context<'_>| {
-            let done = work.as_mut().poll(context);
-            if done.is_pending() {
-                self.take_turn();
+impl Pending {
+    fn answer(self, outcome: Result<Outcome, Error>) {
+        let Stream { service, outbox, .. } = &*self.stream;
+        let respond = |outcome| PipeResponse { id: self.id, outcome: Some(outcome) };
+        let mut response = respond(outcome.unwrap_or_else(Outcome::Error));
+        let mut reservation = None;
+        if let Some(Outcome::Found(_)) = response.outcome {
+            let bytes = response.encoded_len();
+            if bytes > MESSAGE_BYTES_MAX {
+                // It would break the stream, and so all that is on it.
+                response = respond(Outcome::Error(answer::too_many_siblings(bytes)));
+            } else {
+                reservation = outbox.responses.try_reserve(RESPONSE_OVERHEAD_BYTES + bytes);
+                if reservation.is_none() {
+                    let error = overloaded(service.admission(), "unsent responses");
+                    response = respond(Outcome::Error(error));
+                }
             }
-            done
-        };
-        poll_fn(wait).await
+        }
+        // Receipts are always sent: a client must not hear that a stored write was rejected.
+        let reservation = reservation.unwrap_or_else(|| {
+            outbox.responses.reserve(RESPONSE_OVERHEAD_BYTES + response.encoded_len())
+        });
+        let method = if self.is_read { Method::Get } else { Method::Write };
+        service.metrics.end(
+            method,
+            self.began,
+            !matches!(response.outcome, Some(Outcome::Error(_))),
+        );
+        outbox.send(response, reservation);
     }
 
-    fn take_turn(&mut self) {
-        if std::mem::take(&mut self.is_owed) {
-            self.driver.take_turn();
+    /// Passes an admitted operation to the node. Returns true if the node is owed a turn.
+    #[must_use]
+    fn submit(self, keyspace: KeyspaceId, operation: Operation, admitted: (Cost, Permit)) -> bool {
+        let stream = Arc::clone(&self.stream);
+        let (service, now) = (&stream.service, stream.service.clock.elapsed());
+        // The stream's deadline shortens the timeout of an operation, but never extends it.
+        let own_ms = question::timeout_ms(operation.timeout_ms(), None);
+        let timeout_ms =
+            question::timeout_ms(own_ms, stream.deadline.map(|it| it.saturating_sub(now)));
+        let timing = Timing { waited: now.saturating_sub(self.began), timeout_ms };
+        let request = match service.driver.is_draining() {
+            true => Err(draining()),
+            false => service.request(operation, timing),
+        };
+        match request {
+            Ok(request) => service.submit(keyspace, request, admitted, move |answer| {
+                let outcome = match self.is_read {
+                    true => answer::get(answer).map(Outcome::Found),
+                    false => answer::write(answer).map(Outcome::Written),
+                };
+                self.answer(outcome);
+            }),
+            Err(error) => {
+                self.answer(Err(error));
+                false
+            }
         }
     }
-}
 
-impl Drop for Asking {
-    fn drop(&mut self) {
-        self.take_turn();
+    /// Waits for a keyspace that may be about to appear, without holding up the stream.
+    fn await_keyspace(self, operation: Operation, cost: Cost) {
+        let service = self.stream.service.clone();
+        let admission = service.admission();
+        let bytes = TASK_BYTES + operation.keyspace().len() + admission.window.bytes_of(cost);
+        let Some(slot) = admission.calls.try_acquire(bytes) else {
+            return self.answer(Err(overloaded(admission, "open calls")));
+        };
+        tokio::spawn(async move {
+            let admitting = async {
+                let (keyspace, _) = service.keyspace(operation.keyspace()).await?;
+                Ok((keyspace, service.admit(cost, Duration::MAX).await?.0))
+            };
+            match admitting.await {
+                Ok((keyspace, permit)) => {
+                    if self.submit(keyspace, operation, (cost, permit)) {
+                        service.driver.take_turn();
+                    }
+                }
+                Err(error) => self.answer(Err(error)),
+            }
+            drop(slot);
+        });
     }
 }
 
 /// The task that reads a stream.
-struct Reader {
-    service: KvService,
+struct Reader<'a> {
+    stream: &'a Arc<Stream>,
     caller: Caller,
-    window: Arc<Window>,
-    asking: Asking,
-    answers: mpsc::UnboundedSender<Ready>,
+    turn: DeferredTurn<'a>,
+    /// The part of the in-flight window that was taken for the rest of the current burst.
+    credit: Option<Permit>,
 }
 
-impl Reader {
-    /// A stream that breaks off takes nothing with it: what was asked for is done.
+impl Reader<'_> {
     async fn read(&mut self, mut bursts: Bursts<Body>) -> Result<(), Status> {
-        while let Some(burst) = self.asking.wait(poll_fn(|it| bursts.poll_next(it))).await? {
-            let is_left = self.read_directly(&burst).await;
-            if is_left == [false; BURST_COUNT_MAX] {
-                continue;
+        let Stream { service, outbox, .. } = &**self.stream;
+        loop {
+            if !outbox.has_room() && self.pause(outbox.room()).await.is_none() {
+                return Err(status(overloaded(service.admission(), "unsent responses")));
             }
-            let began = self.service.metrics.begin();
-            for (message, _) in framing::messages(&burst).zip(is_left).filter(|it| it.1) {
-                let hold = self.asking.wait(self.window.enter(message.len())).await;
-                if self.answers.is_closed() {
-                    return Ok(());
-                }
-                let request = PipeRequest::decode(burst.slice_ref(message));
-                self.ask_node(request.map_err(|it| Status::internal(it.to_string()))?, hold, began);
+            match self.turn.wait(poll_fn(|context| bursts.poll_next(context))).await? {
+                Next::End => return Ok(()),
+                Next::Burst(burst) => self.read_burst(burst).await?,
+                Next::Large(bytes) => self.read_large(&mut bursts, bytes).await?,
             }
+            self.credit = None;
+        }
+    }
+
+    /// Stops reading until `work` is done. Returns `None` if too many streams are paused already.
+    async fn pause<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        let _waiting = self.stream.service.admission().start_waiting(usize::MAX)?;
+        Some(self.turn.wait(work).await)
+    }
+
+    async fn read_burst(&mut self, burst: Bytes) -> Result<(), Status> {
+        let is_left = self.read_directly(&burst);
+        let mut left_count = is_left.iter().filter(|it| **it).count();
+        if left_count == 0 {
+            return Ok(());
+        }
+        let began = self.stream.service.metrics.begin();
+        for (message, _) in framing::messages(&burst).zip(is_left).filter(|it| it.1) {
+            self.execute(burst.slice_ref(message), None, began, left_count).await?;
+            left_count -= 1;
         }
         Ok(())
     }
 
-    /// Answers the reads that need no step of the node, and says by message whether it is left to the node.
-    async fn read_directly(&mut self, burst: &[u8]) -> [bool; BURST_COUNT_MAX] {
+    async fn read_large(&mut self, bursts: &mut Bursts<Body>, bytes: usize) -> Result<(), Status> {
+        let service = &self.stream.service;
+        let (admission, began) = (service.admission(), service.metrics.begin());
+        let pool = admission.client_messages.of(bytes);
+        let rejection = if bytes > admission.plan.request_bytes_max {
+            operation::too_large(bytes, admission.plan.request_bytes_max)
+        } else {
+            let permit = match pool.try_acquire(bytes) {
+                None => self.pause(pool.acquire(bytes)).await,
+                permit => permit,
+            };
+            if permit.is_some() {
+                let message = self.turn.wait(bursts.read_large(bytes)).await?;
+                return self.execute(message.into(), permit, began, 1).await;
+            }
+            overloaded(admission, "request memory")
+        };
+        // Encoders write the id first. Without it, only the whole stream can be rejected.
+        let head = self.turn.wait(bursts.skip_large(bytes)).await?;
+        match head.strip_prefix(&[ID_TAG]).and_then(|mut rest| take_varint(&mut rest)) {
+            Some(id) => self.pending(id, false, began, None).answer(Err(rejection)),
+            None => return Err(status(rejection)),
+        }
+        Ok(())
+    }
+
+    /// Answers the reads that need no step of the node. Returns which messages are left.
+    fn read_directly(&mut self, burst: &[u8]) -> [bool; BURST_COUNT_MAX] {
+        let Stream { service, outbox, .. } = &**self.stream;
         let mut is_left = [false; BURST_COUNT_MAX];
         let mut gets = Vec::with_capacity(BURST_COUNT_MAX.min(burst.len() / GET_BYTES_MIN));
         for (at, message) in framing::messages(burst).enumerate() {
@@ -276,86 +311,94 @@ impl Reader {
             }
         }
         for gets in gets.chunk_by(|one, next| one.0.has_keyspace_of(&next.0)) {
-            let room = self.window.enter(gets.len() * OPERATION_BYTES_MIN as usize);
-            let mut hold = self.asking.wait(room).await;
             let name = str::from_utf8(gets[0].0.keyspace).ok();
             let name = name.filter(|name| self.caller.check(true, name).is_ok());
-            let Some(keyspace) = name.and_then(|it| self.service.readable(it)) else { continue };
+            let Some(keyspace) = name.and_then(|it| service.readable(it)) else { continue };
             let (mut bytes, mut count) = (FoundBytes::new(gets.len()), 0);
             let asked = gets.iter().map(|(read, _)| read.get);
-            self.service.driver.read_directly(keyspace, asked, |place, glance| {
+            service.driver.read_directly(keyspace, asked, |place, glance| {
                 let (read, at) = &gets[place];
                 bytes.put(read.id, glance);
                 is_left[*at] = false;
                 count += 1;
             });
-            if count > 0 {
-                let bytes = bytes.finish();
-                hold.shrink_to(bytes.capacity().max(count * OPERATION_BYTES_MIN as usize));
-                self.service.metrics.count_direct_reads(count);
-                // Who has gone away needs no answer.
-                let _ = self.answers.send(Ready::Encoded(bytes, hold));
+            if count == 0 {
+                continue;
+            }
+            let bytes = bytes.finish();
+            match outbox.responses.try_reserve(bytes.capacity()) {
+                Some(reservation) => {
+                    service.metrics.count_direct_reads(count);
+                    outbox.send_encoded(bytes, reservation);
+                }
+                // The node answers them one by one, as far as memory allows.
+                None => gets.iter().for_each(|(_, at)| is_left[*at] = true),
             }
         }
         is_left
     }
 
-    fn ask_node(&mut self, request: PipeRequest, hold: Hold, began: Duration) {
-        let Reader { service, caller, asking, answers, .. } = self;
-        let PipeRequest { id, operation } = request;
-        let (keyspace, is_read, question) = ask(service, operation);
-        let (answers, metrics) = (answers.clone(), Arc::clone(&service.metrics));
-        let asked = Asked { id, is_read, hold, answers, metrics, began };
-        if service.driver.is_draining() {
-            return asked.answer(Err(draining()));
+    fn pending(&self, id: u64, is_read: bool, began: Duration, memory: Option<Permit>) -> Pending {
+        Pending { stream: Arc::clone(self.stream), id, is_read, began, _memory: memory }
+    }
+
+    /// Decodes, admits and submits one message. `left_count` includes it and the rest of its burst.
+    async fn execute(
+        &mut self,
+        message: Bytes,
+        memory: Option<Permit>,
+        began: Duration,
+        left_count: usize,
+    ) -> Result<(), Status> {
+        let service = &self.stream.service;
+        if let Err((id, error)) = operation::check_pipe_request(&message) {
+            self.pending(id, false, began, None).answer(Err(error));
+            return Ok(());
         }
-        let allowed = caller.check(is_read, &keyspace).map_err(|denial| answer::denied(&denial));
-        match allowed.and(question) {
-            Err(error) => asked.answer(Err(error)),
-            Ok(question) => match service.names.find(&keyspace) {
-                Some((keyspace, _)) => asking.is_owed |= asked.ask(service, keyspace, question),
-                None => {
-                    // It may be about to come; nothing behind it waits for that.
-                    let service = service.clone();
-                    tokio::spawn(async move {
-                        match service.keyspace(&keyspace).await {
-                            Ok((keyspace, _)) => {
-                                if asked.ask(&service, keyspace, question) {
-                                    service.driver.take_turn();
-                                }
-                            }
-                            Err(error) => asked.answer(Err(error)),
-                        }
-                    });
-                }
+        let PipeRequest { id, operation } =
+            PipeRequest::decode(message).map_err(|error| Status::internal(error.to_string()))?;
+        let is_read = operation.as_ref().is_some_and(Operation::is_read);
+        let pending = self.pending(id, is_read, began, memory);
+        let checked = operation.ok_or_else(unknown_operation).and_then(|operation| {
+            self.caller.check(is_read, operation.keyspace()).map_err(|it| answer::denied(&it))?;
+            Ok((service.cost(&operation)?, operation))
+        });
+        match checked {
+            Err(error) => pending.answer(Err(error)),
+            Ok((cost, operation)) => match service.names.find(operation.keyspace()) {
+                None => pending.await_keyspace(operation, cost),
+                Some((keyspace, _)) => match self.admit(cost, left_count).await {
+                    Some(permit) => {
+                        self.turn.is_owed |= pending.submit(keyspace, operation, (cost, permit));
+                    }
+                    None => {
+                        pending.answer(Err(overloaded(service.admission(), "requests in flight")))
+                    }
+                },
             },
         }
+        Ok(())
+    }
+
+    /// Takes room in the in-flight window, for up to `count` operations like this one.
+    async fn admit(&mut self, cost: Cost, count: usize) -> Option<Permit> {
+        let window = &self.stream.service.admission().window;
+        if self.credit.as_ref().is_none_or(|credit| credit.bytes() < window.bytes_of(cost)) {
+            self.credit = None;
+            let wanted = || {
+                let bytes = window.bytes_of(cost);
+                (bytes * count).min(CREDIT_BYTES_MAX).max(bytes)
+            };
+            self.credit = match window.try_admit(wanted()) {
+                None => self.pause(window.admit(wanted)).await,
+                credit => credit,
+            };
+        }
+        Some(self.credit.as_mut()?.split(window.bytes_of(cost)))
     }
 }
 
-/// The keyspace of an operation, whether it reads, and what it asks of the node.
-fn ask(
-    service: &KvService,
-    operation: Option<Operation>,
-) -> (String, bool, Result<Request, Error>) {
-    let driver = &service.driver;
-    match operation {
-        Some(Operation::Get(mut get)) => {
-            (std::mem::take(&mut get.keyspace), true, question::get(&get, None))
-        }
-        Some(Operation::Put(mut put)) => {
-            (std::mem::take(&mut put.keyspace), false, question::put(put, driver, None))
-        }
-        Some(Operation::Delete(mut delete)) => {
-            (std::mem::take(&mut delete.keyspace), false, question::delete(&delete, None))
-        }
-        Some(Operation::Write(mut write)) => {
-            (std::mem::take(&mut write.keyspace), false, question::batch(write, driver, None))
-        }
-        None => {
-            let message = "the message names no operation that this node knows; it may be older than the client";
-            let error = error(Code::InvalidArgument, ErrorReason::Invalid, message);
-            (String::new(), false, Err(error))
-        }
-    }
+fn unknown_operation() -> Error {
+    let message = "the message has no operation that this node knows; the client may be newer";
+    error(Code::InvalidArgument, ErrorReason::Invalid, message)
 }

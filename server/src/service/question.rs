@@ -10,7 +10,6 @@ use bytes::Bytes;
 use std::time::Duration;
 use tonic::Code;
 use tonic::metadata::MetadataMap;
-use treering_replication::base::ids::TabletId;
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
 use treering_replication::engine::{Entry, Level, Read, Request, What, Write};
@@ -23,6 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Bytes of a page of a scan.
 const PAGE_BYTES: u32 = 1 << 20;
+/// Longer bounds of a scan are truncated. It exceeds the length of any key.
+const BOUND_BYTES_MAX: usize = 64 << 10;
 
 fn invalid(message: impl Into<String>) -> Error {
     error(Code::InvalidArgument, ErrorReason::Invalid, message)
@@ -44,7 +45,8 @@ pub(super) fn deadline(headers: &MetadataMap) -> Option<Duration> {
     })
 }
 
-fn timeout_ms(asked: u32, deadline: Option<Duration>) -> u32 {
+/// Returns the timeout of an operation from its options and the deadline of its call.
+pub(super) fn timeout_ms(asked: u32, deadline: Option<Duration>) -> u32 {
     let asked = (asked > 0).then(|| Duration::from_millis(asked.into()));
     // The answer must still find its way home.
     let deadline = deadline.map(|deadline| deadline.mul_f64(0.9));
@@ -105,20 +107,16 @@ fn expires(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
     Ok(Some(now_ms.saturating_add(ttl_ms)))
 }
 
-fn read(
-    what: What,
-    options: Option<&ReadOptions>,
-    deadline: Option<Duration>,
-) -> Result<Request, Error> {
+fn read(what: What, options: Option<&ReadOptions>, timeout_ms: u32) -> Result<Request, Error> {
     let options = options.copied().unwrap_or_default();
     let level = level(options.level, options.replicas)?;
-    Ok(Request::Read(Read { what, level, timeout_ms: timeout_ms(options.timeout_ms, deadline) }))
+    Ok(Request::Read(Read { what, level, timeout_ms }))
 }
 
 fn write(
     entries: Vec<Entry>,
     options: Option<&WriteOptions>,
-    deadline: Option<Duration>,
+    timeout_ms: u32,
 ) -> Result<Request, Error> {
     let options = options.copied().unwrap_or_default();
     Ok(Request::Write(Write {
@@ -127,16 +125,16 @@ fn write(
         age_ms: (options.age_ms > 0).then_some(options.age_ms),
         level: level(options.level, options.replicas)?,
         is_synced: !options.unsynced,
-        timeout_ms: timeout_ms(options.timeout_ms, deadline),
+        timeout_ms,
         taken: None,
         after: Timestamp(options.after),
     }))
 }
 
 /// A read of one key.
-pub(super) fn get(request: &GetRequest, deadline: Option<Duration>) -> Result<Request, Error> {
+pub(super) fn get(request: &GetRequest, timeout_ms: u32) -> Result<Request, Error> {
     let what = What::Keys(vec![key(&request.key, &request.sort)?]);
-    read(what, request.options.as_ref(), deadline)
+    read(what, request.options.as_ref(), timeout_ms)
 }
 
 /// The level of a read, if there is such a one.
@@ -147,35 +145,28 @@ pub(super) fn read_level(options: Option<ReadOptions>) -> Option<Level> {
 }
 
 /// A write of one value.
-pub(super) fn put(
-    request: PutRequest,
-    driver: &Driver,
-    deadline: Option<Duration>,
-) -> Result<Request, Error> {
+pub(super) fn put(request: PutRequest, driver: &Driver, timeout_ms: u32) -> Result<Request, Error> {
     let entry = Entry {
         key: key(&request.key, &request.sort)?,
         value: Some(request.value),
         seen: seen(request.context.as_ref())?,
         expires: expires(request.ttl_ms, driver)?,
     };
-    write(vec![entry], request.options.as_ref(), deadline)
+    write(vec![entry], request.options.as_ref(), timeout_ms)
 }
 
 /// A deletion.
-pub(super) fn delete(
-    request: &DeleteRequest,
-    deadline: Option<Duration>,
-) -> Result<Request, Error> {
+pub(super) fn delete(request: &DeleteRequest, timeout_ms: u32) -> Result<Request, Error> {
     let (key, seen) = (key(&request.key, &request.sort)?, seen(request.context.as_ref())?);
     let entry = Entry { key, value: None, seen, expires: None };
-    write(vec![entry], request.options.as_ref(), deadline)
+    write(vec![entry], request.options.as_ref(), timeout_ms)
 }
 
 /// A batch.
 pub(super) fn batch(
     request: WriteRequest,
     driver: &Driver,
-    deadline: Option<Duration>,
+    timeout_ms: u32,
 ) -> Result<Request, Error> {
     let entries = request.mutations.into_iter().map(|mutation| {
         Ok(Entry {
@@ -185,35 +176,39 @@ pub(super) fn batch(
             expires: expires(mutation.ttl_ms, driver)?,
         })
     });
-    write(entries.collect::<Result<_, Error>>()?, request.options.as_ref(), deadline)
+    write(entries.collect::<Result<_, Error>>()?, request.options.as_ref(), timeout_ms)
 }
 
 /// What a scan goes over: a part of a partition, or one tablet after the other.
-pub(super) fn spans(request: &ScanRequest, tablets: Tablets) -> Result<Vec<Span>, Error> {
+pub(super) fn spans(
+    request: &ScanRequest,
+    tablets: Tablets,
+) -> Result<Box<dyn Iterator<Item = Span> + Send + Sync>, Error> {
     if request.key.is_empty() {
         if !request.sort_from.is_empty() || !request.sort_to.is_empty() {
             return Err(invalid("bounds of the sort part need the key whose entries they bound"));
         }
-        return Ok(tablets.all().map(|tablet: TabletId| Span::tablet(tablets, tablet)).collect());
+        return Ok(Box::new(tablets.all().map(move |tablet| Span::tablet(tablets, tablet))));
     }
     let all = Span::partition(key(&request.key, b"")?.parts().map_or(&[][..], |parts| parts.0));
-    let bound = |sort: &[u8]| Bytes::from([&all.start[..], sort].concat());
+    // No stored key is as long as a truncated bound, so truncation changes no comparison.
+    let bound = |sort: &[u8]| {
+        Bytes::from([&all.start[..], &sort[..sort.len().min(BOUND_BYTES_MAX)]].concat())
+    };
     let end = match request.sort_to.is_empty() {
         true => all.end.clone(),
         false => Some(bound(&request.sort_to)),
     };
     let start = bound(&request.sort_from);
     let is_empty = end.as_ref().is_some_and(|end| *end <= start);
-    Ok(if is_empty { Vec::new() } else { vec![Span { start, end }] })
+    Ok(Box::new((!is_empty).then_some(Span { start, end }).into_iter()))
 }
 
 /// The next page of a scan.
-pub(super) fn scan(
-    span: Span,
-    options: Option<&ReadOptions>,
-    deadline: Option<Duration>,
-) -> Result<Request, Error> {
-    read(What::Span { span, bytes_max: PAGE_BYTES }, options, deadline)
+pub(super) fn scan(span: Span, options: Option<ReadOptions>) -> Result<Request, Error> {
+    // The deadline is for the whole stream; each page has its own timeout.
+    let timeout_ms = timeout_ms(options.map_or(0, |it| it.timeout_ms), None);
+    read(What::Span { span, bytes_max: PAGE_BYTES }, options.as_ref(), timeout_ms)
 }
 
 #[cfg(test)]
@@ -247,11 +242,11 @@ mod tests {
             sort_to: Bytes::from_static(to),
             ..ScanRequest::default()
         };
-        let spans = spans(&request(b"oak", b"b", b"d"), tablets).unwrap();
+        let spans = spans(&request(b"oak", b"b", b"d"), tablets).unwrap().collect::<Vec<_>>();
         let holds = |sort: &[u8]| spans[0].contains(Key::new(b"oak", sort).unwrap().stored());
         assert!(!holds(b"a") && holds(b"b") && holds(b"cc") && !holds(b"d"));
-        assert_eq!(super::spans(&request(b"", b"", b""), tablets).unwrap().len(), 4);
+        assert_eq!(super::spans(&request(b"", b"", b""), tablets).unwrap().count(), 4);
         assert!(super::spans(&request(b"", b"a", b""), tablets).is_err());
-        assert!(super::spans(&request(b"oak", b"d", b"b"), tablets).unwrap().is_empty());
+        assert!(super::spans(&request(b"oak", b"d", b"b"), tablets).unwrap().next().is_none());
     }
 }

@@ -19,5 +19,6 @@ mod one;
 mod operations;
 mod overload;
 mod pipe;
+mod revocation;
 mod secure;
 mod wires;

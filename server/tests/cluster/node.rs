@@ -69,9 +69,11 @@ impl Node {
 
     /// The program, to be run where the node is.
     pub(crate) fn program(&self) -> Command {
-        let Some(namespace) = &self.namespace else { return Command::new(PROGRAM) };
+        // The variable selects another build, such as an optimised one or an earlier release.
+        let program = std::env::var("TEST_PROGRAM").unwrap_or_else(|_| PROGRAM.to_owned());
+        let Some(namespace) = &self.namespace else { return Command::new(program) };
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", namespace, PROGRAM]);
+        command.args(["netns", "exec", namespace, &program]);
         command
     }
 

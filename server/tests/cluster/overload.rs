@@ -1,1 +1,238 @@
 //! Admission control and memory limits.
+//!
+//! The tests count outcomes and read the peak RSS of the nodes. `examples/overload.rs` measures
+//! goodput and latency.
+
+use super::node::Node;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request, Status};
+use treering_server::base::wire::v1::kv_client::KvClient;
+use treering_server::base::wire::v1::pipe_request::Operation;
+use treering_server::base::wire::v1::pipe_response::Outcome;
+use treering_server::base::wire::v1::{
+    ErrorReason, GetRequest, KeyRef, MultiGetRequest, Mutation, PipeRequest, PutRequest,
+    ScanRequest, WriteOptions, WriteRequest,
+};
+
+const MIB: usize = 1 << 20;
+const MEMORY: [&str; 4] = ["--memory", "256MiB", "--threads", "2"];
+/// 1.5 times the setting.
+const PEAK_MIB_MAX: usize = 384;
+
+fn block_on<T>(work: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
+}
+
+fn start_cluster() -> Vec<Node> {
+    let mut nodes = vec![Node::start(&MEMORY)];
+    for _ in 0..2 {
+        nodes.push(Node::start(&[&MEMORY[..], &["--join", &nodes[0].peer]].concat()));
+    }
+    nodes[0].status_at_rest();
+    nodes
+}
+
+fn endpoint(node: &Node) -> Endpoint {
+    Endpoint::from_shared(format!("http://{}", node.client)).unwrap()
+}
+
+async fn connect_to(endpoint: Endpoint) -> KvClient<Channel> {
+    KvClient::new(endpoint.connect().await.unwrap()).max_decoding_message_size(64 * MIB)
+}
+
+async fn connect(node: &Node) -> KvClient<Channel> {
+    connect_to(endpoint(node)).await
+}
+
+fn peak_mib(node: &Node) -> usize {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.process_id())).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+    line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() >> 10
+}
+
+#[track_caller]
+fn assert_within_memory(nodes: &[Node]) {
+    let peaks: Vec<usize> = nodes.iter().map(peak_mib).collect();
+    println!("peak RSS in MiB: {peaks:?}");
+    assert!(peaks.iter().all(|peak| *peak <= PEAK_MIB_MAX), "peak RSS in MiB: {peaks:?}");
+}
+
+fn incompressible(length: usize) -> Bytes {
+    let mut bytes = vec![0; length];
+    getrandom::fill(&mut bytes).unwrap();
+    bytes.into()
+}
+
+fn put(key: impl ToString, value: &Bytes) -> PutRequest {
+    // A loaded test machine must not turn into unknown outcomes.
+    let options = Some(WriteOptions { timeout_ms: 30_000, ..WriteOptions::default() });
+    PutRequest { key: key.to_string().into(), value: value.clone(), options, ..Default::default() }
+}
+
+fn get(key: impl ToString) -> GetRequest {
+    GetRequest { key: key.to_string().into(), ..GetRequest::default() }
+}
+
+fn piped(id: u64, operation: Operation) -> PipeRequest {
+    PipeRequest { id, operation: Some(operation) }
+}
+
+/// Counts results by their code.
+fn tally<T>(results: Vec<Result<T, Status>>) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
+    for result in results {
+        let code = result.map_or_else(|status| status.code(), |_| Code::Ok);
+        *counts.entry(format!("{code:?}")).or_default() += 1;
+    }
+    println!("{counts:?}");
+    counts
+}
+
+#[test]
+fn unthrottled_streams_are_slowed_down_and_their_writes_succeed() {
+    let nodes = start_cluster();
+    let value = incompressible(64 << 10);
+    let (stream_count, put_count) = (24, 150);
+    let reasons = block_on(join_all((0..stream_count).map(|stream| {
+        let (node, value) = (&nodes[stream % 3], value.clone());
+        async move {
+            let request =
+                move |id| piped(id, Operation::Put(put(format!("{stream}/{id}"), &value)));
+            let requests = tokio_stream::iter((0..put_count).map(request));
+            let mut responses = connect(node).await.pipe(requests).await.unwrap().into_inner();
+            let mut reasons = Vec::new();
+            while let Some(response) = responses.message().await.unwrap() {
+                reasons.push(match response.outcome.unwrap() {
+                    Outcome::Error(error) => Some(error.reason()),
+                    _ => None,
+                });
+            }
+            reasons
+        }
+    })));
+    let reasons = reasons.concat();
+    let count = |reason| reasons.iter().filter(|it| **it == reason).count();
+    assert_eq!(reasons.len(), stream_count * put_count as usize);
+    assert_eq!(count(Some(ErrorReason::UnknownOutcome)), 0);
+    assert!(count(None) * 2 > reasons.len(), "{} of {} succeeded", count(None), reasons.len());
+    assert_within_memory(&nodes);
+}
+
+#[test]
+fn many_connections_writing_and_reading_the_largest_values_stay_within_memory() {
+    let nodes = [Node::start(&MEMORY)];
+    let value = incompressible(16 * MIB);
+    block_on(async {
+        let clients = join_all((0..60).map(|_| connect(&nodes[0]))).await;
+        let puts = clients.iter().cloned().enumerate().map(|(key, mut client)| {
+            let request = put(key, &value);
+            async move { client.put(request).await }
+        });
+        let counts = tally(join_all(puts).await);
+        assert!(counts.keys().all(|code| code == "Ok" || code == "ResourceExhausted"));
+
+        let mut client = clients[0].clone();
+        for key in 0..12 {
+            client.put(put(key, &value)).await.unwrap();
+        }
+        let gets = (0..240).map(|number| {
+            let mut client = clients[number % clients.len()].clone();
+            let length = |it: tonic::Response<treering_server::base::wire::v1::GetResponse>| {
+                assert_eq!(it.get_ref().values[0].value.len(), 16 * MIB);
+            };
+            async move { client.get(get(number % 12)).await.map(length) }
+        });
+        let counts = tally(join_all(gets).await);
+        assert!(counts.keys().all(|code| code == "Ok" || code == "ResourceExhausted"));
+        assert_eq!(client.get(get(0)).await.unwrap().into_inner().values[0].value, value);
+    });
+    assert_within_memory(&nodes);
+}
+
+#[test]
+fn requests_that_expand_when_decoded_are_rejected_before_they_cost_memory() {
+    let node = Node::start(&MEMORY);
+    let peak_before = peak_mib(&node);
+    let batch = |key_length: usize, count: usize| WriteRequest {
+        key: vec![b'k'; key_length].into(),
+        mutations: (0..count)
+            .map(|sort| Mutation { sort: sort.to_string().into(), ..Mutation::default() })
+            .collect(),
+        ..WriteRequest::default()
+    };
+    block_on(async {
+        let mut client = connect(&node).await;
+        let cases = [
+            (batch(30_000, 30_000), "30000 entries"),
+            (batch(1, 500_000), "500000 entries"),
+            (batch(30_000, 1024), "--memory"),
+            (WriteRequest { key: vec![0; 18 * MIB].into(), ..batch(0, 1) }, "--memory"),
+        ];
+        for (request, cause) in cases {
+            let status = client.write(request.clone()).await.unwrap_err();
+            assert_eq!(status.code(), Code::InvalidArgument);
+            assert!(status.message().contains(cause), "{status}");
+
+            // On a stream, only this operation fails.
+            let requests = [piped(7, Operation::Write(request)), piped(8, Operation::Get(get(1)))];
+            let mut responses =
+                client.pipe(tokio_stream::iter(requests)).await.unwrap().into_inner();
+            let first = responses.message().await.unwrap().unwrap();
+            assert!(
+                matches!(first.outcome, Some(Outcome::Error(it)) if it.message.contains(cause))
+            );
+            assert_eq!((first.id, responses.message().await.unwrap().unwrap().id), (7, 8));
+        }
+        let keys = vec![KeyRef::default(); 1_000_000];
+        let status = client.multi_get(MultiGetRequest { keys, ..Default::default() }).await;
+        assert!(status.unwrap_err().message().contains("1000000 keys"));
+        client.write(batch(1000, 1024)).await.unwrap();
+    });
+    assert!(peak_mib(&node) < peak_before + 48, "from {peak_before} to {} MiB", peak_mib(&node));
+}
+
+#[test]
+fn clients_that_do_not_read_responses_neither_exhaust_memory_nor_block_others() {
+    let nodes = [Node::start(&MEMORY)];
+    block_on(async {
+        let mut client = connect(&nodes[0]).await;
+        let (small, large) = (incompressible(4 << 10), incompressible(MIB));
+        client.put(put("small", &small)).await.unwrap();
+        client.put(put("large", &large)).await.unwrap();
+        let mut unread = Vec::new();
+        for _ in 0..20 {
+            let mut client = connect_to(endpoint(&nodes[0]).initial_stream_window_size(1024)).await;
+            let requests = (0..200).map(|id| piped(id, Operation::Get(get("large"))));
+            let pipe = client.pipe(tokio_stream::iter(requests)).await.unwrap();
+            unread.push((pipe, client.scan(ScanRequest::default()).await.unwrap()));
+        }
+        assert_eq!(client.get(get("small")).await.unwrap().into_inner().values[0].value, small);
+        // Large responses fit again once the stalled connections have been closed.
+        let mut rejection_count = 0;
+        while let Err(status) = client.get(get("large")).await {
+            assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+            rejection_count += 1;
+            assert!(rejection_count < 1200, "the stalled clients still hold the memory");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        assert!(rejection_count > 0, "the stalled clients never filled the response memory");
+    });
+    assert_within_memory(&nodes);
+}
+
+#[test]
+fn streams_end_at_their_deadline() {
+    let node = Node::start(&[]);
+    block_on(async {
+        // tonic's client enforces a timeout only until the response headers arrive.
+        let mut client = connect(&node).await;
+        let mut request = Request::new(tokio_stream::pending::<PipeRequest>());
+        request.set_timeout(Duration::from_secs(2));
+        let mut responses = client.pipe(request).await.unwrap().into_inner();
+        assert_eq!(responses.message().await.unwrap_err().code(), Code::DeadlineExceeded);
+    });
+}

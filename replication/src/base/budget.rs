@@ -1,0 +1,140 @@
+//! Byte budgets that bound the memory of requests in flight, across all keyspaces of a node.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// A number of bytes that [`Charge`]s share.
+///
+/// A charge counts for at most 75% of the limit. An oversized request can therefore run, but only
+/// one at a time, and it leaves room for small requests.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    limit: usize,
+    /// Atomic only so that a node can move between threads; all access is serialised.
+    used: AtomicUsize,
+}
+
+/// Bytes taken from a [`Budget`], returned on drop.
+#[derive(Debug)]
+pub(crate) struct Charge {
+    budget: Arc<Budget>,
+    bytes: usize,
+}
+
+impl Budget {
+    fn new(limit: usize) -> Arc<Budget> {
+        Arc::new(Budget { limit, used: AtomicUsize::new(0) })
+    }
+
+    /// Takes `bytes`, or returns `None` if they do not fit.
+    pub(crate) fn try_charge(self: &Arc<Budget>, bytes: usize) -> Option<Charge> {
+        let mut charge = self.empty_charge();
+        charge.try_grow_to(bytes).then_some(charge)
+    }
+
+    /// Returns a charge of 0 bytes that can grow later.
+    pub(crate) fn empty_charge(self: &Arc<Budget>) -> Charge {
+        Charge { budget: Arc::clone(self), bytes: 0 }
+    }
+
+    fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    fn capped(&self, bytes: usize) -> usize {
+        bytes.min(self.limit / 4 * 3)
+    }
+}
+
+impl Charge {
+    /// Grows the charge to `bytes` in total. Returns false, and changes nothing, if they do not fit.
+    pub(crate) fn try_grow_to(&mut self, bytes: usize) -> bool {
+        let extra = self.budget.capped(bytes).saturating_sub(self.bytes);
+        let fits = extra == 0 || self.budget.used().saturating_add(extra) <= self.budget.limit;
+        if fits {
+            self.grow_to(bytes);
+        }
+        fits
+    }
+
+    /// Grows the charge to `bytes` in total, even past the limit: the memory is already in use.
+    pub(crate) fn grow_to(&mut self, bytes: usize) {
+        let extra = self.budget.capped(bytes).saturating_sub(self.bytes);
+        self.budget.used.store(self.budget.used() + extra, Ordering::Relaxed);
+        self.bytes += extra;
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.budget.used.store(self.budget.used() - self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// The budgets of a node.
+#[derive(Debug)]
+pub(crate) struct Budgets {
+    /// Writes that this node coordinates, until they are answered and stored locally.
+    pub(crate) writes: Arc<Budget>,
+    /// Writes forwarded to another coordinator. They have a budget of their own, so that nodes which
+    /// forward to each other still have room to coordinate.
+    pub(crate) forwards: Arc<Budget>,
+    /// Answered writes that a slow replica has not acknowledged yet.
+    pub(crate) stragglers: Arc<Budget>,
+    /// Records that reads and read-modify-write steps hold.
+    pub(crate) records: Arc<Budget>,
+}
+
+impl Budgets {
+    /// Splits `bytes` between the budgets.
+    pub(crate) fn new(bytes: usize) -> Budgets {
+        let share = bytes / 7;
+        Budgets {
+            writes: Budget::new(2 * share),
+            forwards: Budget::new(2 * share),
+            stragglers: Budget::new(share),
+            records: Budget::new(2 * share),
+        }
+    }
+
+    /// Estimates how long the bytes in flight delay a response.
+    ///
+    /// Retransmission timers add this. Otherwise a loaded node would send everything in its queues
+    /// again, and the extra load would lengthen the queues further.
+    pub(crate) fn queueing_delay_us(&self) -> u64 {
+        /// Fewer bytes cause no noticeable delay.
+        const FREE_BYTES: usize = 256 << 10;
+        /// A pessimistic rate: 2 MB/s.
+        const BYTES_PER_US: usize = 2;
+        /// Leaves time for retransmissions within the default request timeout of 5 s.
+        const DELAY_US_MAX: u64 = 1_500_000;
+        let budgets = [&self.writes, &self.forwards, &self.stragglers, &self.records];
+        let used: usize = budgets.into_iter().map(|budget| budget.used()).sum();
+        ((used.saturating_sub(FREE_BYTES) / BYTES_PER_US) as u64).min(DELAY_US_MAX)
+    }
+}
+
+impl Default for Budgets {
+    /// Budgets without a limit.
+    fn default() -> Budgets {
+        Budgets::new(usize::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_oversized_charge_fits_and_leaves_room_for_small_ones() {
+        let budget = Budget::new(1000);
+        let oversized = budget.try_charge(5000).unwrap();
+        assert!(budget.try_charge(5000).is_none());
+        let mut small = budget.try_charge(200).unwrap();
+        assert!(!small.try_grow_to(300));
+        drop(oversized);
+        assert!(small.try_grow_to(300));
+        drop(small);
+        assert_eq!(budget.used(), 0);
+    }
+}

@@ -1,0 +1,288 @@
+//! Measures a three-node cluster under overload: goodput, outcomes, latency and peak memory.
+//!
+//! ```text
+//! cargo build --release --bins --example overload
+//! target/release/examples/overload target/release/treering
+//! ```
+//!
+//! The phases are: the peak, with a bounded number of puts in flight; 3 and 10 times that rate,
+//! each followed by a quiet phase; and streams with no limit at all. Puts that back-pressure keeps
+//! the client from sending on time are counted as held back.
+
+#![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
+
+use bytes::Bytes;
+use clap::Parser;
+use futures_util::future::join_all;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, HashMap};
+use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic_types::StatusExt;
+use treering_server::base::wire::v1::kv_client::KvClient;
+use treering_server::base::wire::v1::pipe_request::Operation;
+use treering_server::base::wire::v1::pipe_response::Outcome;
+use treering_server::base::wire::v1::{PipeRequest, PutRequest};
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+/// The client's own limit on open unary calls of one connection.
+const CALL_COUNT_MAX: usize = 1000;
+
+#[derive(Parser)]
+struct Arguments {
+    /// The `treering` program to measure
+    program: PathBuf,
+    /// The --memory setting of each node
+    #[arg(long, default_value = "256MiB")]
+    memory: String,
+    /// Number of nodes
+    #[arg(long, default_value_t = 3)]
+    nodes: usize,
+    /// Client connections, spread over the nodes
+    #[arg(long, default_value_t = 24)]
+    connections: usize,
+    /// Size of a value
+    #[arg(long, default_value_t = 64_000)]
+    value_bytes: usize,
+    /// Puts in flight on each connection while the peak is measured
+    #[arg(long, default_value_t = 2)]
+    depth: usize,
+    /// Duration of each loaded phase
+    #[arg(long, default_value_t = 20)]
+    seconds: u64,
+    /// Use unary calls instead of one Pipe for each connection
+    #[arg(long)]
+    unary: bool,
+    /// Kill the last node before the load starts
+    #[arg(long)]
+    node_down: bool,
+}
+
+/// A server process, killed on drop.
+struct Node {
+    process: Child,
+    client: String,
+    peer: String,
+    _directory: tempfile::TempDir,
+}
+
+impl Node {
+    fn start(arguments: &Arguments, seed: Option<&Node>) -> Result<Node> {
+        let free = || Ok::<_, std::io::Error>(TcpListener::bind("127.0.0.1:0")?.local_addr()?);
+        let (client, peer) = (free()?.to_string(), free()?.to_string());
+        let directory = tempfile::tempdir()?;
+        let mut command = Command::new(&arguments.program);
+        command.args(["serve", "--listen", &client, "--peer-listen", &peer, "--log", "off"]);
+        command.args(["--memory", &arguments.memory, "--data"]).arg(directory.path());
+        command.args(seed.iter().flat_map(|seed| ["--join", &seed.peer]));
+        let process = command.stdout(Stdio::piped()).spawn()?;
+        let mut node = Node { process, client, peer, _directory: directory };
+        let output = node.process.stdout.as_mut().ok_or("the node has no output")?;
+        BufReader::new(output).lines().next().ok_or("the node did not start")??;
+        Ok(node)
+    }
+
+    fn peak_mib(&self) -> Option<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).ok()?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+        Some(line.trim().trim_end_matches(" kB").parse::<u64>().ok()? >> 10)
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        // Fails only if the process has already ended.
+        let _ = self.process.kill().and_then(|()| self.process.wait());
+    }
+}
+
+/// How fast a phase sends.
+#[derive(Clone, Copy)]
+enum Pace {
+    InFlight(usize),
+    PerSecond(f64),
+    Unlimited,
+}
+
+/// The state and the results of one phase.
+struct Phase {
+    end: Instant,
+    value: Bytes,
+    sent_count: Cell<u64>,
+    outcomes: RefCell<BTreeMap<String, u64>>,
+    /// Of the puts that succeeded before `end`.
+    latencies: RefCell<Vec<Duration>>,
+}
+
+impl Phase {
+    fn next_put(&self) -> Result<PutRequest> {
+        self.sent_count.set(self.sent_count.get() + 1);
+        let key = getrandom::u64().map_err(|error| error.to_string())?.to_string().into();
+        Ok(PutRequest { key, value: self.value.clone(), ..PutRequest::default() })
+    }
+
+    fn record(&self, sent: Instant, error: Option<String>) {
+        if error.is_none() && Instant::now() < self.end {
+            self.latencies.borrow_mut().push(sent.elapsed());
+        }
+        *self.outcomes.borrow_mut().entry(error.unwrap_or("OK".to_owned())).or_default() += 1;
+    }
+
+    /// Waits until put `number` of a connection is due. Returns false once the phase is over.
+    async fn wait_until_due(&self, began: Instant, number: u64, pace: Pace) -> bool {
+        if let Pace::PerSecond(rate) = pace {
+            let due = began + Duration::from_secs_f64(number as f64 / rate);
+            tokio::time::sleep_until(due.min(self.end).into()).await;
+        }
+        Instant::now() < self.end
+    }
+}
+
+async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, pace: Pace) -> Result<()> {
+    let slots = Semaphore::new(if let Pace::InFlight(count) = pace { count } else { 1 << 30 });
+    let (requests, queue) = mpsc::channel(16);
+    let mut responses = client.pipe(ReceiverStream::new(queue)).await?.into_inner();
+    let (sent, began) = (RefCell::new(HashMap::new()), Instant::now());
+    let sending = async {
+        let requests = requests;
+        for id in 1.. {
+            slots.acquire().await?.forget();
+            if !phase.wait_until_due(began, id, pace).await {
+                break;
+            }
+            let Ok(place) = requests.reserve().await else { break };
+            sent.borrow_mut().insert(id, Instant::now());
+            place.send(PipeRequest { id, operation: Some(Operation::Put(phase.next_put()?)) });
+        }
+        Result::Ok(())
+    };
+    let receiving = async {
+        while let Some(response) = responses.message().await? {
+            slots.add_permits(1);
+            let error = match response.outcome {
+                Some(Outcome::Error(error)) => Some(error.reason().as_str_name()),
+                _ => None,
+            };
+            let sent = sent.borrow_mut().remove(&response.id).ok_or("an unknown response")?;
+            phase.record(sent, error.map(|it| it.trim_start_matches("ERROR_REASON_").to_owned()));
+        }
+        Ok(())
+    };
+    tokio::try_join!(sending, receiving).map(drop)
+}
+
+async fn run_unary(client: KvClient<Channel>, phase: Rc<Phase>, pace: Pace) -> Result<()> {
+    let count = if let Pace::InFlight(count) = pace { count } else { CALL_COUNT_MAX };
+    let (slots, began) = (Arc::new(Semaphore::new(count)), Instant::now());
+    for number in 1.. {
+        let slot = Arc::clone(&slots).acquire_owned().await?;
+        if !phase.wait_until_due(began, number, pace).await {
+            break;
+        }
+        let (mut client, put, phase) = (client.clone(), phase.next_put()?, Rc::clone(&phase));
+        tokio::task::spawn_local(async move {
+            let sent = Instant::now();
+            let reason = |status: tonic::Status| match status.get_details_error_info() {
+                Some(info) => info.reason,
+                None => format!("{:?}: {}", status.code(), status.message()),
+            };
+            phase.record(sent, client.put(put).await.err().map(reason));
+            drop(slot);
+        });
+    }
+    drop(slots.acquire_many(count as u32).await?);
+    Ok(())
+}
+
+/// Runs one phase, prints its line and returns its goodput in puts per second.
+async fn run(
+    arguments: &Arguments,
+    nodes: &[Node],
+    name: &str,
+    pace: Pace,
+    seconds: u64,
+) -> Result<f64> {
+    let mut value = vec![0; arguments.value_bytes];
+    getrandom::fill(&mut value).map_err(|error| error.to_string())?;
+    let mut clients = Vec::new();
+    for node in nodes.iter().cycle().take(arguments.connections) {
+        clients.push(KvClient::connect(format!("http://{}", node.client)).await?);
+    }
+    let phase = Rc::new(Phase {
+        end: Instant::now() + Duration::from_secs(seconds),
+        value: value.into(),
+        sent_count: Cell::new(0),
+        outcomes: RefCell::default(),
+        latencies: RefCell::default(),
+    });
+    let share = match pace {
+        Pace::PerSecond(rate) => Pace::PerSecond(rate / arguments.connections as f64),
+        other => other,
+    };
+    let connections = clients.into_iter().map(async |client| match arguments.unary {
+        true => run_unary(client, Rc::clone(&phase), share).await,
+        false => run_pipe(client, Rc::clone(&phase), share).await,
+    });
+    join_all(connections).await.into_iter().collect::<Result<()>>()?;
+    let mut outcomes = phase.outcomes.take();
+    if let Pace::PerSecond(rate) = pace {
+        let due_count = (rate * seconds as f64) as u64;
+        outcomes.insert("held back".to_owned(), due_count.saturating_sub(phase.sent_count.get()));
+    }
+    let mut latencies = phase.latencies.take();
+    latencies.sort_unstable();
+    let percentile_ms =
+        |it: usize| latencies.get(latencies.len() * it / 100).map_or(0, Duration::as_millis);
+    let goodput = latencies.len() as f64 / seconds as f64;
+    println!(
+        "{name:<9} {goodput:>7.0}/s  p50 {:>5} ms  p99 {:>5} ms  drained in {:.1} s  \
+         peak MiB {:?}  {outcomes:?}",
+        percentile_ms(50),
+        percentile_ms(99),
+        phase.end.elapsed().as_secs_f64(),
+        nodes.iter().filter_map(Node::peak_mib).collect::<Vec<u64>>(),
+    );
+    Ok(goodput)
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let arguments = Arguments::parse();
+    let mut nodes = Vec::new();
+    for _ in 0..arguments.nodes {
+        nodes.push(Node::start(&arguments, nodes.first())?);
+    }
+    let first = nodes.first().ok_or("at least one node is required")?;
+    Command::new(&arguments.program)
+        .args(["status", "--wait", "--node", &first.client])
+        .output()?;
+    if arguments.node_down {
+        nodes.pop();
+    }
+    let phases = async {
+        let (seconds, bounded) = (arguments.seconds, Pace::InFlight(arguments.depth));
+        let peak = run(&arguments, &nodes, "peak", bounded, seconds).await?;
+        let quiet = Pace::PerSecond(peak / 5.0);
+        run(&arguments, &nodes, "quiet", quiet, 3).await?;
+        for (name, pace) in [
+            ("3x", Pace::PerSecond(3.0 * peak)),
+            ("10x", Pace::PerSecond(10.0 * peak)),
+            ("unlimited", Pace::Unlimited),
+        ] {
+            run(&arguments, &nodes, name, pace, seconds).await?;
+            run(&arguments, &nodes, "quiet", quiet, 3).await?;
+        }
+        // Compaction costs more as the data grows, so the peak is measured on both sides.
+        run(&arguments, &nodes, "peak", bounded, seconds).await.map(drop)
+    };
+    tokio::task::LocalSet::new().run_until(phases).await
+}

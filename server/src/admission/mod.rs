@@ -1,0 +1,129 @@
+//! Admission control: bounds the work and the memory that clients and peers can cause.
+//!
+//! A request passes these limits in order, and each is checked before the memory is allocated:
+//!
+//! | limit | held | when it is reached |
+//! | --- | --- | --- |
+//! | connections | while the connection is open | the connection is closed |
+//! | calls | while the call is open | `OVERLOADED` |
+//! | messages | from the length prefix to the result | the stream waits |
+//! | in-flight [`Window`] | while the replication layer works on it | the stream waits |
+//! | [`Responses`] | until the response is written to the socket | a read gets `OVERLOADED` |
+//!
+//! A waiting stream is not read, so HTTP/2 flow control pushes back on its client. The client can
+//! still fill the stream's receive window, so waiting takes memory too. When that memory is
+//! exhausted, requests get `OVERLOADED` instead of waiting.
+
+mod connection;
+mod plan;
+mod window;
+
+pub(crate) use connection::{Metered, Reservation, Responses};
+pub(crate) use plan::MemoryPlan;
+pub(crate) use window::{Cost, Window, page_bytes};
+
+use crate::base::clock::Clock;
+use crate::base::gate::{Gate, Permit};
+use axum::http::HeaderMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// Larger messages have a pool of their own, so that they do not hold up the usual ones.
+const MEDIUM_BYTES_MAX: usize = 512 << 10;
+/// The overload warning is logged at most this often.
+const WARNING_INTERVAL_S: u64 = 10;
+
+/// Memory for messages that are being received or processed.
+#[derive(Debug)]
+pub(crate) struct MessagePools {
+    medium: Arc<Gate>,
+    large: Arc<Gate>,
+}
+
+impl MessagePools {
+    fn new(bytes: usize) -> MessagePools {
+        MessagePools { medium: Gate::new(bytes), large: Gate::new(bytes) }
+    }
+
+    /// Returns the pool for a message of `bytes`.
+    pub(crate) fn of(&self, bytes: usize) -> &Arc<Gate> {
+        if bytes <= MEDIUM_BYTES_MAX { &self.medium } else { &self.large }
+    }
+}
+
+/// The limits of a node and their current use.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    pub(crate) plan: MemoryPlan,
+    pub(crate) clock: Clock,
+    /// Open calls of the `Kv` service.
+    pub(crate) calls: Arc<Gate>,
+    /// Open calls of the other services: an operator can still reach an overloaded node.
+    pub(crate) control_calls: Arc<Gate>,
+    pub(crate) client_messages: MessagePools,
+    pub(crate) peer_messages: MessagePools,
+    pub(crate) window: Window,
+    connections: Arc<Gate>,
+    waiting: Arc<Gate>,
+    responses: Arc<Gate>,
+    rejection_count: AtomicU64,
+    next_warning_s: AtomicU64,
+}
+
+impl Admission {
+    pub(crate) fn new(plan: MemoryPlan, clock: Clock) -> Arc<Admission> {
+        Arc::new(Admission {
+            plan,
+            clock,
+            calls: Gate::new(plan.call_bytes),
+            control_calls: Gate::new(plan.call_bytes),
+            client_messages: MessagePools::new(plan.message_bytes),
+            peer_messages: MessagePools::new(plan.message_bytes),
+            window: Window::new(plan.in_flight_bytes, clock),
+            connections: Gate::new(plan.connection_count),
+            waiting: Gate::new(plan.waiting_bytes),
+            responses: Gate::new(plan.response_bytes),
+            rejection_count: AtomicU64::new(0),
+            next_warning_s: AtomicU64::new(0),
+        })
+    }
+
+    /// Reserves the memory that a stream can take while it is not read. `unread_bytes` is what its
+    /// client may still send. Returns `None` if the stream must not wait.
+    pub(crate) fn start_waiting(&self, unread_bytes: usize) -> Option<Permit> {
+        self.waiting.try_acquire(unread_bytes.min(self.plan.stream_window_bytes))
+    }
+
+    /// Returns the memory that the headers of a call take.
+    pub(crate) fn header_bytes(headers: &HeaderMap) -> usize {
+        const ENTRY_BYTES: usize = 128;
+        headers.iter().map(|(name, value)| ENTRY_BYTES + name.as_str().len() + value.len()).sum()
+    }
+
+    /// Returns the response account for a new connection.
+    pub(crate) fn new_responses(&self) -> Arc<Responses> {
+        Responses::new(&self.responses)
+    }
+
+    /// Counts a request or connection that was rejected because `limit` was reached.
+    pub(crate) fn count_rejection(&self, limit: &str) {
+        let total = self.rejection_count.fetch_add(1, Relaxed) + 1;
+        let now_s = self.clock.elapsed().as_secs();
+        let postpone = |next_s| (next_s <= now_s).then_some(now_s + WARNING_INTERVAL_S);
+        if self.next_warning_s.fetch_update(Relaxed, Relaxed, postpone).is_ok() {
+            tracing::warn!(limit, total, "the node is overloaded and rejects requests");
+        }
+    }
+
+    pub(crate) fn rejection_count(&self) -> u64 {
+        self.rejection_count.load(Relaxed)
+    }
+
+    fn open_connection(&self) -> Option<Permit> {
+        let slot = self.connections.try_acquire(1);
+        if slot.is_none() {
+            self.count_rejection("client connections");
+        }
+        slot
+    }
+}

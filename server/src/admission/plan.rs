@@ -1,0 +1,75 @@
+//! How the `memory` setting is divided.
+
+use treering_replication::engine::VALUE_BYTES_MAX;
+
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+
+/// Room for one value of the largest size, with its key and options.
+const LARGEST_PUT_BYTES: usize = VALUE_BYTES_MAX + MIB;
+/// The engine gets all of a smaller setting.
+const ENGINE_BYTES_MIN: u64 = 32 << 20;
+/// The buffer limits are those of this setting at least, and of the next one at most. Below, a node
+/// could not handle the largest value; above, longer queues would add only latency.
+const SCALE_BYTES_MIN: usize = 256 * MIB;
+const SCALE_BYTES_MAX: usize = 4096 * MIB;
+
+/// The limits that follow from the `memory` setting.
+///
+/// No workload fills all buffers at once, so their sum may exceed what the engine leaves.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MemoryPlan {
+    /// `Options::memory_limit` of the storage engine.
+    pub(crate) engine_bytes: u64,
+    /// Open client connections.
+    pub(crate) connection_count: usize,
+    /// HTTP/2 receive window of a client's stream.
+    pub(crate) stream_window_bytes: usize,
+    /// Largest HTTP/2 frame from a client. Each connection keeps a buffer of this size.
+    pub(crate) frame_bytes: usize,
+    /// State of open calls.
+    pub(crate) call_bytes: usize,
+    /// Receive windows of the streams that wait for admission.
+    pub(crate) waiting_bytes: usize,
+    /// Each of the four pools for received messages: medium and large, of clients and of peers.
+    pub(crate) message_bytes: usize,
+    /// The largest request, after decoding.
+    pub(crate) request_bytes_max: usize,
+    /// Upper bound of the in-flight window.
+    pub(crate) in_flight_bytes: usize,
+    /// Requests that the replication layer coordinates.
+    pub(crate) replication_bytes: usize,
+    /// Send queues of all peer links together.
+    pub(crate) link_bytes: usize,
+    /// Responses that clients have not received yet.
+    pub(crate) response_bytes: usize,
+}
+
+impl MemoryPlan {
+    pub(crate) fn new(memory: u64) -> MemoryPlan {
+        let total = usize::try_from(memory).unwrap_or(usize::MAX).max(SCALE_BYTES_MIN);
+        let scale = total.min(SCALE_BYTES_MAX);
+        let buffer_bytes = (112 * MIB + scale / 16) as u64;
+        MemoryPlan {
+            engine_bytes: (memory - buffer_bytes.min(memory / 2)).max(memory.min(ENGINE_BYTES_MIN)),
+            connection_count: total / (128 * KIB),
+            stream_window_bytes: (scale / 1024).min(MIB),
+            frame_bytes: (scale / (16 * KIB)).min(128 * KIB),
+            call_bytes: total / 8,
+            waiting_bytes: scale / 8,
+            message_bytes: scale / 16,
+            request_bytes_max: (scale / 16).max(LARGEST_PUT_BYTES),
+            in_flight_bytes: (scale / 32).min(64 * MIB),
+            replication_bytes: scale / 16 * 7,
+            link_bytes: scale / 8,
+            response_bytes: (scale / 8).max(2 * LARGEST_PUT_BYTES),
+        }
+    }
+}
+
+impl Default for MemoryPlan {
+    /// The plan for components that a program starts without a `memory` setting.
+    fn default() -> MemoryPlan {
+        MemoryPlan::new(SCALE_BYTES_MAX as u64)
+    }
+}

@@ -1,0 +1,160 @@
+//! The in-flight window: how much work the node takes on at once.
+//!
+//! Work beyond what the node can finish soon only waits in its queues until it times out, and a
+//! write that times out has an unknown outcome. So the window follows the measured throughput: by
+//! Little's law, a window of throughput x [`TARGET_LATENCY`] keeps latency at that target. While
+//! latency is lower, the same rule makes the window grow.
+//!
+//! Work is measured in bytes: the payload, plus [`OPERATION_BYTES`] for each operation.
+
+use crate::base::clock::Clock;
+use crate::base::gate::{Gate, Permit};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+use treering_replication::engine::{Answer, Page, Refusal, VALUE_BYTES_MAX};
+
+/// The fixed cost of an operation.
+const OPERATION_BYTES: usize = 1 << 10;
+const TARGET_LATENCY: Duration = Duration::from_millis(200);
+/// The shortest interval over which throughput is measured.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// Keeps a link with a long round trip busy: it is twice the link's HTTP/2 window.
+const WINDOW_BYTES_MIN: usize = 2 << 20;
+
+/// The expected cost of an operation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Cost {
+    /// A read of one key. Its size is estimated from recent results.
+    Get,
+    /// A page of a scan, estimated likewise.
+    Scan,
+    /// A write of this many bytes.
+    Write(usize),
+}
+
+/// Admits operations to the replication layer.
+#[derive(Debug)]
+pub(crate) struct Window {
+    gate: Arc<Gate>,
+    bytes_max: usize,
+    clock: Clock,
+    /// Work completed since `interval_start`.
+    completed_bytes: AtomicUsize,
+    interval_start: Mutex<Duration>,
+    /// Moving averages of the size of a result. They rise quickly and fall slowly.
+    get_bytes: AtomicUsize,
+    scan_bytes: AtomicUsize,
+}
+
+impl Window {
+    pub(super) fn new(bytes_max: usize, clock: Clock) -> Window {
+        Window {
+            gate: Gate::new(WINDOW_BYTES_MIN),
+            bytes_max,
+            clock,
+            completed_bytes: AtomicUsize::new(0),
+            interval_start: Mutex::new(clock.elapsed()),
+            get_bytes: AtomicUsize::new(0),
+            scan_bytes: AtomicUsize::new(0),
+        }
+    }
+
+    /// Returns the bytes in flight and their current limit.
+    pub(crate) fn usage(&self) -> (usize, usize) {
+        (self.gate.used(), self.gate.limit())
+    }
+
+    /// Returns the share of the window that an operation takes.
+    pub(crate) fn bytes_of(&self, cost: Cost) -> usize {
+        OPERATION_BYTES
+            + match cost {
+                Cost::Get => self.get_bytes.load(Relaxed),
+                Cost::Scan => self.scan_bytes.load(Relaxed),
+                Cost::Write(bytes) => bytes,
+            }
+    }
+
+    /// Admits `bytes` of work if that is possible without waiting.
+    pub(crate) fn try_admit(&self, bytes: usize) -> Option<Permit> {
+        self.gate.try_acquire(bytes)
+    }
+
+    /// Waits until `bytes()` of work fit. Cancel safe.
+    pub(crate) async fn admit(&self, bytes: impl Fn() -> usize) -> Permit {
+        self.resize(self.clock.elapsed());
+        self.gate.acquire_with(bytes).await
+    }
+
+    /// Ends an operation.
+    pub(crate) fn complete(&self, cost: Cost, permit: Permit, answer: &Answer) {
+        // A rejection is fast but is no throughput.
+        if !matches!(answer, Answer::Refused(_)) {
+            self.completed_bytes.fetch_add(permit.bytes(), Relaxed);
+        }
+        let estimate = match cost {
+            Cost::Get => &self.get_bytes,
+            Cost::Scan => &self.scan_bytes,
+            Cost::Write(_) => return,
+        };
+        // Concurrent updates may overwrite each other, which an estimate tolerates.
+        let old = estimate.load(Relaxed);
+        let new = match answer {
+            Answer::Read(page) => match page_bytes(page) {
+                bytes if bytes > old => old.midpoint(bytes),
+                bytes => old - (old - bytes).div_ceil(8),
+            },
+            // The results in flight did not fit the replication layer's budget.
+            Answer::Refused(Refusal::Overloaded { .. }) => (2 * old + 1).min(VALUE_BYTES_MAX),
+            _ => old,
+        };
+        estimate.store(new, Relaxed);
+    }
+
+    fn resize(&self, now: Duration) {
+        let mut start = self.interval_start.lock();
+        let elapsed = now.saturating_sub(*start);
+        if elapsed < INTERVAL {
+            return;
+        }
+        *start = now;
+        let completed = self.completed_bytes.swap(0, Relaxed) as f64;
+        let ideal = (completed * TARGET_LATENCY.div_duration_f64(elapsed)) as usize;
+        let limit = self.gate.limit().midpoint(ideal);
+        self.gate.set_limit(limit.clamp(WINDOW_BYTES_MIN, self.bytes_max));
+    }
+}
+
+/// Returns the size of the keys and values of a page.
+pub(crate) fn page_bytes(page: &Page) -> usize {
+    let entries = page.entries.iter().map(|found| {
+        found.key.stored().len() + found.values.iter().map(|it| it.value.len()).sum::<usize>()
+    });
+    entries.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use treering_replication::engine::Receipt;
+
+    #[test]
+    fn the_window_follows_throughput_and_ignores_rejections() {
+        let window = Window::new(64 << 20, Clock::start());
+        let mut now = Duration::from_secs(1);
+        let mut limit_after = |bytes_per_second: usize, answer: Answer| {
+            for _ in 0..30 {
+                window.complete(Cost::Write(0), window.gate.force(bytes_per_second / 10), &answer);
+                now += INTERVAL;
+                window.resize(now);
+            }
+            window.usage().1.div_ceil(1 << 20)
+        };
+        let written = || Answer::Written(Receipt::default());
+        assert_eq!(limit_after(100 << 20, written()), 20);
+        assert_eq!(limit_after(1000 << 20, written()), 64);
+        let rejected = Answer::Refused(Refusal::Overloaded { retry_after_ms: 1 });
+        assert_eq!(limit_after(1000 << 20, rejected), 2);
+    }
+}

@@ -1,0 +1,182 @@
+//! A semaphore of bytes whose limit can change.
+
+use bytes::Bytes;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use tokio::sync::{Mutex, Notify};
+
+/// Bounds the bytes that its [`Permit`]s hold together. Waiters are served in order.
+///
+/// A permit counts for at most 75% of the limit. An oversized request can therefore pass, but only
+/// one at a time, and it leaves room for small requests.
+#[derive(Debug)]
+pub(crate) struct Gate {
+    limit: AtomicUsize,
+    used: AtomicUsize,
+    waiter_count: AtomicUsize,
+    /// Held by the first waiter. The mutex is fair, so it is also the queue.
+    front: Mutex<()>,
+    released: Notify,
+}
+
+/// Bytes taken from a [`Gate`], returned on drop.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    gate: Arc<Gate>,
+    bytes: usize,
+}
+
+/// Counts a waiter for as long as its future exists.
+struct Waiter<'a>(&'a Gate);
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.waiter_count.fetch_sub(1, SeqCst);
+    }
+}
+
+impl Gate {
+    pub(crate) fn new(limit: usize) -> Arc<Gate> {
+        Arc::new(Gate {
+            limit: AtomicUsize::new(limit),
+            used: AtomicUsize::new(0),
+            waiter_count: AtomicUsize::new(0),
+            front: Mutex::new(()),
+            released: Notify::new(),
+        })
+    }
+
+    pub(crate) fn limit(&self) -> usize {
+        self.limit.load(SeqCst)
+    }
+
+    pub(crate) fn set_limit(&self, limit: usize) {
+        self.limit.store(limit, SeqCst);
+        self.wake();
+    }
+
+    pub(crate) fn used(&self) -> usize {
+        self.used.load(SeqCst)
+    }
+
+    /// Takes `bytes` if they fit and no other task is waiting.
+    pub(crate) fn try_acquire(self: &Arc<Gate>, bytes: usize) -> Option<Permit> {
+        if self.waiter_count.load(SeqCst) > 0 { None } else { self.take(bytes) }
+    }
+
+    /// Waits until `bytes` fit, and takes them. Cancel safe.
+    pub(crate) async fn acquire(self: &Arc<Gate>, bytes: usize) -> Permit {
+        self.acquire_with(|| bytes).await
+    }
+
+    /// Like [`Gate::acquire`], for a size that can change during the wait.
+    pub(crate) async fn acquire_with(self: &Arc<Gate>, bytes: impl Fn() -> usize) -> Permit {
+        if let Some(permit) = self.try_acquire(bytes()) {
+            return permit;
+        }
+        self.waiter_count.fetch_add(1, SeqCst);
+        let _waiter = Waiter(self);
+        let _front = self.front.lock().await;
+        loop {
+            if let Some(permit) = self.take(bytes()) {
+                return permit;
+            }
+            // `Notify` remembers a release that happened after the attempt above.
+            self.released.notified().await;
+        }
+    }
+
+    /// Takes all of `bytes`, even past the limit: the memory is already in use.
+    pub(crate) fn force(self: &Arc<Gate>, bytes: usize) -> Permit {
+        self.used.fetch_add(bytes, SeqCst);
+        Permit { gate: Arc::clone(self), bytes }
+    }
+
+    fn take(self: &Arc<Gate>, bytes: usize) -> Option<Permit> {
+        let limit = self.limit();
+        let bytes = bytes.min(limit - limit / 4);
+        let add = |used: usize| Some(used + bytes).filter(|total| *total <= limit);
+        self.used.fetch_update(SeqCst, SeqCst, add).ok()?;
+        Some(Permit { gate: Arc::clone(self), bytes })
+    }
+
+    fn wake(&self) {
+        if self.waiter_count.load(SeqCst) > 0 {
+            self.released.notify_one();
+        }
+    }
+}
+
+impl Permit {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Moves up to `bytes` into a new permit.
+    pub(crate) fn split(&mut self, bytes: usize) -> Permit {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        Permit { gate: Arc::clone(&self.gate), bytes }
+    }
+
+    /// Takes over the bytes of another permit of the same gate.
+    pub(crate) fn merge(&mut self, mut other: Permit) {
+        debug_assert!(Arc::ptr_eq(&self.gate, &other.gate));
+        self.bytes += std::mem::take(&mut other.bytes);
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        if self.bytes > 0 {
+            self.gate.used.fetch_sub(self.bytes, SeqCst);
+            self.gate.wake();
+        }
+    }
+}
+
+/// Returns `data` as a buffer that keeps `guard` alive until its last slice is dropped.
+pub(crate) fn attach(data: impl AsRef<[u8]> + Send + 'static, guard: impl Send + 'static) -> Bytes {
+    struct Guarded<D, G>(D, G);
+
+    impl<D: AsRef<[u8]>, G> AsRef<[u8]> for Guarded<D, G> {
+        fn as_ref(&self) -> &[u8] {
+            self.0.as_ref()
+        }
+    }
+
+    Bytes::from_owner(Guarded(data, guard))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    #[test]
+    fn waiters_are_not_overtaken_and_cancelled_ones_leave_no_trace() {
+        let context = &mut Context::from_waker(Waker::noop());
+        let gate = Gate::new(100);
+        let first = gate.try_acquire(60).unwrap();
+        let mut cancelled = Box::pin(gate.acquire(50));
+        assert!(cancelled.as_mut().poll(context).is_pending());
+        let mut second = pin!(gate.acquire(1000));
+        assert!(second.as_mut().poll(context).is_pending());
+        assert!(gate.try_acquire(1).is_none());
+        drop((cancelled, first));
+        let oversized = second.poll(context);
+        assert!(oversized.is_ready());
+        assert!(gate.try_acquire(1000).is_none());
+        assert!(gate.try_acquire(25).is_some());
+    }
+
+    #[test]
+    fn a_buffer_holds_its_permit_until_the_last_slice_is_dropped() {
+        let gate = Gate::new(100);
+        let slice = attach(vec![0; 10], gate.force(10)).slice(..1);
+        assert_eq!(gate.used(), 10);
+        drop(slice);
+        assert_eq!(gate.used(), 0);
+    }
+}

@@ -1,0 +1,77 @@
+//! Results of the store that were read from disk and wait in the inbox.
+//!
+//! The size of a result is unknown until it has been read. So reading pauses while too many large
+//! results wait for the node; the engine bounds those that it has not handed over yet.
+
+use super::{Driver, Input};
+use crate::base::gate::{Gate, Permit};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::Poll;
+use treering_replication::engine::Ticket;
+use treering_replication::node::Event;
+use treering_replication::store::{Reply, StoreError};
+
+/// Reading pauses while results of more than this size wait.
+const WAITING_BYTES_MAX: usize = 8 << 20;
+/// Smaller results are not counted: the in-flight window bounds their number.
+const COUNTED_BYTES_MIN: usize = 16 << 10;
+
+type Stored = Result<Reply, StoreError>;
+
+/// Hands the results of slow store calls to the node.
+#[derive(Clone)]
+pub(super) struct Results {
+    driver: Weak<Driver>,
+    waiting: Arc<Gate>,
+}
+
+impl Results {
+    pub(super) fn new(driver: Weak<Driver>) -> Results {
+        Results { driver, waiting: Gate::new(WAITING_BYTES_MAX) }
+    }
+
+    /// Waits until another result may be read.
+    pub(super) async fn room(&self) {
+        self.waiting.acquire(0).await;
+    }
+
+    /// Completes an asynchronous read, polling it only while there is room for its result.
+    pub(super) async fn read(
+        self,
+        ticket: Ticket,
+        mut read: Pin<Box<dyn Future<Output = Stored> + Send>>,
+    ) {
+        loop {
+            self.room().await;
+            // Polls once. The next wake-up leads back to the check above.
+            let mut is_polled = false;
+            let polled = poll_fn(|context| match std::mem::replace(&mut is_polled, true) {
+                false => read.as_mut().poll(context).map(Some),
+                true => Poll::Ready(None),
+            });
+            if let Some(reply) = polled.await {
+                return self.deliver(ticket, reply);
+            }
+        }
+    }
+
+    pub(super) fn deliver(&self, ticket: Ticket, reply: Stored) {
+        let Some(driver) = self.driver.upgrade() else { return };
+        let permit = self.count(&reply);
+        let event = Input::Event(Event::Stored { ticket, reply });
+        driver.submit([event].into_iter().chain(permit.map(Input::Release)));
+    }
+
+    fn count(&self, reply: &Stored) -> Option<Permit> {
+        let bytes = match reply {
+            Ok(Reply::Values(values)) => values.iter().flatten().map(|it| it.len()).sum(),
+            Ok(Reply::Page { entries, .. }) => {
+                entries.iter().map(|it| it.0.len() + it.1.len()).sum()
+            }
+            _ => 0,
+        };
+        (bytes >= COUNTED_BYTES_MIN).then(|| self.waiting.force(bytes))
+    }
+}

@@ -1,0 +1,48 @@
+//! Admission of the calls outside the `Kv` service: administration, health and reflection.
+
+use crate::admission::Admission;
+use crate::base::gate::Permit;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::middleware::Next;
+use axum::response::Response;
+use bytes::Bytes;
+use http_body::Frame;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use tonic::Status;
+
+/// The largest request of these services. Theirs hold names and little else.
+pub(super) const REQUEST_BYTES_MAX: usize = 32 << 10;
+
+/// Runs a call if there is room for it. It keeps its place until its response has ended.
+pub(super) async fn admit(admission: Arc<Admission>, request: Request, next: Next) -> Response {
+    let bytes = REQUEST_BYTES_MAX + Admission::header_bytes(request.headers());
+    let Some(slot) = admission.control_calls.try_acquire(bytes) else {
+        admission.count_rejection("open calls");
+        return Status::resource_exhausted("too many calls are open; retry later").into_http();
+    };
+    next.run(request).await.map(|body| Body::new(Admitted { body, _slot: slot }))
+}
+
+struct Admitted {
+    body: Body,
+    _slot: Permit,
+}
+
+impl http_body::Body for Admitted {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        Pin::new(&mut self.body).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}

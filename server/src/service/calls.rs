@@ -1,0 +1,212 @@
+//! The routes of the `Kv` calls that have one request message.
+//!
+//! The server that tonic generates allocates for a message as soon as it has read the length, and
+//! gives no notice when a response has left. These routes reserve memory for both.
+
+use super::answer::{denied, overloaded, status};
+use super::framing::{self, Bursts, Next};
+use super::kv::{CallState, KvService, WAIT_MAX};
+use super::outbox::Outbox;
+use super::pipe::PIPE_PATH;
+use super::{operation, question, scan};
+use crate::admission::{Admission, Responses};
+use crate::base::gate::{Permit, attach};
+use crate::base::wire::v1::kv_server::{Kv, SERVICE_NAME};
+use crate::base::wire::v1::{Error, ScanRequest};
+use axum::Router;
+use axum::body::Body;
+use axum::http::{self, HeaderMap};
+use axum::routing::post;
+use bytes::Bytes;
+use http_body::Frame;
+use prost::Message;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tonic::metadata::MetadataMap;
+use tonic::{Extensions, Request, Response, Status};
+
+/// Memory of an open call, including a message of up to [`SMALL_BYTES_MAX`].
+const CALL_BYTES: usize = 8 << 10;
+/// A message of up to this size needs no reservation of its own.
+const SMALL_BYTES_MAX: usize = 2 << 10;
+
+/// Checks an encoded message before it is decoded.
+type Check = fn(&[u8]) -> Result<(), Error>;
+
+/// A decoded request with the memory reserved for it.
+struct Received<T> {
+    request: Request<T>,
+    state: Arc<CallState>,
+    slot: Permit,
+    message: Option<Permit>,
+}
+
+impl KvService {
+    /// Returns the routes of the whole `Kv` service, under admission control.
+    pub(crate) fn routes(self) -> Router {
+        let service = Arc::new(self.clone());
+        let path = |method: &str| format!("/{SERVICE_NAME}/{method}");
+        macro_rules! unary {
+            ($method:ident, $check:expr) => {{
+                let service = Arc::clone(&service);
+                post(move |request: http::Request<Body>| async move {
+                    let calling = async {
+                        let Received { request, state, slot, message: _message } =
+                            service.receive(request, $check).await?;
+                        Ok(respond(service.$method(request).await?, &state, slot))
+                    };
+                    calling.await.unwrap_or_else(Status::into_http)
+                })
+            }};
+        }
+        let unchecked: Check = |_| Ok(());
+        let router = Router::new()
+            .route(&path("Get"), unary!(get, unchecked))
+            .route(&path("Put"), unary!(put, unchecked))
+            .route(&path("Delete"), unary!(delete, unchecked))
+            .route(&path("Write"), unary!(write, operation::check_write))
+            .route(&path("MultiGet"), unary!(multi_get, operation::check_multi_get))
+            .route(&path("Route"), unary!(route, unchecked))
+            .route(PIPE_PATH, self.pipe_route());
+        let scan = move |request: http::Request<Body>| async move {
+            service.serve_scan(request).await.unwrap_or_else(Status::into_http)
+        };
+        router.route(&path("Scan"), post(scan))
+    }
+
+    /// Admits a call that needs `bytes` besides its headers, and finds its connection's account.
+    pub(super) fn open_call(
+        &self,
+        head: &http::request::Parts,
+        bytes: usize,
+    ) -> Result<(Permit, Arc<Responses>), Status> {
+        let admission = self.admission();
+        let slot = admission.calls.try_acquire(bytes + Admission::header_bytes(&head.headers));
+        let slot = slot.ok_or_else(|| status(overloaded(admission, "open calls")))?;
+        let responses = head.extensions.get().cloned();
+        Ok((slot, responses.unwrap_or_else(|| admission.new_responses())))
+    }
+
+    async fn receive<T: Message + Default>(
+        &self,
+        request: http::Request<Body>,
+        check: Check,
+    ) -> Result<Received<T>, Status> {
+        let (head, body) = request.into_parts();
+        let (slot, responses) = self.open_call(&head, CALL_BYTES)?;
+        let headers = MetadataMap::from_headers(head.headers);
+        let mut bursts = Bursts::new(body, SMALL_BYTES_MAX);
+        let (mut permit, mut waited) = (None, Duration::ZERO);
+        let not_one = || Status::internal("this call requires exactly one request message");
+        let message = match bursts.next_soon().await? {
+            Next::End => return Err(not_one()),
+            Next::Burst(burst) if framing::messages(&burst).count() > 1 => return Err(not_one()),
+            Next::Burst(burst) => burst.slice(framing::PREFIX_BYTES..),
+            Next::Large(bytes) => {
+                let reserved;
+                (reserved, waited) = Box::pin(self.reserve_message(bytes, &headers)).await?;
+                permit = Some(reserved);
+                bursts.read_large(bytes).await?.into()
+            }
+        };
+        if !matches!(bursts.next_soon().await?, Next::End) {
+            return Err(not_one());
+        }
+        check(&message).map_err(status)?;
+        let message = T::decode(message).map_err(|error| Status::internal(error.to_string()))?;
+        let state = Arc::new(CallState::new(responses, question::deadline(&headers), waited));
+        let mut extensions = Extensions::new();
+        extensions.insert(Arc::clone(&state));
+        let request = Request::from_parts(headers, extensions, message);
+        Ok(Received { request, state, slot, message: permit })
+    }
+
+    /// Reserves memory for a message of `bytes`. Returns how long that took.
+    async fn reserve_message(
+        &self,
+        bytes: usize,
+        headers: &MetadataMap,
+    ) -> Result<(Permit, Duration), Status> {
+        // A caller without a valid token must not be able to occupy the pool.
+        if let Some(tokens) = &self.tokens {
+            tokens.grant(headers).map_err(|denial| status(denied(&denial)))?;
+        }
+        let admission = self.admission();
+        if bytes > admission.plan.request_bytes_max {
+            return Err(status(operation::too_large(bytes, admission.plan.request_bytes_max)));
+        }
+        let pool = admission.client_messages.of(bytes);
+        if let Some(permit) = pool.try_acquire(bytes) {
+            return Ok((permit, Duration::ZERO));
+        }
+        let rejected = || status(overloaded(admission, "request memory"));
+        let _waiting = admission.start_waiting(bytes).ok_or_else(rejected)?;
+        let patience = question::deadline(headers).map_or(WAIT_MAX, |it| WAIT_MAX.min(it / 2));
+        let began = self.clock.elapsed();
+        let permit = tokio::time::timeout(patience, pool.acquire(bytes)).await;
+        Ok((permit.map_err(|_| rejected())?, self.clock.elapsed() - began))
+    }
+
+    async fn serve_scan(
+        &self,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Status> {
+        let Received::<ScanRequest> { request, state, mut slot, message } =
+            self.receive(request, |_| Ok(())).await?;
+        if message.is_some() {
+            // The scan keeps its bounds, but must not keep the pool that writes need.
+            let bounds = self.admission().calls.try_acquire(request.get_ref().encoded_len());
+            slot.merge(bounds.ok_or_else(|| status(overloaded(self.admission(), "open calls")))?);
+        }
+        let (scanner, expiry) = self.open_scan(request).await?;
+        let (outbox, response) =
+            Outbox::open(Arc::clone(&state.responses), scan::UNSENT_BYTES_MAX, slot);
+        tokio::spawn(scanner.send_to_outbox(expiry, outbox));
+        Ok(response)
+    }
+}
+
+/// Encodes a response. Its bytes keep the call's memory reserved until they have been sent.
+fn respond<U: Message>(
+    response: Response<U>,
+    state: &CallState,
+    slot: Permit,
+) -> http::Response<Body> {
+    let mut encoded = Vec::new();
+    framing::put(&mut encoded, response.get_ref());
+    let guard = (state.take_reservation(encoded.len()), state.responses.delivery(), slot);
+    let body = UnaryBody { message: Some(attach(encoded, guard)), is_done: false };
+    framing::response(Body::new(body))
+}
+
+/// One message, then the status OK.
+struct UnaryBody {
+    message: Option<Bytes>,
+    is_done: bool,
+}
+
+impl http_body::Body for UnaryBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Some(message) = self.message.take() {
+            return Poll::Ready(Some(Ok(Frame::data(message))));
+        }
+        if std::mem::replace(&mut self.is_done, true) {
+            return Poll::Ready(None);
+        }
+        let mut trailers = HeaderMap::new();
+        Status::ok("").add_header(&mut trailers)?;
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.is_done
+    }
+}

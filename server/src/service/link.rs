@@ -1,0 +1,62 @@
+//! The receiving end of a peer link (`net::links` has the sending end).
+//!
+//! A packet is read only once there is memory for it, and keeps that memory until the replication
+//! layer has dropped its messages. A slow replica thus pushes back on its coordinators.
+
+use super::framing::{self, Bursts, Next};
+use super::peer::PeerService;
+use crate::base::gate::attach;
+use crate::base::wire::MESSAGE_BYTES_MAX;
+use crate::base::wire::peer::Packet;
+use crate::net::links::LINK_PATH;
+use axum::Router;
+use axum::body::Body;
+use axum::http;
+use prost::Message;
+use std::future::poll_fn;
+use std::time::Duration;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+/// Packets of up to this size never wait. The driver's inbox bounds them.
+const SMALL_BYTES_MAX: usize = 4 << 10;
+/// A packet that finds no memory for this long is dropped, and the protocols retransmit it. The
+/// memory may be held by messages that wait for a later packet of the same link.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+
+impl PeerService {
+    /// Returns the route of the `Link` call.
+    pub(crate) fn link_route(self) -> Router {
+        let link = move |request: http::Request<Body>| async move {
+            let ended = self.receive_packets(request).await.err();
+            ended.unwrap_or(Status::ok("")).into_http::<Body>()
+        };
+        Router::new().route(LINK_PATH, axum::routing::post(link))
+    }
+
+    async fn receive_packets(&self, request: http::Request<Body>) -> Result<(), Status> {
+        let (head, body) = request.into_parts();
+        let from = self.link_sender(&MetadataMap::from_headers(head.headers))?;
+        let deliver = |packet| -> Result<(), Status> {
+            let packet = Packet::decode(packet).map_err(|it| Status::internal(it.to_string()))?;
+            self.driver.receive(from, packet.messages);
+            Ok(())
+        };
+        let mut bursts = Bursts::new(body, SMALL_BYTES_MAX).with_limit(2 * MESSAGE_BYTES_MAX);
+        loop {
+            match poll_fn(|context| bursts.poll_next(context)).await? {
+                Next::End => return Ok(()),
+                Next::Burst(burst) => {
+                    framing::messages(&burst).try_for_each(|it| deliver(burst.slice_ref(it)))?;
+                }
+                Next::Large(bytes) => {
+                    let pool = self.driver.admission().peer_messages.of(bytes);
+                    match tokio::time::timeout(WAIT_MAX, pool.acquire(bytes)).await {
+                        Ok(permit) => deliver(attach(bursts.read_large(bytes).await?, permit))?,
+                        Err(_) => drop(bursts.skip_large(bytes).await?),
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! One get, put, delete or batch, between decoding and the replication layer.
+//!
+//! A small message can decode to much more memory, so sizes are checked before each expansion:
+//! repeated fields are counted before they are decoded, and an operation is measured and admitted
+//! before its keys and contexts are built.
+
+use super::answer::{error, overloaded};
+use super::kv::KvService;
+use super::question;
+use crate::admission::Cost;
+use crate::base::gate::Permit;
+use crate::base::wire::v1::pipe_request::Operation;
+use crate::base::wire::v1::{Error, ErrorReason, WriteOptions};
+use crate::driver::Driver;
+use bytes::Bytes;
+use prost::Message;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::Code;
+use treering_replication::base::ids::KeyspaceId;
+use treering_replication::engine::{Answer, ENTRY_COUNT_MAX, Request};
+
+/// A decoded context takes up to this many times its encoded size.
+const CONTEXT_EXPANSION: usize = 8;
+/// Memory of one decoded entry, without its key, value and context.
+const ENTRY_BYTES: usize = 256;
+
+/// A `WriteRequest` whose mutations are counted and not kept.
+#[derive(Message)]
+struct WriteOutline {
+    #[prost(message, repeated, tag = "3")]
+    mutations: Vec<()>,
+}
+
+/// The same for a `PipeRequest`.
+#[derive(Message)]
+struct PipeOutline {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(message, optional, tag = "5")]
+    write: Option<WriteOutline>,
+}
+
+/// The same for the keys of a `MultiGetRequest`.
+#[derive(Message)]
+struct MultiGetOutline {
+    #[prost(message, repeated, tag = "2")]
+    keys: Vec<()>,
+}
+
+/// Decodes the outline of a message that is long enough to have too many elements. Errors are left
+/// to the full decoder, which fails at the same byte or earlier.
+fn outline<T: Message + Default>(message: &[u8]) -> T {
+    let mut outline = T::default();
+    if message.len() > 2 * ENTRY_COUNT_MAX {
+        let _ = outline.merge(message);
+    }
+    outline
+}
+
+/// Rejects a call with more keys or mutations than the limit.
+pub(super) fn check_count(count: usize, noun: &str) -> Result<(), Error> {
+    if count <= ENTRY_COUNT_MAX {
+        return Ok(());
+    }
+    let message = format!("the request has {count} {noun}; the limit is {ENTRY_COUNT_MAX}");
+    Err(error(Code::InvalidArgument, ErrorReason::Invalid, message))
+}
+
+/// Checks the number of mutations in an encoded `WriteRequest`.
+pub(super) fn check_write(message: &[u8]) -> Result<(), Error> {
+    check_count(outline::<WriteOutline>(message).mutations.len(), "entries")
+}
+
+/// Checks the number of keys in an encoded `MultiGetRequest`.
+pub(super) fn check_multi_get(message: &[u8]) -> Result<(), Error> {
+    check_count(outline::<MultiGetOutline>(message).keys.len(), "keys")
+}
+
+/// Checks the number of mutations in an encoded `PipeRequest`. An error comes with its id.
+pub(super) fn check_pipe_request(message: &[u8]) -> Result<(), (u64, Error)> {
+    let PipeOutline { id, write } = outline(message);
+    check_count(write.map_or(0, |it| it.mutations.len()), "entries").map_err(|error| (id, error))
+}
+
+/// The error for a request that exceeds what the node's `memory` setting allows.
+pub(super) fn too_large(bytes: usize, bytes_max: usize) -> Error {
+    let message = format!(
+        "the request needs {bytes} bytes of memory, and this node allows {bytes_max} for one \
+         request; split it, or raise --memory"
+    );
+    error(Code::InvalidArgument, ErrorReason::Invalid, message)
+}
+
+impl Operation {
+    pub(super) fn is_read(&self) -> bool {
+        matches!(self, Operation::Get(_))
+    }
+
+    pub(super) fn keyspace(&self) -> &str {
+        match self {
+            Operation::Get(get) => &get.keyspace,
+            Operation::Put(put) => &put.keyspace,
+            Operation::Delete(delete) => &delete.keyspace,
+            Operation::Write(write) => &write.keyspace,
+        }
+    }
+
+    /// Returns the timeout in the operation's options, or 0.
+    pub(super) fn timeout_ms(&self) -> u32 {
+        let of_write = |options: Option<WriteOptions>| options.map_or(0, |it| it.timeout_ms);
+        match self {
+            Operation::Get(get) => get.options.map_or(0, |it| it.timeout_ms),
+            Operation::Put(put) => of_write(put.options),
+            Operation::Delete(delete) => of_write(delete.options),
+            Operation::Write(write) => of_write(write.options),
+        }
+    }
+}
+
+/// How long a request has waited for admission, and how long it may still take.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timing {
+    pub(super) waited: Duration,
+    pub(super) timeout_ms: u32,
+}
+
+/// Defers the node's step while a task queues requests, so that they are processed, and sent to
+/// other nodes, as one batch. The step is taken before the task waits, and on drop.
+pub(super) struct DeferredTurn<'a> {
+    driver: &'a Driver,
+    pub(super) is_owed: bool,
+}
+
+impl DeferredTurn<'_> {
+    pub(super) fn new(driver: &Driver) -> DeferredTurn<'_> {
+        DeferredTurn { driver, is_owed: false }
+    }
+
+    /// Awaits `work`, and takes the owed step if it is not ready.
+    pub(super) async fn wait<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        poll_fn(|context| {
+            let done = work.as_mut().poll(context);
+            if done.is_pending() {
+                self.take();
+            }
+            done
+        })
+        .await
+    }
+
+    fn take(&mut self) {
+        if std::mem::take(&mut self.is_owed) {
+            self.driver.take_turn();
+        }
+    }
+}
+
+impl Drop for DeferredTurn<'_> {
+    fn drop(&mut self) {
+        self.take();
+    }
+}
+
+impl KvService {
+    /// Measures an operation.
+    pub(super) fn cost(&self, operation: &Operation) -> Result<Cost, Error> {
+        let context = |it: &Option<Bytes>| it.as_ref().map_or(0, Bytes::len) * CONTEXT_EXPANSION;
+        let bytes = match operation {
+            Operation::Get(_) => return Ok(Cost::Get),
+            Operation::Put(it) => {
+                it.key.len() + it.sort.len() + it.value.len() + context(&it.context)
+            }
+            Operation::Delete(it) => it.key.len() + it.sort.len() + context(&it.context),
+            Operation::Write(write) => {
+                // Every entry gets a copy of the partition key.
+                let entries = write.mutations.iter().map(|it| {
+                    let value = it.value.as_ref().map_or(0, Bytes::len);
+                    ENTRY_BYTES + write.key.len() + it.sort.len() + value + context(&it.context)
+                });
+                entries.sum()
+            }
+        };
+        let bytes_max = self.admission().plan.request_bytes_max;
+        if bytes > bytes_max { Err(too_large(bytes, bytes_max)) } else { Ok(Cost::Write(bytes)) }
+    }
+
+    /// Waits up to `patience` for room in the in-flight window. Returns how long that took.
+    pub(super) async fn admit(
+        &self,
+        cost: Cost,
+        patience: Duration,
+    ) -> Result<(Permit, Duration), Error> {
+        let window = &self.admission().window;
+        if let Some(permit) = window.try_admit(window.bytes_of(cost)) {
+            return Ok((permit, Duration::ZERO));
+        }
+        let began = self.clock.elapsed();
+        match tokio::time::timeout(patience, window.admit(|| window.bytes_of(cost))).await {
+            Ok(permit) => Ok((permit, self.clock.elapsed() - began)),
+            Err(_) => Err(overloaded(self.admission(), "requests in flight")),
+        }
+    }
+
+    /// Converts an admitted operation to a request of the replication layer.
+    pub(super) fn request(&self, operation: Operation, timing: Timing) -> Result<Request, Error> {
+        let mut request = match operation {
+            Operation::Get(get) => question::get(&get, timing.timeout_ms),
+            Operation::Put(put) => question::put(put, &self.driver, timing.timeout_ms),
+            Operation::Delete(delete) => question::delete(&delete, timing.timeout_ms),
+            Operation::Write(write) => question::batch(write, &self.driver, timing.timeout_ms),
+        }?;
+        // Deduplication relies on the age of a retry.
+        if let Request::Write(write) = &mut request
+            && let Some(age_ms) = &mut write.age_ms
+        {
+            *age_ms = age_ms.saturating_add(timing.waited.as_millis() as u32);
+        }
+        Ok(request)
+    }
+
+    /// Queues an admitted request. It keeps its place in the window until it is answered, even if
+    /// its client has gone. Returns true if the caller must then call `Driver::take_turn`.
+    #[must_use]
+    pub(super) fn submit(
+        &self,
+        keyspace: KeyspaceId,
+        request: Request,
+        (cost, permit): (Cost, Permit),
+        react: impl FnOnce(Answer) + Send + 'static,
+    ) -> bool {
+        let admission = Arc::clone(self.admission());
+        self.driver.put_request(keyspace, request, move |answer| {
+            admission.window.complete(cost, permit, &answer);
+            react(answer);
+        })
+    }
+}

@@ -1,0 +1,158 @@
+//! The responses of a stream, from the moment they exist until they are written to the socket.
+
+use super::framing::{self, PREFIX_BYTES};
+use crate::admission::{Reservation, Responses};
+use crate::base::gate::{Gate, Permit, attach};
+use crate::base::wire::v1::PipeResponse;
+use axum::body::Body;
+use axum::http::{self, HeaderMap};
+use bytes::Bytes;
+use http_body::Frame;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use tokio::sync::mpsc;
+use tonic::Status;
+
+/// Responses that are ready together are sent as one chunk of about this size.
+const CHUNK_BYTES: usize = 32 << 10;
+
+/// Memory of a queued [`PipeResponse`] beyond its encoded size.
+pub(super) const RESPONSE_OVERHEAD_BYTES: usize = PREFIX_BYTES + size_of::<Item>();
+
+/// The memory of some responses, counted for the stream, the connection and the node.
+struct Unsent {
+    stream: Permit,
+    shared: Reservation,
+}
+
+enum Item {
+    /// Encoded later, by the connection's thread and outside the node's lock.
+    Response(PipeResponse, Unsent),
+    Encoded(Vec<u8>, Unsent),
+    /// The status of the stream. It is sent last, once all senders are gone.
+    End(Status),
+}
+
+/// The sending side of a stream.
+pub(super) struct Outbox {
+    items: mpsc::UnboundedSender<Item>,
+    unsent: Arc<Gate>,
+    unsent_bytes_max: usize,
+    pub(super) responses: Arc<Responses>,
+}
+
+impl Outbox {
+    /// Returns an outbox and the HTTP response that drains it. The response keeps `slot`.
+    pub(super) fn open(
+        responses: Arc<Responses>,
+        unsent_bytes_max: usize,
+        slot: Permit,
+    ) -> (Outbox, http::Response<Body>) {
+        let (items, receiver) = mpsc::unbounded_channel();
+        let status = Some(Status::internal("the node did not finish this stream"));
+        let body = OutboxBody { receiver, status, responses: Arc::clone(&responses), _slot: slot };
+        let outbox = Outbox { items, unsent: Gate::new(0), unsent_bytes_max, responses };
+        (outbox, framing::response(Body::new(body)))
+    }
+
+    /// Queues a response. `reservation` covers it and [`RESPONSE_OVERHEAD_BYTES`].
+    pub(super) fn send(&self, response: PipeResponse, reservation: Reservation) {
+        self.queue(Item::Response(response, self.count(reservation)));
+    }
+
+    /// Queues framed messages.
+    pub(super) fn send_encoded(&self, messages: Vec<u8>, reservation: Reservation) {
+        self.queue(Item::Encoded(messages, self.count(reservation)));
+    }
+
+    /// Sets the status that follows the last response.
+    pub(super) fn finish(&self, result: Result<(), Status>) {
+        self.queue(Item::End(result.err().unwrap_or(Status::ok(""))));
+    }
+
+    /// Returns true if the stream may produce more responses. While the node is short of response
+    /// memory, that requires all earlier responses to have been sent.
+    pub(super) fn has_room(&self) -> bool {
+        self.unsent.used() <= self.limit()
+    }
+
+    /// Waits until the client has received enough for the stream to continue.
+    pub(super) async fn room(&self) {
+        self.unsent.set_limit(self.limit());
+        self.unsent.acquire(0).await;
+    }
+
+    /// Resolves once the client has cancelled the call or closed the connection.
+    pub(super) async fn closed(&self) {
+        self.items.closed().await;
+    }
+
+    fn limit(&self) -> usize {
+        if self.responses.is_scarce() { 0 } else { self.unsent_bytes_max }
+    }
+
+    fn count(&self, shared: Reservation) -> Unsent {
+        Unsent { stream: self.unsent.force(shared.bytes()), shared }
+    }
+
+    fn queue(&self, item: Item) {
+        // Fails only if the client has gone.
+        let _ = self.items.send(item);
+    }
+}
+
+struct OutboxBody {
+    receiver: mpsc::UnboundedReceiver<Item>,
+    /// `None` once the trailers were sent.
+    status: Option<Status>,
+    responses: Arc<Responses>,
+    _slot: Permit,
+}
+
+impl http_body::Body for OutboxBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let (mut chunk, mut total) = (Vec::new(), None::<Unsent>);
+        while chunk.len() < CHUNK_BYTES {
+            let unsent = match self.receiver.poll_recv(context) {
+                Poll::Ready(Some(Item::Response(response, unsent))) => {
+                    framing::put(&mut chunk, &response);
+                    unsent
+                }
+                Poll::Ready(Some(Item::Encoded(messages, unsent))) => {
+                    match chunk.is_empty() {
+                        true => chunk = messages,
+                        false => chunk.extend_from_slice(&messages),
+                    }
+                    unsent
+                }
+                Poll::Ready(Some(Item::End(status))) => {
+                    self.status = Some(status);
+                    continue;
+                }
+                _ if !chunk.is_empty() => break,
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(None) => {
+                    let Some(status) = self.status.take() else { return Poll::Ready(None) };
+                    let mut trailers = HeaderMap::new();
+                    status.add_header(&mut trailers)?;
+                    return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
+                }
+            };
+            match &mut total {
+                Some(total) => {
+                    total.stream.merge(unsent.stream);
+                    total.shared.merge(unsent.shared);
+                }
+                None => total = Some(unsent),
+            }
+        }
+        Poll::Ready(Some(Ok(Frame::data(attach(chunk, (total, self.responses.delivery()))))))
+    }
+}

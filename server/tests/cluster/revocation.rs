@@ -1,0 +1,68 @@
+//! Streams of the `Kv` service end when their token is revoked.
+
+use super::node::Node;
+use std::process::Command;
+use tonic::transport::Endpoint;
+use tonic::{Code, Request};
+use treering_server::base::wire::v1::kv_client::KvClient;
+use treering_server::base::wire::v1::{PipeRequest, PutRequest, ScanRequest};
+use treering_server::net::tokens::hash;
+
+fn entry(secret: &str, keyspace: &str) -> String {
+    let sha256 = hash(secret);
+    format!(
+        "[[token]]\nname = '{secret}'\nsha256 = '{sha256}'\nrights = 'write'\n\
+         keyspaces = ['{keyspace}']\n"
+    )
+}
+
+fn with_token<T>(secret: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("authorization", format!("Bearer {secret}").parse().unwrap());
+    request
+}
+
+#[tokio::test]
+async fn scans_and_pipes_end_with_their_permission() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let all = ["kept", "removed", "narrowed"].map(|secret| entry(secret, "default"));
+    std::fs::write(&file, all.concat()).unwrap();
+    let node = Node::start(&["--tokens", file.path().to_str().unwrap()]);
+    let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
+    let channel = endpoint.initial_stream_window_size(64 << 10).connect().await.unwrap();
+    let mut client = KvClient::new(channel);
+    // One page each, and more than a scan reads ahead.
+    let entry_count = 8;
+    for sort in 0..entry_count {
+        let (sort, value) = (vec![sort].into(), vec![sort; 1 << 20].into());
+        let put = PutRequest { key: "oak".into(), sort, value, ..PutRequest::default() };
+        client.put(with_token("kept", put)).await.unwrap();
+    }
+    let mut scans = Vec::new();
+    for secret in ["kept", "removed", "narrowed"] {
+        let scan = ScanRequest { key: "oak".into(), ..ScanRequest::default() };
+        scans.push(client.scan(with_token(secret, scan)).await.unwrap().into_inner());
+    }
+    let idle = with_token("removed", tokio_stream::pending::<PipeRequest>());
+    let mut pipe = client.pipe(idle).await.unwrap().into_inner();
+
+    std::fs::write(&file, entry("kept", "default") + &entry("narrowed", "other")).unwrap();
+    let process = node.process_id().to_string();
+    assert!(Command::new("kill").args(["-HUP", &process]).status().unwrap().success());
+
+    assert_eq!(pipe.message().await.unwrap_err().code(), Code::Unauthenticated);
+    for (mut scan, expected) in
+        scans.into_iter().zip([Code::Ok, Code::Unauthenticated, Code::PermissionDenied])
+    {
+        let mut count = 0;
+        let code = loop {
+            match scan.message().await {
+                Ok(Some(page)) => count += page.entries.len(),
+                Ok(None) => break Code::Ok,
+                Err(status) => break status.code(),
+            }
+        };
+        assert_eq!(code, expected);
+        assert_eq!(count == entry_count.into(), code == Code::Ok, "{count} entries");
+    }
+}
