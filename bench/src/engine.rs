@@ -39,7 +39,7 @@ pub(crate) fn look(path: &Path) -> Result<Directory, Failure> {
         let name = entry.map_err(cannot)?.file_name();
         let name = name.to_string_lossy();
         let kind = lsm::file::name::parse(&name);
-        if kind == Some(lsm::file::name::FileKind::Notes) {
+        if kind == Some(lsm::file::name::FileKind::Notes) || lsm::file::name::is_ignored(&name) {
             continue;
         }
         if kind.is_none() {
@@ -334,6 +334,7 @@ fn options(tuning: &Tuning) -> lsm::Options {
         Io::Posix => lsm::IoChoice::Posix,
     };
     options.direct_io = tuning.direct_io;
+    options.max_open_files = tuning.open_files;
     options.default_keyspace = keyspace;
     options
 }

@@ -3,6 +3,14 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
 
 mod common;
+#[path = "edges/file_cache.rs"]
+mod file_cache;
+#[path = "edges/file_systems.rs"]
+mod file_systems;
+#[path = "edges/full_disk.rs"]
+mod full_disk;
+#[path = "edges/process.rs"]
+mod process;
 
 use common::{open, threaded, tiny_options};
 use std::path::Path;
@@ -358,4 +366,32 @@ fn the_largest_options_overflow_nothing() {
     let durability = Some(Durability::None);
     db.default_keyspace().put_with(b"k", b"w", &WriteOptions { durability }).unwrap();
     db.compact().unwrap();
+}
+
+#[test]
+fn ranges_and_prefixes_stay_within_the_bounds_of_the_read_options() {
+    let db = open(&SimDisk::new(1), &tiny_options()).unwrap();
+    let keyspace = db.default_keyspace();
+    for key in ["a/1", "b/1", "b/2", "c/1"] {
+        db.put(key.as_bytes(), b"").unwrap();
+    }
+    let keys = |range: treering_lsm::Result<treering_lsm::Range>| -> Vec<String> {
+        range.unwrap().map(|entry| String::from_utf8(entry.unwrap().0).unwrap()).collect()
+    };
+    for (round, snapshot) in [None, Some(db.snapshot())].into_iter().enumerate() {
+        let (lower_bound, upper_bound) = (Some(b"b/".to_vec()), Some(b"b0".to_vec()));
+        let read =
+            treering_lsm::ReadOptions { snapshot, lower_bound, upper_bound, ..Default::default() };
+        assert_eq!(keys(keyspace.prefix(b"", &read)), ["b/1", "b/2"]);
+        assert_eq!(keys(keyspace.prefix(b"b/2", &read)), ["b/2"]);
+        assert_eq!(keys(keyspace.range("a".."z", &read)), ["b/1", "b/2"]);
+        assert_eq!(keys(keyspace.range("a"..="b/1", &read)), ["b/1"]);
+        for outside in [b"a", b"c"] {
+            assert!(keyspace.prefix(outside, &read).unwrap().next().is_none());
+            assert!(keyspace.prefix(outside, &read).unwrap().next_back().is_none());
+        }
+        let files = keyspace.export("a".."z", format!("/out{round}"), &read).unwrap();
+        assert_eq!(files.iter().map(|file| file.entries).sum::<u64>(), 2);
+        db.flush().unwrap();
+    }
 }

@@ -208,10 +208,10 @@ fn a_full_disk_is_no_reason_not_to_open() {
     assert_all_there(&open(&disk, &options).unwrap());
 }
 
-/// Guards: an open that fails for want of space leaves the directory as it was, so that it can be tried for ever, and works once
-/// there is some.
+/// Guards: a recovery that fails for lack of space leaves the directory as it was, so that it can
+/// be retried, and works once there is space.
 #[test]
-fn an_open_that_is_refused_for_space_leaves_nothing_behind() {
+fn a_recovery_that_lacks_space_leaves_nothing_behind() {
     let mut refused = 0;
     for free in (0..).step_by(700) {
         let disk = killed(&tiny_options());
@@ -219,10 +219,12 @@ fn an_open_that_is_refused_for_space_leaves_nothing_behind() {
         disk.remove(&directory.join("BALLAST")).unwrap();
         disk.set_free_bytes(Some(free));
         let before = (disk.list(directory).unwrap(), disk.free_bytes(directory).unwrap());
-        match open(&disk, &tiny_options()) {
-            Ok(_) => break,
-            Err(error) => assert!(matches!(error, Error::NoSpace { .. }), "{free}: {error}"),
+        let db = open(&disk, &tiny_options()).unwrap();
+        if db.health().takes_writes() {
+            break;
         }
+        assert_all_there(&db);
+        db.close().unwrap();
         refused += 1;
         let after = (disk.list(directory).unwrap(), disk.free_bytes(directory).unwrap());
         assert_eq!(after, before, "{free} bytes free");

@@ -104,6 +104,7 @@ impl Database {
             self.disk.list(&self.path).map_err(|error| Error::io("list", &self.path, error))?;
         Ok(names
             .into_iter()
+            .filter(|name| !name::is_ignored(name))
             .map(|name| {
                 let is_file = !self.path.join(&name).is_dir();
                 Entry { kind: name::parse(&name).filter(|_| is_file), name }

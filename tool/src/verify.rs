@@ -64,7 +64,7 @@ fn verify(file: &Path) -> Result<String, Failure> {
             Some(ring) => Ok(format!("the ring of run {}, {}", ring.epoch, bytes(ring.capacity))),
             None => Err(invalid_header(file)),
         },
-        Some(FileKind::Lock | FileKind::Ballast | FileKind::Notes) => {
+        Some(FileKind::Lock | FileKind::Ballast | FileKind::Notes | FileKind::Mark(_)) => {
             Ok("nobody reads what is in it".to_owned())
         }
         Some(FileKind::Changes(first)) => {

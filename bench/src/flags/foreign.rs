@@ -143,7 +143,6 @@ pub(super) const WITHOUT_EFFECT: &[(&str, Kind)] = &[
     ("num_levels", Kind::Integer),
     ("num_low_pri_threads", Kind::Integer),
     ("numdistinct", Kind::Integer),
-    ("open_files", Kind::Integer),
     ("optimize_filters_for_hits", Kind::Bool),
     ("optimize_filters_for_memory", Kind::Bool),
     ("optimize_multiget_for_io", Kind::Bool),

@@ -232,9 +232,9 @@ mod tests {
         assert_eq!(error, "--compaction_style=1: Treering offers only 0 here");
         assert!(parsed("--use_uint64_comparator").is_err());
         let line =
-            parsed("--cache_numshardbits=6 --memtablerep=skip_list --open_files -1").unwrap();
+            parsed("--cache_numshardbits=6 --memtablerep=skip_list --num_levels -1").unwrap();
         let names: Vec<&str> = line.without_effect.iter().map(String::as_str).collect();
-        assert_eq!(names, ["cache_numshardbits", "memtablerep", "open_files"]);
+        assert_eq!(names, ["cache_numshardbits", "memtablerep", "num_levels"]);
     }
 
     #[test]

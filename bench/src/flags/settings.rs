@@ -57,6 +57,7 @@ pub(crate) struct Tuning {
     pub(crate) jobs: usize,
     pub(crate) io: Io,
     pub(crate) direct_io: bool,
+    pub(crate) open_files: Option<usize>,
     pub(crate) block_bytes: u32,
     pub(crate) codec: Codec,
     pub(crate) first_compressed_level: usize,
@@ -340,6 +341,7 @@ fn tuning(flags: &Flags, notes: &mut Vec<String>) -> Result<Tuning, String> {
             other => return Err(format!("--io={other}: unknown; use auto, uring or posix")),
         },
         direct_io: flags.use_direct_reads || flags.use_direct_io_for_flush_and_compaction,
+        open_files: usize::try_from(flags.open_files).ok().map(|count| count.max(1)),
         block_bytes: within("block_size", flags.block_size, 1 << 10, 1 << 20)? as u32,
         codec,
         first_compressed_level: flags.min_level_to_compress.max(0) as usize,
@@ -447,6 +449,11 @@ mod tests {
     }
 
     #[test]
+    fn open_files_reaches_the_engine() {
+        assert_eq!(settings("--open_files=500").unwrap().tuning.open_files, Some(500));
+    }
+
+    #[test]
     fn the_flags_of_benchmark_sh_are_understood() {
         let settings = settings(
             "--benchmarks=fillseq,stats --use_existing_db=0 --sync=0 --level0_file_num_compaction_trigger=10485760 \
@@ -468,6 +475,7 @@ mod tests {
         assert_eq!(settings.notes.len(), 2);
         assert_eq!(settings.tuning.filter, Filter::Blocked(10));
         assert_eq!(settings.tuning.level_fanout, 8);
+        assert_eq!(settings.tuning.open_files, None);
         assert_eq!(settings.tuning.codec, Codec::Zstd);
     }
 }

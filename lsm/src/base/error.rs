@@ -182,6 +182,11 @@ pub enum Error {
     /// The database was closed.
     #[error("the database is closed; open it again")]
     Closed,
+    /// The handle was inherited through `fork`. Nothing was read or written.
+    #[error(
+        "this handle was inherited through fork and works only in the parent process; open a database in the child instead"
+    )]
+    Forked,
 }
 
 impl Error {
@@ -226,6 +231,7 @@ impl Error {
             Error::ChangesGone { .. } => "ChangesGone",
             Error::ReadOnly => "ReadOnly",
             Error::Closed => "Closed",
+            Error::Forked => "Forked",
         }
     }
 

@@ -17,6 +17,7 @@ pub mod options;
 pub mod perf;
 pub mod planted;
 pub(crate) mod prefetch;
+pub(crate) mod process;
 pub mod random;
 pub mod range_deletes;
 pub mod slice;

@@ -114,6 +114,14 @@ pub struct Options {
     /// Read and write tables with O_DIRECT, past the page cache. Default false. With it, `memory_limit` bounds all the memory that the
     /// database uses, the kernel's included, and compaction pushes nobody's pages out; without it the page cache is a second cache.
     pub direct_io: bool,
+    /// The most table files that stay open; at least 1. A table that was closed is reopened by the
+    /// next read that misses the block cache. Its filter and index stay in memory.
+    ///
+    /// With `None`, the default, the database shares one limit with all others in the process that
+    /// set none: half of the soft `RLIMIT_NOFILE`. Each reading thread can exceed it by one file.
+    /// The WAL, the manifest and tables being written need about 10 descriptors more per database,
+    /// and all io_uring queues of the process at most an eighth of `RLIMIT_NOFILE`.
+    pub max_open_files: Option<usize>,
     /// Merge operators beside those that are supplied ([`Counter`](crate::Counter), [`Append`](crate::Append),
     /// [`SetUnion`](crate::SetUnion)). Every one that a keyspace of the database names must be here.
     pub merge_operators: Vec<Arc<dyn MergeOperator>>,
@@ -142,6 +150,7 @@ impl Default for Options {
             background_jobs: None,
             io: IoChoice::Auto,
             direct_io: false,
+            max_open_files: None,
             merge_operators: Vec::new(),
             compaction_filters: Vec::new(),
             change_log_bytes: 0,
@@ -219,6 +228,9 @@ impl Options {
         }
         if self.background_jobs.is_some_and(|jobs| !(1..=64).contains(&jobs)) {
             return Err(Error::invalid_option("background_jobs", "1 to 64 possible"));
+        }
+        if self.max_open_files == Some(0) {
+            return Err(Error::invalid_option("max_open_files", "0 given, at least 1 needed"));
         }
         self.default_keyspace.validate()
     }

@@ -277,6 +277,12 @@ impl ChangeLog {
         self.state.lock().files.values().map(|kept| kept.bytes).sum()
     }
 
+    /// Adopts the change files that exist after a deferred recovery.
+    pub(crate) fn set_files(&self, files: BTreeMap<SequenceNumber, Kept>) {
+        self.state.lock().files = files;
+        self.trim();
+    }
+
     /// Looks for the change that holds the number.
     pub(crate) fn find(&self, wanted: SequenceNumber) -> Found {
         let state = self.state.lock();

@@ -106,7 +106,11 @@ impl Engine {
 
 /// The directory must be for the checkpoint alone.
 fn check_target(disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
-    match disk.list(directory) {
+    let relevant = |mut names: Vec<String>| {
+        names.retain(|entry| !name::is_ignored(entry));
+        names
+    };
+    match disk.list(directory).map(relevant) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(Error::io("list", directory, error)),
         Ok(names) if names.is_empty() => Ok(()),

@@ -2,6 +2,7 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
+use crate::base::process::ProcessLocal;
 use crate::base::slice::PinnedSlice;
 use crate::db::engine::Engine;
 use crate::db::histograms::{Histograms, Timed};
@@ -12,6 +13,7 @@ use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
 use crate::version::deleted::Deleted;
 use crate::version::level_cursor::LevelCursor;
 use crate::version::merge::MergeCursor;
+use crate::version::shape::Shape;
 use crate::version::source::Source;
 use crate::version::view::View;
 use crate::version::visible::VisibleCursor;
@@ -48,7 +50,8 @@ impl Engine {
         let (lower, upper) =
             (origin.options.lower_bound.clone(), origin.options.upper_bound.clone());
         let inner = VisibleCursor::new(MergeCursor::new(sources), sequence, lower, upper);
-        Ok(Cursor { inner: inner.without(deleted).merging(operator), origin })
+        let inner = ProcessLocal::new(inner.without(deleted).merging(operator));
+        Ok(Cursor { inner, _tables: ProcessLocal::new(Arc::clone(shape)), origin })
     }
 }
 
@@ -109,7 +112,9 @@ fn sources(view: &Arc<View>, keyspace: KeyspaceId, options: &ReadOptions) -> Res
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Cursor {
-    inner: Merged,
+    inner: ProcessLocal<Merged>,
+    /// Keeps the tables from being unlinked, because the file cache may have to reopen them.
+    _tables: ProcessLocal<Arc<Shape>>,
     origin: Origin,
 }
 
@@ -221,6 +226,7 @@ impl Cursor {
     /// Seeks, and times it if times are kept.
     #[inline]
     fn timed(&mut self, seek: impl FnOnce(&mut Merged) -> Result<bool>) -> Result<bool> {
+        self.inner.process().check()?;
         let moved = match &self.origin.histograms {
             None => seek(&mut self.inner),
             Some(histograms) => histograms.timed(Timed::Seek, || seek(&mut self.inner)),
@@ -255,6 +261,7 @@ impl Cursor {
         reason = "a cursor lends its entries, an Iterator cannot"
     )]
     pub fn next(&mut self) -> Result<bool> {
+        self.inner.process().check()?;
         if !self.inner.valid() {
             return Ok(false);
         }
@@ -265,6 +272,7 @@ impl Cursor {
     /// Moves to the previous key. On a cursor that is not valid it does nothing.
     #[inline]
     pub fn prev(&mut self) -> Result<bool> {
+        self.inner.process().check()?;
         if !self.inner.valid() {
             return Ok(false);
         }

@@ -31,6 +31,13 @@ pub(crate) struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
+        if self.engine.is_forked() {
+            // Closing the descriptor leaves the parent's lock in place, and keeps this process
+            // from holding the lock after the parent has died.
+            drop(self.engine.lock.try_lock().and_then(|mut lock| lock.take()));
+            // Destructors would wait for threads that do not exist here.
+            return std::mem::forget(Arc::clone(&self.engine));
+        }
         // Whoever wants to see the error of closing calls `Db::close`. What was acknowledged is safe without it.
         let _ = self.engine.close();
     }
@@ -57,7 +64,16 @@ pub struct Db {
 impl Db {
     /// Opens the database in the directory `path`, or makes one there.
     ///
-    /// What the WAL holds is written to tables before this returns. No table is opened.
+    /// What the WAL holds is written to tables before this returns. No table is opened. If the disk
+    /// is too full for that, the database opens all the same: it serves reads, rejects writes with
+    /// [`Error::NoSpace`], and completes its recovery when space returns.
+    ///
+    /// A new database needs a directory that is missing or empty, apart from `lost+found` and names
+    /// that start with a dot. `path` is resolved once, so a later `chdir` or a changed symbolic
+    /// link has no effect. The directory must not be renamed while the database is open.
+    ///
+    /// Handles do not survive `fork`: in the child, every call that can fail returns
+    /// [`Error::Forked`], the others return empty results, and dropping a handle changes no file.
     ///
     /// # Errors
     /// [`Error::InvalidOption`], [`Error::Locked`], [`Error::NotADatabase`] (other files are in the directory),
@@ -152,6 +168,7 @@ impl Db {
     /// # Errors
     /// [`Error::KeyspaceNotFound`].
     pub fn keyspace(&self, name: &str) -> Result<Keyspace> {
+        self.engine().check_process()?;
         let versions = self.engine().versions.lock();
         let state = versions
             .keyspace(name)
@@ -195,6 +212,9 @@ impl Db {
 
     /// Names of all keyspaces, oldest first.
     pub fn keyspace_names(&self) -> Vec<String> {
+        if self.engine().is_forked() {
+            return Vec::new();
+        }
         let versions = self.engine().versions.lock();
         let live = versions.keyspaces().iter().filter(|keyspace| !keyspace.is_dropped);
         live.map(|keyspace| keyspace.record.name.clone()).collect()
@@ -357,7 +377,7 @@ impl Db {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn checkpoint(&self, directory: impl AsRef<Path>) -> Result<u64> {
-        self.engine().checkpoint(directory.as_ref())
+        self.engine().checkpoint(&self.engine().absolute(directory.as_ref())?)
     }
 
     /// The commits after the sequence number `after`, in their order, each whole and once: to keep something else up to date. For a database that keeps them
@@ -395,6 +415,10 @@ impl Db {
     pub fn changes(&self, after: u64) -> Result<ChangeFeed> {
         let engine = self.engine();
         engine.health.check_open()?;
+        if engine.health.is_recovery_deferred() {
+            // The commits in the WAL reach the change log only with the recovery.
+            engine.check_writable()?;
+        }
         let log = engine.changes.as_ref().ok_or_else(|| {
             let detail =
                 "no changes are kept here: that takes an opening for writing, with some bytes for them";
@@ -415,6 +439,7 @@ impl Db {
 
     /// Merges every keyspace into its last level. Errors as [`Keyspace::compact_range`].
     pub fn compact(&self) -> Result<()> {
+        self.engine().check_process()?;
         let ids: Vec<KeyspaceId> = {
             let versions = self.engine().versions.lock();
             let live = versions.keyspaces().iter().filter(|keyspace| !keyspace.is_dropped);
@@ -443,6 +468,7 @@ impl Db {
     /// # Errors
     /// The first damage found, as [`Error::Corruption`].
     pub fn verify(&self) -> Result<()> {
+        self.engine().check_process()?;
         let view = self.engine().current.view_full();
         for shape in view.shapes.iter().flatten() {
             for table in shape.levels().iter().flat_map(|level| level.tables()) {
@@ -450,6 +476,28 @@ impl Db {
             }
         }
         Ok(())
+    }
+
+    /// Returns the largest value passed to [`Db::raise_high_water_mark`], or 0.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the directory cannot be listed, [`Error::Closed`].
+    pub fn high_water_mark(&self) -> Result<u64> {
+        self.engine().high_water_mark()
+    }
+
+    /// Durably raises the database's high-water mark to at least `value`, even on a full disk.
+    ///
+    /// The mark is for a number that must never repeat and is needed in order to start, such as an
+    /// incarnation number. It is stored as a file name, so it needs no data block. Checkpoints do
+    /// not include it. Each call lists and syncs the directory.
+    ///
+    /// # Errors
+    /// [`Error::NoSpace`] if not even a directory entry fits, [`Error::InvalidOption`] above
+    /// [`limits::NUMBER_MAX`](crate::limits::NUMBER_MAX), [`Error::Io`], [`Error::ReadOnly`],
+    /// [`Error::Poisoned`], [`Error::Closed`].
+    pub fn raise_high_water_mark(&self, value: u64) -> Result<()> {
+        self.engine().raise_high_water_mark(value)
     }
 
     /// What the database has done and holds.
@@ -532,7 +580,9 @@ impl Db {
 
     /// Starts the counters of [`Db::stats`] and the histograms over.
     pub fn reset_stats(&self) {
-        self.engine().reset_stats();
+        if !self.engine().is_forked() {
+            self.engine().reset_stats();
+        }
     }
 
     /// Does one unit of background work in manual mode; false if there was none.

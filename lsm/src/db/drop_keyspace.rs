@@ -18,6 +18,7 @@ impl Engine {
     /// See [`Db::drop_keyspace`](crate::Db::drop_keyspace).
     pub(crate) fn drop_keyspace(&self, name: &str) -> Result<()> {
         let _span = span!("drop keyspace", name = name);
+        self.check_process()?;
         {
             let mut commit = self.commit.lock();
             self.check_writable()?;

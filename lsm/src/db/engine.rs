@@ -9,6 +9,7 @@ use crate::base::options::{FilterPolicy, Options};
 use crate::base::sync::Mutex;
 
 use crate::db::change_log::ChangeLog;
+use crate::db::deferred::Log;
 use crate::db::environment::{Background, Environment};
 use crate::db::events::Events;
 use crate::db::expiry::Expiry;
@@ -19,7 +20,6 @@ use crate::db::schedule::Schedule;
 use crate::db::snapshot::Snapshots;
 use crate::db::stats::WriteCounters;
 use crate::file::name;
-use crate::file::wal::Wal;
 use crate::io::{Lock, OpenMode};
 use crate::job::counters::Counters;
 use crate::job::output::JobContext;
@@ -33,7 +33,7 @@ use crate::version::set::VersionSet;
 use crate::version::table::TableContext;
 use crate::version::view::Current;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ pub(crate) struct Engine {
     pub(crate) _job_charge: Charge,
     /// Number of this run's log.
     pub(crate) epoch: u64,
-    pub(crate) wal: Wal,
+    pub(crate) wal: Log,
     /// The commits of the last while, if they are kept.
     pub(crate) changes: Option<Arc<ChangeLog>>,
     pub(crate) commit: Mutex<Commit>,
@@ -203,10 +203,38 @@ impl Engine {
         if free < needed {
             return false;
         }
+        if self.health.is_recovery_deferred() {
+            if free < self.deferred_recovery_bytes() {
+                return false;
+            }
+            // The health records the error, and writers get it from there.
+            if self.complete_recovery().is_err() {
+                self.tell_trouble();
+                return false;
+            }
+        }
         self.make_ballast();
         self.health.clear_no_space();
         self.tell_space(free);
         true
+    }
+
+    /// Fails in a forked child. Must come before any lock, which a fork may have left held.
+    #[inline]
+    pub(crate) fn check_process(&self) -> Result<()> {
+        self.health.process.check()
+    }
+
+    /// Resolves a path given by the caller, so that a `chdir` during the call has no effect.
+    pub(crate) fn absolute(&self, path: &Path) -> Result<PathBuf> {
+        self.check_process()?;
+        let resolved = crate::io::absolute(&*self.environment.disk, path);
+        resolved.map_err(|error| Error::io("resolve", path, error))
+    }
+
+    /// True in a forked child of the process that opened the database.
+    pub(crate) fn is_forked(&self) -> bool {
+        !self.health.process.is_current()
     }
 
     /// The error that a caller gets when the database takes no writes.

@@ -6,12 +6,14 @@
 //! - *Poisoned*: the WAL or the manifest failed. Writes are refused until the database is reopened, because what the
 //!   device holds is no longer known. Reads go on.
 //! - *Read-only*: it was opened so and stays so until it is closed.
+//! - *Recovery deferred*: NoSpace, and the disk was already full at open (`db/deferred.rs`).
 //! - *Closed*: everything is refused.
 
 use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
+use crate::base::process::Process;
 use crate::base::sync::Mutex;
-use crate::base::sync::atomic::{AtomicU8, Ordering};
+use crate::base::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -25,6 +27,9 @@ const CLOSED: u8 = 3;
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     state: AtomicU8,
+    /// The process that opened the database.
+    pub(crate) process: Process,
+    is_recovery_deferred: AtomicBool,
     cause: Mutex<Option<Arc<Error>>>,
     full_path: Mutex<PathBuf>,
 }
@@ -35,13 +40,30 @@ impl Health {
         Health { state: AtomicU8::new(READ_ONLY), ..Health::default() }
     }
 
-    pub(crate) fn is_read_only(&self) -> bool {
-        self.state.load(Ordering::Acquire) == READ_ONLY
+    /// The health of a database that was opened on a disk too full to recover it.
+    pub(crate) fn recovery_deferred(full_path: &Path) -> Health {
+        let health = Health { is_recovery_deferred: AtomicBool::new(true), ..Health::default() };
+        health.set_no_space(full_path);
+        health
     }
 
-    /// `Ok` if writes are taken; one relaxed load.
+    pub(crate) fn is_recovery_deferred(&self) -> bool {
+        self.is_recovery_deferred.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn end_deferred_recovery(&self) {
+        self.is_recovery_deferred.store(false, Ordering::Release);
+    }
+
+    /// True while the database has no WAL or manifest open for writing.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.state.load(Ordering::Acquire) == READ_ONLY || self.is_recovery_deferred()
+    }
+
+    /// `Ok` if writes are accepted. Takes no lock in that case.
     #[inline]
     pub(crate) fn check(&self) -> Result<()> {
+        self.process.check()?;
         match self.state.load(Ordering::Relaxed) {
             HEALTHY => Ok(()),
             state => Err(self.refusal(state)),
@@ -105,6 +127,7 @@ impl Health {
     /// `Ok` if reads are answered.
     #[inline]
     pub(crate) fn check_open(&self) -> Result<()> {
+        self.process.check()?;
         if self.is_closed() { Err(Error::Closed) } else { Ok(()) }
     }
 

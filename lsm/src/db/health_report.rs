@@ -25,7 +25,7 @@ pub enum HealthState {
     },
     /// The log or the manifest failed. Reads go on; reopen the database to write again.
     Poisoned {
-        /// The [`Error::Poisoned`] that every write gets.
+        /// The [`Error::Poisoned`] that every write gets, or [`Error::Forked`] in a forked child.
         error: Error,
     },
     /// It was closed.
@@ -91,6 +91,15 @@ impl HealthReport {
 impl Engine {
     /// See [`Db::health`](crate::Db::health).
     pub(crate) fn health_report(&self) -> HealthReport {
+        if let Err(error) = self.check_process() {
+            let state = HealthState::Poisoned { error };
+            return HealthReport {
+                state,
+                debt_bytes: 0,
+                pace_nanos_per_byte: 0.0,
+                memtables_free: 0,
+            };
+        }
         let debt_bytes = {
             let versions = self.versions.lock();
             let keyspaces = versions.keyspaces().iter();

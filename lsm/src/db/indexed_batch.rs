@@ -130,6 +130,7 @@ impl IndexedBatch {
     }
 
     fn check_owner(&self, keyspace: &Keyspace) -> Result<()> {
+        self.handle.engine.check_process()?;
         let same = Arc::ptr_eq(&keyspace.handle.engine, &self.handle.engine);
         if same { Ok::<(), Error>(()) } else { Err(another_database("batch")) }
     }

@@ -39,7 +39,7 @@ impl WriteOptions {
 pub struct ReadOptions {
     /// Read as of this snapshot; `None` reads the newest state.
     pub snapshot: Option<Snapshot>,
-    /// Cursors: smallest key shown.
+    /// Cursors: smallest key shown. `range`, `prefix` and `export` narrow both bounds further.
     pub lower_bound: Option<Vec<u8>>,
     /// Cursors: first key no longer shown.
     pub upper_bound: Option<Vec<u8>>,
@@ -58,6 +58,16 @@ impl Default for ReadOptions {
             fill_cache: true,
             read_ahead: true,
         }
+    }
+}
+
+impl ReadOptions {
+    /// Narrows the bounds to their intersection with `lower..upper`.
+    pub(crate) fn within(mut self, (lower, upper): (Option<Vec<u8>>, Option<Vec<u8>>)) -> Self {
+        // `None` sorts first, which is right for a lower bound only.
+        self.lower_bound = self.lower_bound.max(lower);
+        self.upper_bound = self.upper_bound.into_iter().chain(upper).min();
+        self
     }
 }
 
@@ -381,7 +391,7 @@ impl Keyspace {
         self.handle.engine.cursor(self.id, options)
     }
 
-    /// The entries of a key range, from both ends.
+    /// The entries that are both in `range` and within the bounds of `options`, from both ends.
     ///
     /// # Errors
     /// As [`Keyspace::cursor`]; the iterator yields the errors of reading.
@@ -399,14 +409,11 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn range(&self, range: impl KeyRange, options: &ReadOptions) -> Result<Range> {
-        let (lower, upper) = bounds_of(&range);
-        let mut options = options.clone();
-        options.lower_bound = lower.or(options.lower_bound);
-        options.upper_bound = upper.or(options.upper_bound);
-        Range::new(self, options)
+        Range::new(self, options.clone().within(bounds_of(&range)))
     }
 
-    /// The entries whose keys begin with `prefix`. Errors as [`Keyspace::range`].
+    /// The entries within the bounds of `options` whose keys begin with `prefix`.
+    /// Errors as [`Keyspace::range`].
     ///
     /// In a keyspace with [`KeyspaceOptions::prefix_bytes`](crate::KeyspaceOptions::prefix_bytes) tables that hold no such key are passed over, if `prefix`
     /// has at least so many bytes.
@@ -425,10 +432,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn prefix(&self, prefix: &[u8], options: &ReadOptions) -> Result<Range> {
-        let mut options = options.clone();
-        options.lower_bound = Some(prefix.to_vec());
-        options.upper_bound = prefix_end(prefix);
-        Range::new(self, options)
+        Range::new(self, options.clone().within((Some(prefix.to_vec()), prefix_end(prefix))))
     }
 
     /// Adds `operand` to the value of `key`, with the default durability. See [`Keyspace::merge_with`].
@@ -597,11 +601,9 @@ impl Keyspace {
         directory: impl AsRef<Path>,
         options: &ReadOptions,
     ) -> Result<Vec<SortedFile>> {
-        let (lower, upper) = bounds_of(&range);
-        let mut options = options.clone();
-        options.lower_bound = lower.or(options.lower_bound);
-        options.upper_bound = upper.or(options.upper_bound);
-        self.handle.engine.export(self, directory.as_ref(), &options)
+        let engine = &self.handle.engine;
+        let directory = engine.absolute(directory.as_ref())?;
+        engine.export(self, &directory, &options.clone().within(bounds_of(&range)))
     }
 
     /// Takes sorted files in as tables, all at once or not at all, as if all their entries had been written in one batch now. Their entries win over
@@ -623,8 +625,9 @@ impl Keyspace {
     /// compaction is needed where nothing in the keyspace lies between the keys of a file. Reads go on; writes wait for some milliseconds at the end, or for
     /// a flush if they go to the same keys.
     pub fn ingest(&self, files: &[impl AsRef<Path>], options: &IngestOptions) -> Result<u64> {
-        let files: Vec<_> = files.iter().map(|file| file.as_ref().to_owned()).collect();
-        self.handle.engine.ingest(self.id, &files, options)
+        let engine = &self.handle.engine;
+        let files = files.iter().map(|file| engine.absolute(file.as_ref()));
+        engine.ingest(self.id, &files.collect::<Result<Vec<_>>>()?, options)
     }
 
     /// Writes what is in memory to tables. All keyspaces are flushed together.

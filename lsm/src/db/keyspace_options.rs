@@ -21,6 +21,7 @@ use crate::version::view::View;
 impl Engine {
     /// See [`Keyspace::options`](crate::Keyspace::options).
     pub(crate) fn keyspace_options(&self, id: KeyspaceId) -> Result<KeyspaceOptions> {
+        self.check_process()?;
         let found = self.versions.lock().live(id).map(|keyspace| keyspace.record.options.clone());
         found.ok_or_else(|| self.dropped(id))
     }
@@ -31,6 +32,7 @@ impl Engine {
         id: KeyspaceId,
         options: KeyspaceOptions,
     ) -> Result<()> {
+        self.check_process()?;
         options.validate()?;
         // Promise 2: what was found due by the old time to live expires before, or not at all.
         let _paused = self.pause_expiry();

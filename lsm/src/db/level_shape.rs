@@ -40,7 +40,7 @@ impl ShapeLevel {
 
 /// The levels of a keyspace at one moment. Made by [`Keyspace::shape`](crate::Keyspace::shape); its `Display` is a small table with
 /// a bar for the bytes of each level.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct LevelShape {
     /// Name of the keyspace.
@@ -64,6 +64,9 @@ impl LevelShape {
 impl Engine {
     /// See [`Keyspace::shape`](crate::Keyspace::shape).
     pub(crate) fn level_shape(&self, id: KeyspaceId) -> LevelShape {
+        if self.is_forked() {
+            return LevelShape::default();
+        }
         let (record, shape) = {
             let versions = self.versions.lock();
             let keyspace = &versions.keyspaces()[id.0 as usize];

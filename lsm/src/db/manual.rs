@@ -18,6 +18,7 @@ use crate::version::view::View;
 impl Engine {
     /// One unit of background work in manual mode: a flush, else draining, else a compaction.
     pub(crate) fn step(&self) -> Result<bool> {
+        self.check_process()?;
         if self.health.is_full() {
             self.try_resume();
         }
@@ -33,6 +34,7 @@ impl Engine {
 
     /// Freezes what is in memory and waits until it is in tables.
     pub(crate) fn flush_all(&self) -> Result<()> {
+        self.check_process()?;
         let target = {
             let mut commit = self.commit.lock();
             loop {
@@ -81,6 +83,7 @@ impl Engine {
 
     /// Waits until no compaction is due or running, those included that are only made where nobody writes.
     pub(crate) fn wait_for_compactions(&self) -> Result<()> {
+        self.check_process()?;
         if self.health.is_read_only() {
             return Ok(());
         }
@@ -188,17 +191,19 @@ impl Engine {
     /// Ends background work and writes out what the WAL ring holds. The first caller does it, others wait for it and get the same
     /// answer: whoever was told that the database is closed may open it again.
     pub(crate) fn close(&self) -> Result<()> {
+        self.check_process()?;
         let mut lock = self.lock.lock();
         if let Some(result) = self.close_result.get() {
             return result.clone();
         }
         let _span = span!("close", directory = %self.directory.display());
-        let is_read_only = self.health.is_read_only();
-        {
-            // No commit is under way when the state changes.
+        let is_read_only = {
+            // No commit or deferred recovery is under way when the state changes.
             let _commit = self.commit.lock();
+            let is_read_only = self.health.is_read_only();
             self.health.close();
-        }
+            is_read_only
+        };
         self.jobs.closing.store(true, Ordering::Relaxed);
         self.schedule.close();
         self.changes.iter().for_each(|changes| changes.close());

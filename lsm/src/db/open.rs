@@ -10,7 +10,9 @@
 //!    database as it was, and opening it again gives the same contents.
 //! 2. Nothing of the old log is needed afterwards: bytes of an earlier epoch can never be taken for new ones.
 //! 3. Opening read-only changes no byte and makes no file: what the log holds stays in memtables, which nobody flushes.
-//! 4. A full disk is met with the reserve file first. If that does not do, the answer is `NoSpace`, and nothing that was made is left.
+//! 4. A full disk is met with the reserve file first.
+//!    If that is not enough, nothing that was made is left, and recovery is deferred until there is
+//!    space (`db/deferred.rs`). Only a new database fails with `NoSpace`.
 
 use crate::base::clock::Clock;
 use crate::base::compaction_filter::CompactionFilters;
@@ -23,7 +25,8 @@ use crate::base::planted::{Bug, planted};
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::db::background::{core_count, job_count};
-use crate::db::change_log::{Buffer, ChangeLog, look_at_files};
+use crate::db::change_log::{Buffer, ChangeLog, Kept, look_at_files};
+use crate::db::deferred::{self, Log};
 use crate::db::engine::{Commit, Engine};
 use crate::db::environment::{Background, Environment};
 use crate::db::events::Events;
@@ -37,11 +40,13 @@ use crate::db::spans::span;
 use crate::db::stats::WriteCounters;
 use crate::db::strays::{
     change_files, check_tables, highest_number, remove_changes_after, remove_strays,
+    remove_unfinished_tables,
 };
 use crate::file::name::{self, FileKind};
 use crate::file::wal::{self, LogStart, Recovered, Wal, WalOptions};
 use crate::format::edit::{KeyspaceRecord, LogMark};
 use crate::format::log::LSN_MAX;
+use crate::io::file_cache::CachingDisk;
 use crate::io::sim::SimDisk;
 use crate::io::{Disk, Lock};
 use crate::job::counters::Counters;
@@ -57,6 +62,7 @@ use crate::mem::generation::Generation;
 use crate::version::set::VersionSet;
 use crate::version::table::TableContext;
 use crate::version::view::{Current, View};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -90,6 +96,7 @@ pub(crate) fn open(
     let is_manual = environment.background == Background::Manual;
     let events = Events::new(environment.listener.take(), is_manual);
     let disk = Arc::clone(&environment.disk);
+    let directory = &disk.resolve(directory).map_err(|e| Error::io("resolve", directory, e))?;
     if !is_there(&disk, directory, &options, purpose)? {
         operators.find(options.default_keyspace.merge_operator.as_deref())?;
         disk.create_directory(directory).map_err(|e| Error::io("create", directory, e))?;
@@ -101,8 +108,11 @@ pub(crate) fn open(
     // Whoever had the lock may have removed the database, or made it.
     is_there(&disk, directory, &options, purpose)?;
     let budget = MemoryBudget::new(options.memory_limit);
+    let is_table = |path: &Path| path.extension().is_some_and(|extension| extension == "sst");
+    let caching_disk: Arc<dyn Disk> =
+        Arc::new(CachingDisk::new(Arc::clone(&disk), options.max_open_files, is_table));
     let tables = Arc::new(TableContext {
-        disk: Arc::clone(&disk),
+        disk: Arc::clone(&caching_disk),
         directory: directory.to_owned(),
         direct: options.direct_io,
         cache: BlockCache::new(Arc::clone(&budget)),
@@ -128,7 +138,7 @@ pub(crate) fn open(
         ArenaPool::new(options.write_buffer_bytes() as usize, MEMTABLE_COUNT_MAX as usize - 1);
     let highest = highest_number(&disk, directory)?;
     let jobs = JobContext {
-        disk: Arc::clone(&disk),
+        disk: caching_disk,
         directory: directory.to_owned(),
         direct: options.direct_io,
         cache: Arc::clone(&tables.cache),
@@ -138,37 +148,21 @@ pub(crate) fn open(
         closing: AtomicBool::new(false),
     };
     let write_buffer = options.write_buffer_bytes() as usize;
-    let Started { wal, ring_bytes, epoch, sequence, records, frozen } = if purpose == Purpose::Read
-    {
-        read_log(&jobs, &arenas, &options, &versions, &environment.clock)?
-    } else {
-        // Begun by a flush that did not come to its end, before this opening writes its own.
-        let counted = versions.changes();
-        remove_changes_after(&disk, directory, counted)?;
-        let bring_up = |versions: &mut VersionSet| {
-            put_log_into_tables(&jobs, &arenas, &options, versions, is_new)
-                .inspect_err(|error| remove_attempt(error, &disk, directory, highest, counted))
-        };
-        let InForce { manifest, start, sequence, slots, records } = match bring_up(&mut versions) {
-            Err(error @ Error::NoSpace { .. }) => {
-                // The reserve is there for this.
-                disk.remove(&directory.join(name::BALLAST)).map_err(|_there_is_none| error)?;
-                bring_up(&mut versions)?
-            }
-            other => other?,
-        };
-        let clock = Arc::clone(&environment.clock);
-        let wal_options = WalOptions::for_write_buffer(options.write_buffer_bytes(), clock);
-        let ring_bytes = wal_options.ring_bytes;
-        // First, so that an opening that fails after this leaves no more files than it found.
-        remove_strays(&disk, directory, &versions, manifest)?;
-        if options.change_log_bytes == 0 {
-            // The commits of this run will be missing behind them.
-            remove_changes_after(&disk, directory, 0)?;
+    let clock = &environment.clock;
+    let (started, health) = match purpose {
+        Purpose::Read => {
+            (read_log(&jobs, &arenas, &options, &versions, clock)?, Health::read_only())
         }
-        let wal = Wal::create(&disk, directory, wal_options, start, &slots)?;
-        Started { wal, ring_bytes, epoch: start.epoch, sequence, records, frozen: Vec::new() }
+        Purpose::Write => match recover(&jobs, &arenas, &options, &mut versions, is_new, clock) {
+            // A manifest that is open for writing means that the old log is no longer valid.
+            Err(Error::NoSpace { path }) if !is_new && versions.manifest_number().is_none() => {
+                let started = deferred::start(&jobs, &arenas, &options, &versions, clock, &path)?;
+                (started, Health::recovery_deferred(&path))
+            }
+            started => (started?, Health::default()),
+        },
     };
+    let Started { wal, ring_bytes, epoch, sequence, records, frozen } = started;
 
     // What the log has added.
     versions.tidy_ranges(&[]);
@@ -181,20 +175,20 @@ pub(crate) fn open(
     let prefixes = vec![Vec::new(); versions.keyspaces().len()];
     let active = Arc::new(Generation::new(
         frozen.len() as u64 + 1,
-        arenas.take(match purpose {
-            Purpose::Write => write_buffer,
-            Purpose::Read => WRITE_BUFFER_BYTES_MIN as usize,
+        arenas.take(match health.is_read_only() {
+            false => write_buffer,
+            true => WRITE_BUFFER_BYTES_MIN as usize,
         })?,
         &prefixes,
     ));
     let changes = match options.change_log_bytes {
         bytes_max if bytes_max > 0 && purpose == Purpose::Write => {
-            let firsts = change_files(&disk, directory)?;
-            let files = look_at_files(&disk, directory, &firsts, versions.changes())?;
-            let damaged = files.damaged.iter().map(|first| name::changes(directory, *first));
-            remove_all(&*disk, &damaged.collect::<Vec<_>>());
+            let files = match health.is_recovery_deferred() {
+                true => BTreeMap::new(),
+                false => intact_change_files(&disk, directory, &versions)?,
+            };
             let (disk, active) = (Arc::clone(&disk), active.number());
-            Some(Arc::new(ChangeLog::new(disk, directory, bytes_max, files.kept, active)))
+            Some(Arc::new(ChangeLog::new(disk, directory, bytes_max, files, active)))
         }
         _ => None,
     };
@@ -217,7 +211,7 @@ pub(crate) fn open(
         budget,
         arenas,
         epoch,
-        wal,
+        wal: Log::new(wal),
         changes,
         commit: Mutex::new(Commit { sequence, active, active_since: sequence, dropped }),
         current: Current::new(view, sequence),
@@ -228,10 +222,7 @@ pub(crate) fn open(
         pacer: Pacer::default(),
         counters: Counters::default(),
         writes: WriteCounters::default(),
-        health: match purpose {
-            Purpose::Write => Health::default(),
-            Purpose::Read => Health::read_only(),
-        },
+        health,
         events,
         histograms,
         pool: Pool::default(),
@@ -240,7 +231,9 @@ pub(crate) fn open(
         close_result: OnceLock::new(),
     });
     engine.tell_opened(is_new, records, began);
-    if purpose == Purpose::Write {
+    if engine.health.is_recovery_deferred() {
+        engine.tell_trouble();
+    } else if purpose == Purpose::Write {
         engine.make_ballast();
         engine.update_pace(&engine.versions.lock());
     }
@@ -259,19 +252,75 @@ pub(crate) fn open(
 }
 
 /// What a running engine begins with.
-struct Started {
-    wal: Wal,
-    ring_bytes: u64,
-    epoch: u64,
-    sequence: SequenceNumber,
+pub(super) struct Started {
+    pub(super) wal: Wal,
+    pub(super) ring_bytes: u64,
+    pub(super) epoch: u64,
+    pub(super) sequence: SequenceNumber,
     /// Commits that the log held.
     records: u64,
     /// What the log held, where it was not written to tables; newest first.
     frozen: Vec<Arc<Generation>>,
 }
 
+/// Writes the old log to tables, switches to a new manifest and starts a new log.
+pub(super) fn recover(
+    jobs: &JobContext,
+    arenas: &Arc<ArenaPool>,
+    options: &Options,
+    versions: &mut VersionSet,
+    is_new: bool,
+    clock: &Arc<dyn Clock>,
+) -> Result<Started> {
+    let (disk, directory) = (&jobs.disk, &jobs.directory);
+    // Every file from before this attempt has a number up to here.
+    let highest = jobs.next_file.load(Ordering::Relaxed) - 1;
+    // Begun by a flush that did not come to its end, before this opening writes its own.
+    let counted = versions.changes();
+    remove_changes_after(disk, directory, counted)?;
+    let bring_up = |versions: &mut VersionSet| {
+        put_log_into_tables(jobs, arenas, options, versions, is_new)
+            .inspect_err(|error| remove_attempt(error, disk, directory, highest, counted))
+    };
+    let InForce { manifest, start, sequence, slots, records } = match bring_up(versions) {
+        Err(error @ Error::NoSpace { .. }) => {
+            // The reserve is there for this.
+            let had_ballast = disk.remove(&directory.join(name::BALLAST)).is_ok();
+            let had_orphans = !is_new && remove_unfinished_tables(disk, directory)?;
+            if !had_ballast && !had_orphans {
+                return Err(error);
+            }
+            bring_up(versions)?
+        }
+        other => other?,
+    };
+    let wal_options = WalOptions::for_write_buffer(options.write_buffer_bytes(), Arc::clone(clock));
+    let ring_bytes = wal_options.ring_bytes;
+    // First, so that an opening that fails after this leaves no more files than it found.
+    remove_strays(disk, directory, versions, manifest)?;
+    if options.change_log_bytes == 0 {
+        // The commits of this run will be missing behind them.
+        remove_changes_after(disk, directory, 0)?;
+    }
+    let wal = Wal::create(disk, directory, wal_options, start, &slots)?;
+    Ok(Started { wal, ring_bytes, epoch: start.epoch, sequence, records, frozen: Vec::new() })
+}
+
+/// Returns the change files that the manifest counts, after removing the corrupt ones.
+pub(super) fn intact_change_files(
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+    versions: &VersionSet,
+) -> Result<BTreeMap<SequenceNumber, Kept>> {
+    let firsts = change_files(disk, directory)?;
+    let files = look_at_files(disk, directory, &firsts, versions.changes())?;
+    let damaged = files.damaged.iter().map(|first| name::changes(directory, *first));
+    remove_all(&**disk, &damaged.collect::<Vec<_>>());
+    Ok(files.kept)
+}
+
 /// Reads the log into memtables that stay, and changes nothing. The engine's own log, which nobody will write to, is in memory.
-fn read_log(
+pub(super) fn read_log(
     jobs: &JobContext,
     arenas: &Arc<ArenaPool>,
     options: &Options,
@@ -436,7 +485,7 @@ fn look(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Found> {
     if names.iter().any(|name| name == name::CURRENT) {
         return Ok(Found::Database);
     }
-    for name in &names {
+    for name in names.iter().filter(|name| !name::is_ignored(name)) {
         match name::parse(name) {
             // Making a database writes these before CURRENT, and nothing else.
             Some(FileKind::Lock | FileKind::Manifest(_) | FileKind::Temporary) => {}
@@ -482,6 +531,7 @@ fn lock_shared(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<Box<dyn 
 pub(crate) fn destroy(directory: &Path) -> Result<()> {
     let environment = Environment::system(IoChoice::Posix)?;
     let disk = environment.disk;
+    let directory = &disk.resolve(directory).map_err(|e| Error::io("resolve", directory, e))?;
     let must_be_there = || match look(&disk, directory)? {
         Found::Database => Ok(()),
         Found::Nothing => {
@@ -494,7 +544,8 @@ pub(crate) fn destroy(directory: &Path) -> Result<()> {
     must_be_there()?;
     let lock = lock(&disk, directory)?;
     must_be_there()?;
-    let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
+    let mut names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
+    names.retain(|name| !name::is_ignored(name));
     if let Some(foreign) = names.iter().find(|name| name::parse(name).is_none()) {
         let detail = format!("it also holds {foreign:?}, which is not ours; nothing was removed");
         return Err(Error::NotADatabase { path: directory.to_owned(), detail });

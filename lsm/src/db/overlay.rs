@@ -172,13 +172,11 @@ impl Overlay {
         &self,
         keyspace: &Keyspace,
         range: &impl KeyRange,
-        mut options: ReadOptions,
+        options: ReadOptions,
     ) -> Result<OverlayRange<'_>> {
-        let (lower, upper) = bounds_of(range);
-        let stored = {
-            (options.lower_bound, options.upper_bound) = (lower.clone(), upper.clone());
-            Ends::of(Range::new(keyspace, options)?)
-        };
+        let options = options.within(bounds_of(range));
+        let (lower, upper) = (options.lower_bound.clone(), options.upper_bound.clone());
+        let stored = Ends::of(Range::new(keyspace, options)?);
         // A map does not take a range whose end is before its start.
         let is_empty = lower.as_ref().zip(upper.as_ref()).is_some_and(|(low, high)| low >= high);
         let writes = self.keyspaces.get(&keyspace.id()).filter(|_| !is_empty);

@@ -2,6 +2,7 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{SEQUENCE_MAX, SequenceNumber};
+use crate::base::process::Process;
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::version::view::Current;
 use std::collections::BTreeMap;
@@ -14,11 +15,17 @@ pub(crate) struct Snapshots {
     live: Mutex<BTreeMap<SequenceNumber, usize>>,
     /// Held by whoever takes one, and by whoever makes that nobody can. Comes before every other lock but that of the commits.
     gate: Mutex<()>,
+    /// A forked child leaves the locks alone. Its snapshots cannot be read from.
+    process: Process,
 }
 
 impl Snapshots {
     /// Takes a snapshot at the newest visible sequence number.
     pub(crate) fn take(self: &Arc<Self>, current: &Current) -> Snapshot {
+        if !self.process.is_current() {
+            let held = Held { sequence: current.visible(), snapshots: Arc::clone(self) };
+            return Snapshot { held: Arc::new(held) };
+        }
         let _gate = self.gate.lock();
         let mut live = self.live.lock();
         // Read inside the lock: a job that lists snapshots before this line works on entries that are visible already.
@@ -65,6 +72,9 @@ struct Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
+        if !self.snapshots.process.is_current() {
+            return;
+        }
         let mut live = self.snapshots.live.lock();
         if let Some(count) = live.get_mut(&self.sequence) {
             *count -= 1;

@@ -13,10 +13,11 @@ use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, Kind, Tag};
 use crate::base::limits::{KEY_BYTES_MAX, LEVEL_COUNT, NUMBER_MAX, VALUE_BYTES_MAX};
 use crate::base::options::{IoChoice, KeyspaceOptions};
+use crate::base::process::ProcessLocal;
 use crate::db::environment::Environment;
 use crate::file::table_writer::{TableSpec, TableWriter};
 use crate::format::footer::TABLE_BYTES_MAX;
-use crate::io::Disk;
+use crate::io::{Disk, absolute};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,7 +29,7 @@ const FILE_BYTES_SOFT: u64 = TABLE_BYTES_MAX / 2;
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct SortedFile {
-    /// Where it is.
+    /// Its absolute path.
     pub path: PathBuf,
     /// Its first key.
     pub smallest: Vec<u8>,
@@ -59,10 +60,10 @@ pub struct SortedFile {
 /// ```
 #[derive(Debug)]
 pub struct SortedFileWriter {
-    disk: Arc<dyn Disk>,
+    disk: ProcessLocal<Arc<dyn Disk>>,
     path: PathBuf,
     /// None once it is finished.
-    writer: Option<TableWriter>,
+    writer: ProcessLocal<Option<TableWriter>>,
     last_key: Vec<u8>,
 }
 
@@ -88,6 +89,7 @@ impl SortedFileWriter {
         options: &KeyspaceOptions,
     ) -> Result<SortedFileWriter> {
         options.validate()?;
+        let path = &absolute(&**disk, path).map_err(|error| Error::io("resolve", path, error))?;
         let level = LEVEL_COUNT - 1;
         let spec = TableSpec {
             table_id: key_hash(path.as_os_str().as_bytes()) & NUMBER_MAX,
@@ -100,8 +102,8 @@ impl SortedFileWriter {
             direct: true,
             applied: 0,
         };
-        let writer = Some(TableWriter::create(disk, path, spec)?);
-        let (disk, path) = (Arc::clone(disk), path.to_owned());
+        let writer = ProcessLocal::new(Some(TableWriter::create(disk, path, spec)?));
+        let (disk, path) = (ProcessLocal::new(Arc::clone(disk)), path.to_owned());
         Ok(SortedFileWriter { disk, path, writer, last_key: Vec::new() })
     }
 
@@ -121,6 +123,7 @@ impl SortedFileWriter {
     }
 
     fn add(&mut self, key: &[u8], kind: Kind, value: &[u8]) -> Result<()> {
+        self.writer.process().check()?;
         if key.is_empty() || key.len() > KEY_BYTES_MAX {
             return Err(Error::KeyTooLarge { length: key.len(), max: KEY_BYTES_MAX });
         }
@@ -156,6 +159,7 @@ impl SortedFileWriter {
     /// # Errors
     /// [`Error::InvalidOption`] without an entry; [`Error::Io`], [`Error::NoSpace`]. The file is removed then.
     pub fn finish(mut self) -> Result<SortedFile> {
+        self.writer.process().check()?;
         let writer = self.writer.take().ok_or(Error::Closed)?;
         let finished = writer.finish().and_then(|info| {
             let directory = self.path.parent().unwrap_or(Path::new("."));
@@ -183,7 +187,7 @@ impl SortedFileWriter {
 
 impl Drop for SortedFileWriter {
     fn drop(&mut self) {
-        if self.writer.take().is_some() {
+        if self.writer.process().is_current() && self.writer.take().is_some() {
             let _nobody_to_tell = self.disk.remove(&self.path);
         }
     }

@@ -111,7 +111,7 @@ pub struct KeyspaceStats {
 
 /// A moment of a database; see [`Db::stats`](crate::Db::stats). Counters run from open or the last
 /// [`Db::reset_stats`](crate::Db::reset_stats).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Stats {
     /// The body of the I/O door in use, and why: "uring", or "posix: ..." with the reason.
@@ -178,6 +178,9 @@ pub struct Stats {
 
 impl Engine {
     pub(crate) fn stats(&self) -> Stats {
+        if self.is_forked() {
+            return Stats::default();
+        }
         let versions = self.versions.lock();
         let keyspaces: Vec<_> = versions
             .keyspaces()
@@ -274,6 +277,9 @@ impl Engine {
 
     /// The name of a keyspace.
     pub(crate) fn keyspace_name(&self, id: KeyspaceId) -> String {
+        if self.is_forked() {
+            return String::new();
+        }
         let versions = self.versions.lock();
         versions.keyspaces().get(id.0 as usize).map_or_else(String::new, |k| k.record.name.clone())
     }

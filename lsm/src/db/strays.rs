@@ -3,6 +3,7 @@
 use crate::base::error::{Error, Result};
 use crate::base::key::{FileNumber, SequenceNumber};
 use crate::base::limits::{NUMBER_MAX, NUMBER_SHARE_MAX};
+use crate::file::manifest;
 use crate::file::name::{self, FileKind};
 use crate::io::Disk;
 use crate::job::output::remove_all;
@@ -106,4 +107,20 @@ pub(super) fn remove_strays(
     let paths: Vec<PathBuf> = names.iter().filter(stray).map(|name| directory.join(name)).collect();
     remove_all(&**disk, &paths);
     Ok(())
+}
+
+/// Removes the outputs of flushes and compactions that a crash interrupted. Returns true if there
+/// were any.
+///
+/// This is safe before a new manifest is durable, because no edit has ever named these tables. The
+/// inputs of a finished compaction stay: the edit that replaces them may not be durable yet.
+pub(super) fn remove_unfinished_tables(disk: &Arc<dyn Disk>, directory: &Path) -> Result<bool> {
+    let Some(contents) = manifest::read(disk, directory)? else { return Ok(false) };
+    let added = contents.edits.iter().flat_map(|edit| &edit.added);
+    let named: HashSet<u64> = added.map(|(_, _, info)| info.table_id).collect();
+    let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
+    let is_unfinished = |name: &&String| matches!(name::parse(name), Some(FileKind::Table(number)) if !named.contains(&number.0));
+    let paths: Vec<_> = names.iter().filter(is_unfinished).map(|it| directory.join(it)).collect();
+    remove_all(&**disk, &paths);
+    Ok(!paths.is_empty())
 }

@@ -259,6 +259,7 @@ impl Transaction {
     }
 
     fn check_owner(&self, keyspace: &Keyspace) -> Result<()> {
+        self.handle.engine.check_process()?;
         let same = Arc::ptr_eq(&keyspace.handle.engine, &self.handle.engine);
         if same { Ok(()) } else { Err(another_database("transaction")) }
     }

@@ -9,6 +9,7 @@
 //! 000120.chg        change file that begins with sequence number 120
 //! RING              the newest WAL bytes, mapped shared
 //! BALLAST           reserve that is given up when the disk is full
+//! MARK-000123       empty; its name is the high-water mark (only if one was ever raised)
 //! LOG               notes of a program that runs the database (db_bench); the engine lets it be
 //! *.tmp             half-made; removed at open
 //! ```
@@ -48,6 +49,8 @@ pub enum FileKind {
     Wal(u64),
     /// `n.chg`, which begins with sequence number n.
     Changes(SequenceNumber),
+    /// `MARK-n`, where n is the high-water mark.
+    Mark(u64),
     /// `LOG`.
     Notes,
     /// Something half-made.
@@ -79,6 +82,17 @@ pub fn changes(directory: &Path, first: SequenceNumber) -> PathBuf {
     directory.join(format!("{first:06}.chg"))
 }
 
+/// Path of the file that records a high-water mark.
+pub fn mark(directory: &Path, value: u64) -> PathBuf {
+    directory.join(format!("MARK-{value:06}"))
+}
+
+/// True for entries that file systems and tools put into a directory that is otherwise empty:
+/// `lost+found`, and names that start with a dot. The database never touches them.
+pub fn is_ignored(name: &str) -> bool {
+    name == "lost+found" || name.starts_with('.')
+}
+
 /// What `name` is; `None` for a file that is not ours.
 pub fn parse(name: &str) -> Option<FileKind> {
     match name {
@@ -95,6 +109,9 @@ pub fn parse(name: &str) -> Option<FileKind> {
     };
     if let Some(rest) = name.strip_prefix("MANIFEST-") {
         return number(rest).map(|n| FileKind::Manifest(FileNumber(n)));
+    }
+    if let Some(rest) = name.strip_prefix("MARK-") {
+        return number(rest).map(FileKind::Mark);
     }
     if let Some(rest) = name.strip_suffix(".sst") {
         return number(rest).map(|n| FileKind::Table(FileNumber(n)));

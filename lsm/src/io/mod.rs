@@ -18,6 +18,7 @@
 pub mod buffer;
 pub(crate) mod doorbell;
 pub mod fault;
+pub(crate) mod file_cache;
 pub mod posix;
 pub mod sim;
 pub mod uring;
@@ -70,6 +71,12 @@ impl OpenMode {
 pub trait Disk: Send + Sync + Debug {
     /// Name of the body, for stats and the log: "uring", "posix", "sim", "fault".
     fn name(&self) -> &'static str;
+    /// Returns a path to the same place that depends neither on the working directory nor on
+    /// symbolic links. The place need not exist. The default, for disks that have neither, returns
+    /// `path`; a disk that wraps another one must forward the call.
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        Ok(path.to_owned())
+    }
     /// Makes a directory and its parents, durably; fine if it is there.
     fn create_directory(&self, path: &Path) -> io::Result<()>;
     /// Names (not paths) in a directory, sorted.
@@ -149,6 +156,11 @@ pub trait File: Any + Send + Sync + Debug {
     }
     /// The descriptor, for a ring; `None` for a file that a ring must not touch.
     fn descriptor(&self) -> Option<std::os::fd::RawFd>;
+    /// For a file that a cache may close at any time: the open file behind it, which stays open
+    /// while it is held. `None` for other files, and if it cannot be kept open.
+    fn pinned(&self) -> Option<Arc<dyn File>> {
+        None
+    }
 }
 
 /// A held lock file.
@@ -184,6 +196,25 @@ pub struct Request {
     pub offset: u64,
     /// The bytes; its length is the length of the request.
     pub buffer: AlignedBuffer,
+}
+
+impl Request {
+    /// Makes sure that the descriptor of the file, if it has one, is valid until the request ends.
+    /// If a cached file cannot be reopened, the transfer tries again and reports the error.
+    pub(crate) fn pin_file(&mut self) {
+        if let Some(file) = self.file.pinned() {
+            self.file = file;
+        }
+    }
+}
+
+/// The soft limit on open descriptors of this process.
+pub(crate) fn descriptor_limit() -> usize {
+    // The usual default stays if the call fails.
+    let mut limit = libc::rlimit { rlim_cur: 1024, rlim_max: 1024 };
+    // SAFETY: the pointer is valid for one `rlimit`.
+    unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) };
+    usize::try_from(limit.rlim_cur).unwrap_or(usize::MAX)
 }
 
 /// A carried-out request.
@@ -351,6 +382,11 @@ pub fn read_whole(disk: &dyn Disk, path: &Path, limit: u64) -> io::Result<Vec<u8
     let count = read_full(&*file, 0, &mut bytes)?;
     bytes.truncate(count);
     Ok(bytes)
+}
+
+/// Resolves `path` if it is relative, so that a later `chdir` has no effect on it.
+pub(crate) fn absolute(disk: &dyn Disk, path: &Path) -> io::Result<PathBuf> {
+    if path.is_absolute() { Ok(path.to_owned()) } else { disk.resolve(path) }
 }
 
 /// The parent directory of `path`, for `sync_directory`.

@@ -56,8 +56,11 @@ pub(super) fn lives_with(
         (_, Some(FileKind::Ballast)) => Some("ballast"),
         // A full disk is looked at again.
         (Call::FreeBytes, _) => Some("free_bytes"),
-        // Every commit is written through to its segment instead.
-        (Call::Map, Some(FileKind::Ring)) => Some("ring"),
+        // Every commit is written to the ring file, or else to its segment, instead.
+        (
+            Call::Map | Call::Open | Call::Size | Call::SetSize | Call::Write,
+            Some(FileKind::Ring),
+        ) => Some("ring"),
         // The edit before it is durable; without its mark only less can be said about damage.
         (Call::Write, Some(FileKind::Manifest(_))) if hit.is_mark() => Some("mark"),
         // Space ahead of the log is a matter of speed; who needs it meets the full disk again.

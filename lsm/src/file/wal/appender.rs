@@ -20,6 +20,8 @@ pub(super) struct Appender {
     segment_end: Lsn,
     /// The durable LSN of the last sync mark.
     marked: Lsn,
+    /// Without a mapped ring: everything below is in a file.
+    written: Lsn,
 }
 
 /// The parts of a record as one run of bytes.
@@ -54,6 +56,7 @@ impl Appender {
             limit: lsn + options.ring_bytes,
             segment_end: lsn + options.segment_bytes,
             marked: lsn,
+            written: lsn,
         }
     }
 }
@@ -88,7 +91,7 @@ impl Wal {
         self.publish(appender);
         result?;
         if !self.ring.is_shared()
-            && let Err(error) = self.write_through(appender.lsn)
+            && let Err(error) = self.write_unmapped(appender)
         {
             if error.is_retry_safe() {
                 self.put_fragment(appender, FragmentKind::Cancel, 0, |_| {});
@@ -97,6 +100,18 @@ impl Wal {
             return Err(error);
         }
         Ok(appender.lsn)
+    }
+
+    /// Makes everything appended survive the death of the process when the ring is not mapped.
+    fn write_unmapped(&self, appender: &mut Appender) -> Result<()> {
+        let from = appender.written.max(self.drained.0.load(Ordering::Acquire));
+        // SAFETY: we hold the appender's lock, and never append beyond `drained + capacity`.
+        let mirrored = unsafe { self.ring.write_mirror(from..appender.lsn) };
+        if !mirrored.map_err(|error| self.judge(error))? {
+            self.write_through(appender.lsn)?;
+        }
+        appender.written = appender.lsn;
+        Ok(())
     }
 
     /// Ends the segment. Records after this begin at the returned LSN, in a new segment. The caller holds the commit lock.

@@ -169,8 +169,7 @@ fn random_worlds_survive_power_cuts_and_kills() {
         let mut world = World::new();
         for generation in 0..3 {
             if random.one_in(4) {
-                // No shared maps here: plain memory, written through.
-                disk.fail_matching(|call, _| call == Call::Map, libc::EOPNOTSUPP, false);
+                forbid_maps(&disk, seed % 2 == 0);
             }
             let power = random.one_in(2);
             if power {
@@ -225,7 +224,7 @@ fn a_full_disk_loses_nothing_and_passes() {
         let disk = new_disk(seed);
         let mut world = World::new();
         if random.one_in(3) {
-            disk.fail_matching(|call, _| call == Call::Map, libc::EOPNOTSUPP, false);
+            forbid_maps(&disk, seed % 2 == 0);
         }
         disk.set_free_bytes(Some(RING_BYTES + random.below(900_000)));
         let wal_run = run(&disk, &mut world, &mut random, 120);
@@ -448,4 +447,12 @@ fn the_ring_repairs_a_segment_and_the_segment_a_ring() {
         image.flip_bit(&ring, (LOG_HEADER_BYTES as u64 + lsn) * 8).unwrap();
         check(&image, &world, 41).unwrap();
     }
+}
+
+/// Makes the next log use plain memory, mirrored to the ring file or written through to segments.
+fn forbid_maps(disk: &SimDisk, has_mirror: bool) {
+    let is_forbidden = move |call: Call, path: &Path| {
+        call == Call::Map || !has_mirror && call == Call::Write && path.ends_with("RING")
+    };
+    disk.fail_matching(is_forbidden, libc::EOPNOTSUPP, false);
 }

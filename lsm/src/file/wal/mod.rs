@@ -16,8 +16,8 @@
 //! The bytes are drawn in [`format::log`](crate::format::log).
 //!
 //! Promises:
-//! 1. After `append` returned, its record survives the death of the process. Without a mapped ring (the file system has no
-//!    shared maps) every append writes to its segment before it returns.
+//! 1. After `append` returned, its record survives the death of the process. Without a
+//!    mapped ring, every append writes to the ring file, or else to its segment, before it returns.
 //! 2. After `sync(upto)` returned, everything below `upto` survives the loss of power. What survives is always a prefix
 //!    of the appends: recovery stops at the first gap.
 //! 3. A sync writes into space that was written before where it can (recycled segments, or zeros that `drain` puts ahead

@@ -4,16 +4,19 @@
 //! reads `[drained, appended)`; the two ranges never meet, and each side learns of the other's progress through the
 //! Acquire/Release pairs on `appended` and `drained`.
 //!
-//! Where the file system has no shared maps the ring is plain memory; then it protects nothing, and every append has to
-//! reach its segment before it returns.
+//! Where the file cannot be mapped safely, the ring is plain memory and each append is also written
+//! to the file, which costs one system call but turns a full disk into an error. If the file cannot
+//! be written either, every append has to reach its segment before it returns.
 
 use super::log::{
     FRAME_BYTES, LOG_HEADER_BYTES, Lsn, PROMISE_BYTES, PROMISE_OFFSET, RingHeader, encode_promise,
 };
+use crate::base::error::{Error, Result};
 use crate::base::sync::RangeAccess;
 use crate::file::name;
-use crate::io::{AlignedBuffer, Disk, SharedMap};
+use crate::io::{AlignedBuffer, Disk, File, OpenMode, SharedMap, write_full};
 use std::path::Path;
+use std::sync::Arc;
 
 #[derive(Debug)]
 enum Memory {
@@ -27,6 +30,8 @@ enum Memory {
 #[derive(Debug)]
 pub(super) struct Ring {
     memory: Memory,
+    /// The ring file, if it is kept up to date by writes instead of a map.
+    mirror: Option<Arc<dyn File>>,
     data: *mut u8,
     capacity: u64,
     epoch: u64,
@@ -45,37 +50,48 @@ impl Ring {
     pub(super) fn new(disk: &dyn Disk, directory: &Path, epoch: u64, capacity: usize) -> Ring {
         assert!(capacity.is_multiple_of(FRAME_BYTES) && capacity > 0, "whole frames");
         let length = LOG_HEADER_BYTES + capacity;
-        let access = RangeAccess::default();
-        match disk.map_shared(&directory.join(name::RING), length) {
+        let path = directory.join(name::RING);
+        let header = RingHeader { epoch, capacity: capacity as u64 }.encode();
+        let (memory, data, mirror) = match disk.map_shared(&path, length) {
             Ok(map) if map.length() >= length => {
-                let header = RingHeader { epoch, capacity: capacity as u64 }.encode();
                 // SAFETY: the map has at least `length` bytes, and nobody else uses it yet.
                 let data = unsafe {
                     map.pointer().copy_from_nonoverlapping(header.as_ptr(), header.len());
                     map.pointer().add(LOG_HEADER_BYTES)
                 };
-                Ring {
-                    memory: Memory::Shared(map),
-                    data,
-                    capacity: capacity as u64,
-                    epoch,
-                    access,
-                    promise_access: RangeAccess::default(),
-                }
+                (Memory::Shared(map), data, None)
             }
             _ => {
                 let mut buffer = AlignedBuffer::zeroed(capacity);
                 let data = buffer.as_mut_ptr();
-                Ring {
-                    memory: Memory::Plain(buffer),
-                    data,
-                    capacity: capacity as u64,
-                    epoch,
-                    access,
-                    promise_access: RangeAccess::default(),
-                }
+                // Without a mirror, appends go to the segments, which report any lasting error.
+                let mirror = open_mirror(disk, &path, &header, length as u64).ok();
+                (Memory::Plain(buffer), data, mirror)
             }
+        };
+        let (access, promise_access) = (RangeAccess::default(), RangeAccess::default());
+        Ring { memory, mirror, data, capacity: capacity as u64, epoch, access, promise_access }
+    }
+
+    /// Writes the bytes of `range` to the ring file. Returns false if there is no mirror.
+    ///
+    /// # Safety
+    /// The caller is the appender, and the range lies in the last `capacity` bytes appended.
+    pub(super) unsafe fn write_mirror(&self, range: std::ops::Range<Lsn>) -> Result<bool> {
+        let Some(file) = &self.mirror else { return Ok(false) };
+        let mut lsn = range.start;
+        while lsn < range.end {
+            let offset = lsn % self.capacity;
+            let length = (range.end - lsn).min(self.capacity - offset);
+            // SAFETY: inside the ring, and only the appender, which is the caller, writes to it.
+            let bytes = unsafe {
+                std::slice::from_raw_parts(self.data.add(offset as usize), length as usize)
+            };
+            write_full(&**file, LOG_HEADER_BYTES as u64 + offset, bytes, false)
+                .map_err(|error| Error::io("write", file.path(), error))?;
+            lsn += length;
         }
+        Ok(true)
     }
 
     pub(super) fn capacity(&self) -> u64 {
@@ -133,6 +149,25 @@ impl Ring {
                 let place = map.pointer().add(PROMISE_OFFSET);
                 place.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
             }
+        } else if let Some(file) = &self.mirror {
+            // It only helps to tell corruption from a torn tail. The next sync mark repeats it.
+            let bytes = encode_promise(self.epoch, durable);
+            let _best_effort = write_full(&**file, PROMISE_OFFSET as u64, &bytes, false);
         }
     }
+}
+
+/// Opens the ring file for plain writes, with at least `length` bytes and a new header.
+fn open_mirror(
+    disk: &dyn Disk,
+    path: &Path,
+    header: &[u8],
+    length: u64,
+) -> std::io::Result<Arc<dyn File>> {
+    let file = disk.open(path, OpenMode { exclusive: false, ..OpenMode::CREATE })?;
+    if file.size()? < length {
+        file.set_size(length)?;
+    }
+    write_full(&*file, 0, header, false)?;
+    Ok(file)
 }

@@ -183,6 +183,10 @@ impl Disk for FaultDisk {
         "fault"
     }
 
+    fn resolve(&self, path: &Path) -> io::Result<std::path::PathBuf> {
+        self.inner.resolve(path)
+    }
+
     fn create_directory(&self, path: &Path) -> io::Result<()> {
         self.named(Call::CreateDirectory, path, |disk| disk.create_directory(path))
     }

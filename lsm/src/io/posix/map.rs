@@ -1,14 +1,16 @@
 //! A real shared map.
 //!
-//! The file is filled with written zeros, not holes, so that a store into the map can never meet a full disk (SIGBUS), and
-//! the pages are populated for writing so that the first stores do not fault one by one. File systems that write every page
-//! to a new place need room for that at any store: there is no map on them.
+//! A store into a map cannot return an error: if it needs a disk block and the disk is full, the
+//! process gets SIGBUS. So the file has no holes, and it is mapped only on file systems that are
+//! known to overwrite in place and never to share extents. Checking the file itself would not be
+//! enough, because a reflink copy or a snapshot can share its extents at any time. The pages are
+//! populated for writing, so that the first stores do not fault one by one.
 
 use super::{file::open_for_update, retry};
 use crate::io::SharedMap;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::ptr::NonNull;
 
@@ -26,30 +28,44 @@ unsafe impl Send for PosixMap {}
 // SAFETY: nothing here touches the bytes; who stores through `pointer` answers for it.
 unsafe impl Sync for PosixMap {}
 
-/// Magic number of bcachefs, which libc does not know.
-const BCACHEFS_MAGIC: libc::c_long = 0xca45_1a4e;
-
-/// True on a file system that never writes a page to where it was.
-#[allow(clippy::disallowed_methods, reason = "this is the door")]
-fn copies_on_write(path: &Path) -> io::Result<bool> {
-    let file = std::fs::File::open(path.parent().unwrap_or(path))?;
+/// True if a store into an allocated block of `file` never needs a new block.
+fn overwrites_in_place(file: &std::fs::File) -> io::Result<bool> {
     let mut about = std::mem::MaybeUninit::<libc::statfs>::uninit();
-    // SAFETY: an open directory, and room for the answer.
+    // SAFETY: an open file, and room for the result.
     if unsafe { libc::fstatfs(file.as_raw_fd(), about.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }
     // SAFETY: the call has succeeded and so has filled it.
-    let magic = unsafe { about.assume_init() }.f_type;
-    Ok([libc::BTRFS_SUPER_MAGIC, BCACHEFS_MAGIC].contains(&magic))
+    match unsafe { about.assume_init() }.f_type {
+        libc::EXT4_SUPER_MAGIC | libc::TMPFS_MAGIC => Ok(true),
+        // It depends on how XFS was formatted, and on the upper layer of an overlay.
+        libc::XFS_SUPER_MAGIC | libc::OVERLAYFS_SUPER_MAGIC => Ok(!supports_reflinks(file)?),
+        _ => Ok(false),
+    }
+}
+
+/// Tests for reflinks by cloning the empty range at the end of `file` onto itself.
+fn supports_reflinks(file: &std::fs::File) -> io::Result<bool> {
+    let end = file.metadata()?.len();
+    let range = libc::file_clone_range {
+        src_fd: file.as_raw_fd().into(),
+        src_offset: end,
+        src_length: 0,
+        dest_offset: end,
+    };
+    // SAFETY: an open file, and the argument type of this request.
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::FICLONERANGE, &range) };
+    // Any other error, for example about alignment, comes from a file system that has them.
+    Ok(result == 0 || io::Error::last_os_error().raw_os_error() != Some(libc::EOPNOTSUPP))
 }
 
 impl PosixMap {
     pub(super) fn new(path: &Path, length: usize) -> io::Result<PosixMap> {
-        if copies_on_write(path)? {
+        let file = open_for_update(path)?;
+        if !overwrites_in_place(&file)? {
             let detail = "a store into a shared map could meet a full disk here";
             return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
         }
-        let file = open_for_update(path)?;
         fill(&file, length as u64)?;
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         // SAFETY: a new map at an address of the kernel's choice; the arguments are checked by it.
@@ -81,9 +97,19 @@ impl PosixMap {
     }
 }
 
-/// Writes zeros from the end of the file up to `length`.
+/// Allocates the holes of the file, and writes zeros from its end up to `length`.
 fn fill(file: &std::fs::File, length: u64) -> io::Result<()> {
-    let mut offset = file.metadata()?.len();
+    let metadata = file.metadata()?;
+    let mut offset = metadata.len();
+    // A sparse copy has holes, and so may a file that was last used without a map.
+    if metadata.blocks() * 512 < offset {
+        let existing = offset.min(length) as libc::off_t;
+        // SAFETY: a plain system call on an open file.
+        retry(|| match unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, existing) } {
+            0 => Ok(()),
+            _ => Err(io::Error::last_os_error()),
+        })?;
+    }
     if offset >= length {
         return Ok(());
     }

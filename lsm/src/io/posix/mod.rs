@@ -16,6 +16,7 @@ mod queue;
 mod tests;
 
 use super::{Disk, File, Lock, OpenMode, Queue, SharedMap, parent};
+use crate::base::process::Process;
 use file::PosixFile;
 use map::PosixMap;
 use pool::Pool;
@@ -25,7 +26,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Calls `operation` again for as long as a signal interrupts it.
@@ -61,6 +62,17 @@ impl Default for PosixDisk {
 impl Disk for PosixDisk {
     fn name(&self) -> &'static str {
         "posix"
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        let path = std::path::absolute(path)?;
+        // The operation that uses the path reports why the rest of it cannot be resolved.
+        let resolved = path.ancestors().find_map(|ancestor| {
+            let mut resolved = std::fs::canonicalize(ancestor).ok()?;
+            resolved.extend(path.strip_prefix(ancestor).ok()?);
+            Some(resolved)
+        });
+        Ok(resolved.unwrap_or(path))
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
@@ -167,6 +179,7 @@ const LOCK_TRIES_MAX: u32 = 100;
 #[derive(Debug)]
 struct PosixLock {
     file: std::fs::File,
+    process: Process,
 }
 
 impl PosixLock {
@@ -184,7 +197,7 @@ impl PosixLock {
                     _ => Err(io::Error::last_os_error()),
                 }
             })?;
-            let lock = PosixLock { file };
+            let lock = PosixLock { file, process: Process::current() };
             if lock.is_of(path)? {
                 return Ok(Box::new(lock));
             }
@@ -210,6 +223,10 @@ impl Drop for PosixLock {
     /// Unlocks in so many words: closing is not enough while a child that was just forked, and has not reached its exec,
     /// shares the open file.
     fn drop(&mut self) {
+        if !self.process.is_current() {
+            // A forked child shares the lock with its parent, and would release it for both.
+            return;
+        }
         // SAFETY: a plain system call on a descriptor that we own. If it fails, closing is all that is left.
         unsafe { libc::flock(self.file.as_raw_fd(), libc::LOCK_UN) };
     }

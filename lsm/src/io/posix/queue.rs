@@ -95,9 +95,12 @@ impl PosixQueue {
 impl Queue for PosixQueue {
     fn push(&mut self, mut request: Request) {
         if request.operation == Operation::Read && !request.file.direct() {
-            let cached = request.file.descriptor().is_some_and(|descriptor| {
-                read_cached(descriptor, request.offset, &mut request.buffer)
-            });
+            // Pinned for this attempt only: a request that waits in the queue holds no descriptor.
+            let pinned = request.file.pinned();
+            let cached =
+                pinned.as_ref().unwrap_or(&request.file).descriptor().is_some_and(|descriptor| {
+                    read_cached(descriptor, request.offset, &mut request.buffer)
+                });
             if cached {
                 let count = request.buffer.len();
                 let completion = Completion::of(request, Ok(count));

@@ -9,7 +9,8 @@
 //! 2. Requests in flight never exceed the ring's entries, so the completion queue, twice as long, cannot overflow.
 //! 3. The kernel never writes into freed memory: a request in flight is owned by its ring's slab. If the ring itself fails, the
 //!    buffers in flight are leaked, and their requests complete with the error.
-//! 4. If a ring cannot be made later (memory lock limit), that queue is a `posix` one.
+//! 4. If a ring cannot be made later (memory lock limit, share of descriptors), that
+//!    queue is a `posix` one.
 //!
 //! Left out: SQPOLL (burns a core), linked write and fsync (a short write breaks the chain), registered files and buffers (others
 //! report gains of 0 to 2 % for most loads; not measured here, and they would need the plain path as well).
@@ -25,7 +26,7 @@ use super::{Disk, File, Lock, OpenMode, Queue, SharedMap};
 use queue::UringQueue;
 use ring::{Kernel, Ring};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Real files, with an io_uring for what is queued.
@@ -40,7 +41,7 @@ impl UringDisk {
     /// # Errors
     /// EPERM (seccomp, `kernel.io_uring_disabled`), ENOSYS, ENOMEM (memory lock limit), EINVAL (kernel too old), as they came.
     pub fn probe() -> io::Result<UringDisk> {
-        let mut ring = Ring::take(1)?;
+        let mut ring = Ring::take_if(1, || true)?;
         ring.probe()?;
         ring.give_back();
         Ok(UringDisk { posix: PosixDisk::new() })
@@ -50,6 +51,10 @@ impl UringDisk {
 impl Disk for UringDisk {
     fn name(&self) -> &'static str {
         "uring"
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        self.posix.resolve(path)
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {

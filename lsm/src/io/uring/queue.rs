@@ -191,7 +191,8 @@ fn transfer<K: Kernel>(slot: usize, in_flight: &mut InFlight) -> Transfer {
 }
 
 impl<K: Kernel> Queue for UringQueue<K> {
-    fn push(&mut self, request: Request) {
+    fn push(&mut self, mut request: Request) {
+        request.pin_file();
         let buffered_write = request.operation == Operation::Write && !request.file.direct();
         if buffered_write || request.file.descriptor().is_none() || request.buffer.is_empty() {
             return self.block_on(request);

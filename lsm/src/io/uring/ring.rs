@@ -3,7 +3,8 @@
 //! The queue sees it through [`Kernel`], so that `contract` can put a ring in its place that answers as badly as a kernel may.
 //! The queue is monomorphised over it; the real one costs no indirection.
 
-use crate::io::Operation;
+use crate::base::process::ProcessLocal;
+use crate::io::{Operation, descriptor_limit};
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use std::cell::RefCell;
 use std::io;
@@ -100,27 +101,62 @@ const FLAVOURS: [Flavour; 3] = [Flavour::DeferTaskrun, Flavour::CoopTaskrun, Fla
 /// Index of the first flavour that this kernel has not refused.
 static FLAVOUR: AtomicUsize = AtomicUsize::new(0);
 
+/// The rings of the process may use the soft `RLIMIT_NOFILE` divided by this. Each thread and each
+/// input of a compaction may have one.
+const LIMIT_DIVISOR: usize = 8;
+
+/// Rings that exist in this process, idle or in use.
+static RING_COUNT: AtomicUsize = AtomicUsize::new(0);
+
+/// Counts one ring in [`RING_COUNT`].
+struct Counted;
+
+impl Counted {
+    fn new() -> Counted {
+        RING_COUNT.fetch_add(1, Ordering::Relaxed);
+        Counted
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        RING_COUNT.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 thread_local! {
     static IDLE: RefCell<Vec<Ring>> = const { RefCell::new(Vec::new()) };
 }
 
 /// A ring of this thread, with nothing in flight while it is idle.
 pub(super) struct Ring {
-    ring: IoUring,
+    /// Its memory is not mapped in a forked child.
+    ring: ProcessLocal<IoUring>,
+    _counted: Counted,
 }
 
 impl Ring {
     /// An idle ring of this thread with room for `depth` requests, or a new one.
+    /// Fails with EMFILE if rings have used up their share of the descriptors.
     pub(super) fn take(depth: usize) -> io::Result<Ring> {
+        Ring::take_if(depth, || {
+            RING_COUNT.load(Ordering::Relaxed) < descriptor_limit() / LIMIT_DIVISOR
+        })
+    }
+
+    /// Like [`take`](Ring::take), but creates a ring whenever `may_create` allows it.
+    pub(super) fn take_if(depth: usize, may_create: fn() -> bool) -> io::Result<Ring> {
         let entries = depth.next_power_of_two().clamp(ENTRY_COUNT_MIN, ENTRY_COUNT_MAX);
         let idle = IDLE.try_with(|idle| {
             let mut idle = idle.borrow_mut();
+            idle.retain(|ring| ring.ring.process().is_current());
             let position = idle.iter().position(|ring| ring.entries() >= entries)?;
             Some(idle.swap_remove(position))
         });
         match idle {
             Ok(Some(ring)) => Ok(ring),
-            _ => Ring::new(entries as u32),
+            _ if may_create() => Ring::new(entries as u32),
+            _ => Err(io::Error::from_raw_os_error(libc::EMFILE)),
         }
     }
 
@@ -138,7 +174,7 @@ impl Ring {
             match builder.build(entries) {
                 Ok(ring) => {
                     FLAVOUR.store(index, Ordering::Relaxed);
-                    return Ok(Ring { ring });
+                    return Ok(Ring { ring: ProcessLocal::new(ring), _counted: Counted::new() });
                 }
                 // The kernel does not know the flags.
                 Err(error) if error.raw_os_error() == Some(libc::EINVAL) => refusal = error,

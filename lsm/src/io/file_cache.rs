@@ -1,0 +1,330 @@
+//! Bounds the number of table files that are open.
+//!
+//! [`CachingDisk`] opens tables as [`CachedFile`]s, whose descriptors a [`FileCache`] may close at
+//! any time. The next read reopens the file by its path, so the owner must keep the file from being
+//! unlinked. A read holds a reference to the open file, so a descriptor is never closed under a
+//! read in flight. Reads that hit the block cache do not come here at all.
+//!
+//! Eviction is the clock algorithm: a read only sets a flag, and takes no lock that other files
+//! share. The locks here are never held across I/O, so the model checkers need not see them.
+
+use super::{Advice, Disk, File, Lock, OpenMode, Queue, SharedMap, descriptor_limit};
+use crate::base::process::Process;
+use parking_lot::{Mutex, RwLock};
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::RawFd;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+
+/// The shared cache may use the soft `RLIMIT_NOFILE` divided by this.
+const LIMIT_DIVISOR: usize = 2;
+
+/// The open files of one database, or of all that have no limit of their own.
+#[derive(Debug, Default)]
+struct FileCache {
+    /// `None` follows `RLIMIT_NOFILE`.
+    capacity: Option<usize>,
+    /// Files that have a descriptor, next candidate first, and entries of files that were dropped.
+    clock: Mutex<VecDeque<Weak<CachedFile>>>,
+    open_count: AtomicUsize,
+    process: Process,
+}
+
+impl FileCache {
+    /// Returns the cache that databases share. A forked child gets a new one, because the
+    /// parent's may be locked and its files are leaked.
+    fn shared() -> Arc<FileCache> {
+        static SHARED: AtomicPtr<Arc<FileCache>> = AtomicPtr::new(std::ptr::null_mut());
+        loop {
+            let current = SHARED.load(Ordering::Acquire);
+            // SAFETY: the pointer is null or comes from a box that is never freed.
+            if let Some(cache) = unsafe { current.as_ref() }.filter(|it| it.process.is_current()) {
+                return Arc::clone(cache);
+            }
+            let new = Box::into_raw(Box::default());
+            // The loser of a race leaks an empty cache and uses the winner's.
+            let _ = SHARED.compare_exchange(current, new, Ordering::AcqRel, Ordering::Acquire);
+        }
+    }
+
+    /// Closes files until at most `target` are open, or all that remain have reads in flight.
+    fn shrink_to(&self, target: usize) {
+        // Declared first, so that descriptors are closed after the lock is released.
+        let mut evicted = Vec::new();
+        let mut clock = self.clock.lock();
+        // The first turn may only clear flags.
+        for _ in 0..2 * clock.len() {
+            if self.open_count.load(Ordering::Relaxed) <= target {
+                break;
+            }
+            let Some(entry) = clock.pop_front() else { break };
+            let Some(file) = entry.upgrade() else { continue };
+            match file.evict() {
+                Some(open) => evicted.push(open),
+                None => clock.push_back(entry),
+            }
+        }
+    }
+
+    /// Tries to make room for one more file. Returns false if all open files are being read.
+    fn make_room(&self) -> bool {
+        let capacity = self.capacity.unwrap_or_else(|| descriptor_limit() / LIMIT_DIVISOR);
+        self.shrink_to(capacity.saturating_sub(1));
+        self.open_count.load(Ordering::Relaxed) < capacity
+    }
+
+    /// Makes a file that has just been opened a candidate for eviction.
+    fn insert(&self, file: Weak<CachedFile>) {
+        let mut clock = self.clock.lock();
+        // Without evictions, nothing else removes the entries of dropped files.
+        if clock.len() > 2 * self.open_count.load(Ordering::Relaxed) {
+            clock.retain(|entry| entry.strong_count() > 0);
+        }
+        clock.push_back(file);
+    }
+
+    /// Opens a file. If the process is out of descriptors, gives up half of the cache and retries.
+    fn open(&self, disk: &dyn Disk, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        disk.open(path, mode).or_else(|error| {
+            let open_count = self.open_count.load(Ordering::Relaxed);
+            if open_count == 0 || !matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
+            {
+                return Err(error);
+            }
+            self.shrink_to(open_count / 2);
+            disk.open(path, mode)
+        })
+    }
+}
+
+/// An immutable file that is open only while the cache has room for it.
+struct CachedFile {
+    this: Weak<CachedFile>,
+    cache: Arc<FileCache>,
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    size: u64,
+    direct: bool,
+    read_unit: usize,
+    open: RwLock<Option<Arc<dyn File>>>,
+    /// The file was read since the clock last passed it.
+    is_used: AtomicBool,
+}
+
+impl CachedFile {
+    /// Returns the open file, reopening it if it was evicted.
+    fn pin(&self) -> io::Result<Arc<dyn File>> {
+        if let Some(file) = &*self.open.read() {
+            self.is_used.store(true, Ordering::Relaxed);
+            return Ok(Arc::clone(file));
+        }
+        self.cache.make_room();
+        let mode = OpenMode { direct: self.direct, ..OpenMode::READ };
+        let file = self.cache.open(&*self.disk, &self.path, mode)?;
+        if file.size()? != self.size {
+            return Err(io::Error::other("the file was replaced or truncated while it was in use"));
+        }
+        Ok(self.adopt(file))
+    }
+
+    /// Puts `file` into the cache, unless another thread was faster. Returns the cached one.
+    fn adopt(&self, file: Arc<dyn File>) -> Arc<dyn File> {
+        {
+            let mut open = self.open.write();
+            if let Some(other) = &*open {
+                return Arc::clone(other);
+            }
+            *open = Some(Arc::clone(&file));
+            self.cache.open_count.fetch_add(1, Ordering::Relaxed);
+        }
+        self.cache.insert(self.this.clone());
+        file
+    }
+
+    /// Takes the open file away, unless it was used recently or is being read.
+    fn evict(&self) -> Option<Arc<dyn File>> {
+        if self.is_used.swap(false, Ordering::Relaxed) {
+            return None;
+        }
+        let file = self.open.try_write()?.take_if(|file| Arc::strong_count(file) == 1)?;
+        self.cache.open_count.fetch_sub(1, Ordering::Relaxed);
+        Some(file)
+    }
+}
+
+impl Drop for CachedFile {
+    fn drop(&mut self) {
+        if self.open.get_mut().is_some() {
+            self.cache.open_count.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl std::fmt::Debug for CachedFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "CachedFile({})", self.path.display())
+    }
+}
+
+fn read_only() -> io::Error {
+    io::Error::from_raw_os_error(libc::EBADF)
+}
+
+impl File for CachedFile {
+    fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        self.pin()?.read_at(offset, buffer)
+    }
+
+    fn write_at(&self, _offset: u64, _bytes: &[u8], _durable: bool) -> io::Result<usize> {
+        Err(read_only())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.pin()?.sync_data()
+    }
+
+    fn advise(&self, offset: u64, length: u64, advice: Advice) {
+        if let Some(file) = self.pinned() {
+            file.advise(offset, length, advice);
+        }
+    }
+
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.size)
+    }
+
+    fn set_size(&self, _size: u64) -> io::Result<()> {
+        Err(read_only())
+    }
+
+    fn direct(&self) -> bool {
+        self.direct
+    }
+
+    fn read_unit(&self) -> usize {
+        self.read_unit
+    }
+
+    fn descriptor(&self) -> Option<RawFd> {
+        None
+    }
+
+    fn pinned(&self) -> Option<Arc<dyn File>> {
+        // Without room, the request is served by a blocking read. So deep queues cannot push the
+        // cache over its capacity by more than one file per thread.
+        let is_open = self.open.read().is_some();
+        (is_open || self.cache.make_room()).then(|| self.pin().ok())?
+    }
+}
+
+/// A disk that opens some read-only files through a [`FileCache`].
+#[derive(Debug)]
+pub(crate) struct CachingDisk {
+    inner: Arc<dyn Disk>,
+    cache: Arc<FileCache>,
+    is_cached: fn(&Path) -> bool,
+}
+
+impl CachingDisk {
+    /// Caches the files that `is_cached` selects. Without a `capacity`, uses the shared cache.
+    pub(crate) fn new(
+        inner: Arc<dyn Disk>,
+        capacity: Option<usize>,
+        is_cached: fn(&Path) -> bool,
+    ) -> CachingDisk {
+        let cache = match capacity {
+            Some(_) => Arc::new(FileCache { capacity, ..FileCache::default() }),
+            None => FileCache::shared(),
+        };
+        CachingDisk { inner, cache, is_cached }
+    }
+}
+
+impl Disk for CachingDisk {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        let file = self.cache.open(&*self.inner, path, mode)?;
+        // Simulated files stay out of the shared cache, where other databases could disturb a
+        // deterministic run.
+        let is_counted = self.cache.capacity.is_some() || file.descriptor().is_some();
+        if mode.write || mode.create || !is_counted || !(self.is_cached)(path) {
+            return Ok(file);
+        }
+        let size = file.size()?;
+        let cached = Arc::new_cyclic(|this| CachedFile {
+            this: this.clone(),
+            cache: Arc::clone(&self.cache),
+            disk: Arc::clone(&self.inner),
+            path: path.to_owned(),
+            size,
+            direct: file.direct(),
+            read_unit: file.read_unit(),
+            open: RwLock::default(),
+            is_used: AtomicBool::new(false),
+        });
+        self.cache.make_room();
+        cached.adopt(file);
+        Ok(cached)
+    }
+
+    fn name(&self) -> &'static str {
+        self.inner.name()
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        self.inner.resolve(path)
+    }
+
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        self.inner.create_directory(path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        self.inner.list(path)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.inner.rename(from, to)
+    }
+
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.inner.hard_link(from, to)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.inner.sync_directory(path)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
+        self.inner.lock(path)
+    }
+
+    fn lock_shared(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
+        self.inner.lock_shared(path)
+    }
+
+    fn map_shared(&self, path: &Path, length: usize) -> io::Result<Box<dyn SharedMap>> {
+        self.inner.map_shared(path, length)
+    }
+
+    fn queue(&self, depth: usize) -> Box<dyn Queue> {
+        self.inner.queue(depth)
+    }
+
+    fn ring(&self, depth: usize) -> Option<Box<dyn Queue>> {
+        self.inner.ring(depth)
+    }
+
+    fn free_bytes(&self, path: &Path) -> io::Result<u64> {
+        self.inner.free_bytes(path)
+    }
+}
