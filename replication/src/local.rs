@@ -27,6 +27,12 @@ pub struct Local {
     open: BTreeMap<u64, (RequestId, Asked)>,
     /// From the start on.
     direct: Option<Arc<Direct>>,
+    /// The store reported a full disk. Writes are rejected until a probe succeeds.
+    is_disk_full: bool,
+    /// The token of the probe in flight.
+    probe: Option<u64>,
+    /// Clients understand [`Refusal::UnknownNoSpace`].
+    reports_full_disk: bool,
 }
 
 /// Reads without a step of the node: there is nothing to wait for.
@@ -76,6 +82,30 @@ impl Local {
     pub fn new() -> Local {
         Local::default()
     }
+
+    /// Makes the engine return [`Refusal::UnknownNoSpace`] instead of [`Refusal::Unknown`] when a
+    /// full disk is the cause.
+    #[must_use]
+    pub fn reporting_full_disks(self) -> Local {
+        Local { reports_full_disk: true, ..self }
+    }
+
+    /// The error for a write that met a full disk and may have been applied.
+    fn unknown_for_lack_of_space(&self, operation: OperationId) -> Refusal {
+        match self.reports_full_disk {
+            true => Refusal::UnknownNoSpace { operation, acknowledged: 0 },
+            false => Refusal::Unknown { operation, acknowledged: 0 },
+        }
+    }
+
+    /// Checks with an empty synced write whether a full disk has space again.
+    fn probe_disk(&mut self, scope: &mut Scope<'_>) {
+        if self.is_disk_full && self.probe.is_none() {
+            self.last_id += 1;
+            self.probe = Some(self.last_id);
+            scope.store(self.last_id, Call::Write { changes: Vec::new(), is_synced: true });
+        }
+    }
 }
 
 impl Engine for Local {
@@ -108,6 +138,14 @@ impl Engine for Local {
                     let detail = "the replication engine \"local\" has no time to live";
                     return scope.refuse(id, Refusal::invalid(detail));
                 }
+                if self.is_disk_full {
+                    let refusal = match write.age_ms {
+                        // An earlier attempt may have been applied.
+                        Some(_) => self.unknown_for_lack_of_space(write.operation),
+                        None => Refusal::NoSpace,
+                    };
+                    return scope.refuse(id, refusal);
+                }
                 let change = |entry: crate::engine::Entry| match entry.value {
                     Some(value) => Change::Put(table, entry.key.stored().clone(), value),
                     None => Change::Delete(table, entry.key.stored().clone()),
@@ -135,6 +173,12 @@ impl Engine for Local {
     fn receive(&mut self, _: &mut Scope<'_>, _: NodeId, _: Epoch, _: Bytes) {}
 
     fn stored(&mut self, scope: &mut Scope<'_>, token: u64, reply: Result<Reply, StoreError>) {
+        if reply == Err(StoreError::NoSpace) {
+            self.is_disk_full = true;
+        }
+        if self.probe.take_if(|probe| *probe == token).is_some() {
+            self.is_disk_full = reply == Err(StoreError::NoSpace);
+        }
         let Some((request, asked)) = self.open.remove(&token) else { return };
         let answer = match (asked, reply) {
             (Asked::Write { is_synced, .. }, Ok(_)) => {
@@ -157,6 +201,9 @@ impl Engine for Local {
             (Asked::Read(_) | Asked::Write { is_synced: false, .. }, Err(StoreError::NoSpace)) => {
                 Answer::Refused(Refusal::NoSpace)
             }
+            (Asked::Write { operation, .. }, Err(StoreError::NoSpace)) => {
+                Answer::Refused(self.unknown_for_lack_of_space(operation))
+            }
             // It may come to light when the store is opened again.
             (Asked::Write { operation, .. }, Err(_)) => {
                 Answer::Refused(Refusal::Unknown { operation, acknowledged: 0 })
@@ -171,6 +218,7 @@ impl Engine for Local {
     fn wake(&mut self, scope: &mut Scope<'_>, _: u64) {
         scope.accept_tablets();
         scope.wake_after(ACCEPT_US, 0);
+        self.probe_disk(scope);
     }
 
     fn cluster_changed(&mut self, scope: &mut Scope<'_>) {

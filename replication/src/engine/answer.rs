@@ -137,8 +137,8 @@ pub enum Refusal {
         /// By how much.
         skew_ms: i64,
     },
-    /// No replica has room.
-    #[error("the disks are full: free space, or add nodes")]
+    /// Too few replicas have disk space to reach the level. Nothing was written.
+    #[error("no space left, the disks are full: free space, or add nodes")]
     NoSpace,
     /// The store of the node has failed, or what it read is damaged.
     #[error("the store of the node has failed: {detail}")]
@@ -151,6 +151,18 @@ pub enum Refusal {
     Invalid {
         /// What was given and what is possible.
         detail: String,
+    },
+    /// Like [`Refusal::Unknown`], when full disks kept the write from reaching its level.
+    ///
+    /// Engines return it only after `reporting_full_disks`, and never send it to other nodes.
+    #[error(
+        "no space left on the disks of too many replicas; the write may or may not have been applied: free space or add nodes, then send the same request again with the same operation id"
+    )]
+    UnknownNoSpace {
+        /// The client's id for the write.
+        operation: OperationId,
+        /// Replicas that are known to have the write.
+        acknowledged: u8,
     },
 }
 

@@ -23,6 +23,7 @@ pub(super) enum Topic {
     Left(u64, NodeId),
     Sync(u64),
     Copy(u64),
+    DiskProbe(NodeId),
 }
 
 /// An answer.
@@ -115,6 +116,13 @@ impl Quorum {
                 self.round_synced(scope, round, is_synced);
             }
             Topic::Copy(copy) => self.copy_answered(scope, copy, reply),
+            Topic::DiskProbe(node) => {
+                let result = match reply {
+                    Some(Reply::Joined(joined)) => Some(joined),
+                    _ => None,
+                };
+                self.disk_probed(scope, node, result);
+            }
         }
     }
 }

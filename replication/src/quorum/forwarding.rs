@@ -44,6 +44,8 @@ pub(super) struct Forwards {
     open: BTreeMap<u64, Forwarding>,
     /// By the number of a message the write that it was about.
     by_number: BTreeMap<u64, u64>,
+    /// Decides whether a write is coordinated here, forwarded or rejected.
+    pub(super) full_disks: super::writing::FullDisks,
 }
 
 impl Forwards {
@@ -157,8 +159,10 @@ impl Quorum {
         if !was_asked && write.level == Level::Any && !matches!(origin, Origin::Deferred(_)) {
             return self.defer(scope, origin, write);
         }
+        let unknown = Refusal::Unknown { operation: write.operation, acknowledged: 0 };
         let refusal = match last {
-            _ if is_unknown => Refusal::Unknown { operation: write.operation, acknowledged: 0 },
+            Some(Refusal::NoSpace) if is_unknown => self.blame_full_disks(origin, unknown),
+            _ if is_unknown => unknown,
             Some(refusal) => refusal,
             None => Refusal::Unavailable { reachable: 0, members: members.read.len() as u8 },
         };

@@ -11,6 +11,10 @@
 //! The others are sent the record as soon as this replica's store was asked to keep it, not after it has; so both devices work at once. A write goes on after its client was answered, and after the client has
 //! gone, until every replica has it or is known to have missed it.
 
+mod full_disks;
+
+pub(super) use full_disks::FullDisks;
+
 use super::level::{self, is_reached};
 use super::message::{Joined, Message, Records, Steps};
 use super::work::{Concern, Done, Named, Work};
@@ -123,10 +127,11 @@ impl Quorum {
             return self.forward(scope, origin, write, None);
         }
         // Said before anybody has it: later nobody could say that it was not made.
-        let refusal = if self.full_until_us > scope.now.steady_us {
+        let refusal = if self.full_until_us > scope.now.steady_us || self.is_disk_full(scope.node) {
             Some(Refusal::NoSpace)
         } else if scope.identity.incarnation().is_none() {
             // Between two lives, for as long as the disk is full.
+            self.suspect_local_disk();
             Some(Refusal::Overloaded { retry_after_ms: 50 })
         } else {
             clock_refusal(scope)
@@ -195,6 +200,10 @@ impl Quorum {
                 let reachable = set.iter().filter(|node| scope.is_reachable(**node)).count() as u8;
                 return Err(Refusal::Unavailable { reachable, members: set.len() as u8 });
             }
+            let has_space = |node| scope.is_reachable(node) && !self.is_disk_full(node);
+            if !reached(scope, level, set, has_space) {
+                return Err(Refusal::NoSpace);
+            }
         }
         Ok(())
     }
@@ -237,7 +246,11 @@ impl Quorum {
         let is_last_word = matches!(refusal, Refusal::Forgotten | Refusal::Invalid { .. });
         let refusal = match origin {
             Origin::Client(_) if write.age_ms.is_some() && !is_last_word => {
-                Refusal::Unknown { operation: write.operation, acknowledged: 0 }
+                let unknown = Refusal::Unknown { operation: write.operation, acknowledged: 0 };
+                match refusal {
+                    Refusal::NoSpace => self.blame_full_disks(origin, unknown),
+                    _ => unknown,
+                }
             }
             // Who has sent it here may ask another member.
             _ => refusal,
@@ -319,6 +332,9 @@ impl Quorum {
 
     pub(super) fn write_done(&mut self, scope: &mut Scope<'_>, id: u64, done: Done) {
         match done {
+            Done::Stored { joined, .. } if self.is_local_probe(id) => {
+                self.disk_probed(scope, scope.node, Some(joined));
+            }
             Done::Stored { joined: Joined::Failed | Joined::NoSpace, .. }
                 if self.writes.get(&id).is_some_and(|writing| writing.records.is_empty()) =>
             {
@@ -390,6 +406,9 @@ impl Quorum {
         joined: Joined,
         beside: Option<Records>,
     ) {
+        if joined == Joined::NoSpace {
+            self.note_full_disk(scope, node);
+        }
         let Some(writing) = self.writes.get_mut(&id) else { return };
         match beside {
             Some(beside) if matches!(joined, Joined::Yes { .. }) => {
@@ -459,11 +478,23 @@ impl Quorum {
             && (members.all().all(|node| holds(writing, node) || !scope.is_reachable(node))
                 || is_stored_here && !writing.keep_for_stragglers(scope));
         if let Some((origin, answer)) = answered {
+            let answer = match answer {
+                Answer::Refused(refusal) if self.has_met_full_disk(id) => {
+                    Answer::Refused(self.blame_full_disks(origin, refusal))
+                }
+                answer => answer,
+            };
             self.reply(scope, origin, answer);
         }
         if is_over {
             self.end_write(scope, id);
         }
+    }
+
+    /// True if a replica that rejected the write has a full disk.
+    fn has_met_full_disk(&self, id: u64) -> bool {
+        let writing = self.writes.get(&id);
+        writing.is_some_and(|writing| writing.failed.iter().any(|node| self.is_disk_full(*node)))
     }
 
     /// The write has other records now, which nobody has. It goes on under another name: what is still said of the old ones does not count.
@@ -499,6 +530,7 @@ impl Quorum {
     }
 
     pub(super) fn sweep_writes(&mut self, scope: &mut Scope<'_>) {
+        self.sweep_full_disks(scope);
         let now = scope.now.steady_us;
         let due = self.writes.iter().filter(|(_, it)| {
             it.resend_us <= now

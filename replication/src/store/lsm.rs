@@ -11,6 +11,7 @@ use std::future::Future;
 use std::ops::Bound;
 use std::pin::Pin;
 use std::sync::RwLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 use treering_lsm::{
     Cached, Compression, Counter, Db, Error, FilterPolicy, Keyspace, KeyspaceOptions,
@@ -19,6 +20,13 @@ use treering_lsm::{
 
 /// Written when something is to be synced and nothing changed.
 const SYNC_KEY: &[u8] = b"sync";
+
+/// The key under which a node stores its incarnation number.
+///
+/// A node serves nothing until it has stored a new number. So that it can start on a full disk, the
+/// first number of a process goes to the database's high-water mark if the key cannot be written,
+/// and a read of the key returns the larger of the two.
+const BIRTH_KEY: &[u8] = b"birth";
 
 /// Level 0 tables that start a compaction of sums.
 const SUM_TABLES: u32 = 16;
@@ -40,6 +48,7 @@ enum Small {
 impl Small {
     fn of(call: &Call) -> Option<Small> {
         let kind = match call {
+            Call::Read(table, keys) if reads_birth(*table, keys) => return None,
             Call::Read(table, keys) if keys.len() == 1 => Small::Read(*table),
             Call::Write { is_synced: false, .. } => Small::Write,
             Call::WriteIf { table, keys, .. } if keys.len() == 1 => Small::WriteIf(*table),
@@ -63,6 +72,8 @@ pub struct LsmStore {
     /// What keyspaces are made with.
     options: KeyspaceOptions,
     tables: RwLock<BTreeMap<Table, Keyspace>>,
+    /// The first incarnation number written since it was last read, or 0.
+    first_birth: AtomicU64,
 }
 
 /// How far a call has come that was begun and not waited for.
@@ -80,7 +91,7 @@ pub enum Progress {
 impl LsmStore {
     /// The store in an open database, which should hold nothing else. `options` are for the keyspaces that will be made.
     pub fn new(db: Db, options: KeyspaceOptions) -> LsmStore {
-        LsmStore { db, options, tables: RwLock::default() }
+        LsmStore { db, options, tables: RwLock::default(), first_birth: AtomicU64::new(0) }
     }
 
     /// The database.
@@ -117,6 +128,47 @@ impl LsmStore {
         Ok(tables.entry(table).or_insert(keyspace).clone())
     }
 
+    /// Like `table`, but returns `None` if the keyspace does not exist and the disk is too full to
+    /// create it. The table is empty then.
+    fn table_to_read(&self, table: Table) -> Result<Option<Keyspace>, Error> {
+        match self.table(table) {
+            Err(Error::NoSpace { .. }) => Ok(None),
+            keyspace => keyspace.map(Some),
+        }
+    }
+
+    /// Stores the first incarnation number of the process, durably. Returns `None` if `changes` are
+    /// anything else.
+    fn write_first_birth(&self, changes: &[Change]) -> Option<Result<Reply, Error>> {
+        let [Change::Put(Table::System, key, value)] = changes else { return None };
+        let birth = decode_birth(value).filter(|_| key == BIRTH_KEY)?;
+        let order = Ordering::Relaxed;
+        if self.first_birth.compare_exchange(0, birth, order, order).is_err_and(|it| it != birth) {
+            return None;
+        }
+        Some(match self.write(changes, true) {
+            Err(Error::NoSpace { .. }) => {
+                self.db.raise_high_water_mark(birth).map(|()| Reply::Written)
+            }
+            written => written,
+        })
+    }
+
+    /// Reads system keys, one of which is [`BIRTH_KEY`].
+    fn read_with_birth(&self, keys: &[Bytes]) -> Result<Reply, Error> {
+        self.first_birth.store(0, Ordering::Relaxed);
+        let (keyspace, mark) = (self.table_to_read(Table::System)?, self.db.high_water_mark()?);
+        let read = |key: &Bytes| {
+            let stored = keyspace.as_ref().map(|it| it.get(key)).transpose()?.flatten();
+            let birth = stored.as_deref().and_then(decode_birth).unwrap_or(0);
+            Ok(match key == BIRTH_KEY && mark > birth {
+                true => Some(Bytes::copy_from_slice(&mark.to_le_bytes())),
+                false => stored.map(Bytes::from_owner),
+            })
+        };
+        keys.iter().map(read).collect::<Result<_, Error>>().map(Reply::Values)
+    }
+
     /// Calls `visit` with the place and the value of the keys that memory alone can tell of, as [`Keyspace::visit_cached`].
     pub fn visit_cached(
         &self,
@@ -138,6 +190,12 @@ impl LsmStore {
 
     /// Begins a call and waits for no device: whatever is left of it sees the store as it is now. Writes still wait where the engine slows them down.
     pub fn begin(&self, call: &Call) -> Progress {
+        // The exception: a node that is starting has nothing else to do than to wait for this sync.
+        if let Call::Write { changes, is_synced: true } = call
+            && let Some(written) = self.write_first_birth(changes)
+        {
+            return Progress::Done(written.map_err(store_error));
+        }
         let begun = match call {
             Call::Read(table, keys) => self.begin_read(*table, keys),
             Call::Scan(table, span, bytes_max) => self.begin_scan(*table, span, *bytes_max),
@@ -208,7 +266,12 @@ impl LsmStore {
     }
 
     fn begin_read(&self, table: Table, keys: &[Bytes]) -> Result<Progress, Error> {
-        let keyspace = self.table(table)?;
+        if reads_birth(table, keys) {
+            return Ok(Progress::Done(Ok(self.read_with_birth(keys)?)));
+        }
+        let Some(keyspace) = self.table_to_read(table)? else {
+            return Ok(Progress::Done(Ok(Reply::Values(vec![None; keys.len()]))));
+        };
         let options = ReadOptions::default();
         let now = &mut Context::from_waker(Waker::noop());
         if let [key] = keys {
@@ -235,7 +298,9 @@ impl LsmStore {
     }
 
     fn begin_scan(&self, table: Table, span: &Span, bytes_max: usize) -> Result<Progress, Error> {
-        let keyspace = self.table(table)?;
+        let Some(keyspace) = self.table_to_read(table)? else {
+            return Ok(Progress::Done(Ok(EMPTY_PAGE)));
+        };
         let options = ReadOptions { snapshot: Some(self.db.snapshot()), ..ReadOptions::default() };
         let span = span.clone();
         let scan = move || page(&keyspace, &span, bytes_max, &options).map_err(store_error);
@@ -243,7 +308,12 @@ impl LsmStore {
     }
 
     fn read(&self, table: Table, keys: &[Bytes]) -> Result<Reply, Error> {
-        let keyspace = self.table(table)?;
+        if reads_birth(table, keys) {
+            return self.read_with_birth(keys);
+        }
+        let Some(keyspace) = self.table_to_read(table)? else {
+            return Ok(Reply::Values(vec![None; keys.len()]));
+        };
         if let [key] = keys {
             return Ok(Reply::Values(vec![keyspace.get(key)?.map(Bytes::from_owner)]));
         }
@@ -255,7 +325,8 @@ impl LsmStore {
     }
 
     fn scan(&self, table: Table, span: &Span, bytes_max: usize) -> Result<Reply, Error> {
-        page(&self.table(table)?, span, bytes_max, &ReadOptions::default())
+        let Some(keyspace) = self.table_to_read(table)? else { return Ok(EMPTY_PAGE) };
+        page(&keyspace, span, bytes_max, &ReadOptions::default())
     }
 
     fn write<'a>(
@@ -295,6 +366,16 @@ impl LsmStore {
         self.db.write(&batch, &options)?;
         Ok(Reply::Written)
     }
+}
+
+const EMPTY_PAGE: Reply = Reply::Page { entries: Vec::new(), is_last: true };
+
+fn reads_birth(table: Table, keys: &[Bytes]) -> bool {
+    table == Table::System && keys.iter().any(|key| key == BIRTH_KEY)
+}
+
+fn decode_birth(value: &[u8]) -> Option<u64> {
+    value.try_into().ok().map(u64::from_le_bytes)
 }
 
 fn page(
@@ -352,7 +433,9 @@ impl Store for LsmStore {
         let reply = match call {
             Call::Read(table, keys) => self.read(*table, keys),
             Call::Scan(table, span, bytes_max) => self.scan(*table, span, *bytes_max),
-            Call::Write { changes, is_synced } => self.write(changes, *is_synced),
+            Call::Write { changes, is_synced } => {
+                self.write_first_birth(changes).unwrap_or_else(|| self.write(changes, *is_synced))
+            }
             Call::WriteIf { table, keys, hashes, changes } => match self.read(*table, keys) {
                 Ok(Reply::Values(values)) if are_held(&values, hashes) => {
                     self.write(changes, false)

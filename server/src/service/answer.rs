@@ -58,6 +58,9 @@ pub(super) fn status(error: Error) -> Status {
 pub(super) fn refused(refusal: &Refusal) -> Error {
     let (code, reason, retry_after_ms) = match refusal {
         Refusal::Unknown { .. } => (Code::DeadlineExceeded, ErrorReason::UnknownOutcome, 50),
+        Refusal::UnknownNoSpace { .. } => {
+            (Code::DeadlineExceeded, ErrorReason::UnknownOutcome, 1000)
+        }
         Refusal::Unavailable { .. } => (Code::Unavailable, ErrorReason::Unavailable, 200),
         Refusal::Overloaded { retry_after_ms } => {
             (Code::ResourceExhausted, ErrorReason::Overloaded, (*retry_after_ms).max(1))
