@@ -1,1 +1,149 @@
-//! A node whose disk is full.
+//! Nodes whose disks are full, on small tmpfs mounts. Skipped where mounting is not allowed.
+
+use super::node::{Node, until};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use tonic_types::StatusExt;
+use treering_server::base::wire::v1::PutRequest;
+use treering_server::base::wire::v1::kv_client::KvClient;
+
+const FILLER: &str = ".filler";
+
+/// A small file system on a node's data directory.
+struct Volume(PathBuf);
+
+impl Volume {
+    fn mount(path: &Path) -> Option<Volume> {
+        let mut mount = Command::new("mount");
+        let output = mount.args(["-t", "tmpfs", "-o", "size=32m", "none"]).arg(path).output();
+        let is_mounted = output.is_ok_and(|output| output.status.success());
+        if !is_mounted {
+            println!("skipped: mounting a tmpfs needs root");
+        }
+        is_mounted.then(|| Volume(path.to_owned()))
+    }
+
+    /// Leaves no free byte, and no ballast that the node could give up.
+    fn fill(&self) {
+        // The node may have given it up already.
+        let _ = std::fs::remove_file(self.0.join("BALLAST"));
+        let mut file = std::fs::File::options();
+        let mut file = file.create(true).append(true).open(self.0.join(FILLER)).unwrap();
+        while file.write_all(&[0; 4096]).is_ok() {}
+    }
+
+    fn free(&self) {
+        std::fs::remove_file(self.0.join(FILLER)).unwrap();
+    }
+}
+
+impl Drop for Volume {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+/// Starts a node on a volume of its own. The volume comes first, so it is dropped first.
+fn start_on_volume(flags: &[&str]) -> Option<(Volume, Node)> {
+    let mut node = Node::new(flags);
+    let volume = Volume::mount(node.data())?;
+    node.begin();
+    Some((volume, node))
+}
+
+fn restart_full((volume, node): &mut (Volume, Node)) {
+    node.kill();
+    volume.fill();
+    node.begin();
+}
+
+/// Sends one put, without retries. An error is its reason and its message.
+fn put_once(node: &Node, keyspace: &str, key: &str) -> Result<(), (String, String)> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let mut client = KvClient::connect(format!("http://{}", node.client)).await.unwrap();
+        let (keyspace, key, value) = (keyspace.to_owned(), key.to_owned().into(), vec![7; 60_000]);
+        let put = PutRequest { keyspace, key, value: value.into(), ..PutRequest::default() };
+        client.put(put).await.map(drop).map_err(|status| {
+            let reason = status.get_details_error_info().map(|info| info.reason);
+            (reason.unwrap_or_default(), status.message().to_owned())
+        })
+    })
+}
+
+/// Writes until a put fails with NO_SPACE. The few before it, which discover the full disk, have
+/// an unknown outcome and must name the cause.
+fn assert_reports_no_space(node: &Node, keyspace: &str) {
+    let mut unknown_count = 0;
+    until("a write fails with NO_SPACE", || {
+        let Err((reason, message)) = put_once(node, keyspace, "big") else { return false };
+        // Peers that have just restarted may not have been heard from yet.
+        if reason == "UNAVAILABLE" {
+            return false;
+        }
+        assert!(message.contains("no space left"), "{reason}: {message}");
+        unknown_count += usize::from(reason != "NO_SPACE");
+        assert!(unknown_count < 5, "{reason}: {message}");
+        reason == "NO_SPACE"
+    });
+}
+
+#[test]
+fn single_node_restarts_on_a_full_disk_serves_reads_and_resumes() {
+    let Some(mut full) = start_on_volume(&[]) else { return };
+    full.1.say(&["keyspace", "create", "cache", "--engine", "local"]);
+    full.1.say(&["put", "oak", "600"]);
+    full.0.fill();
+    assert_reports_no_space(&full.1, "");
+    for _ in 0..2 {
+        restart_full(&mut full);
+        assert_eq!(full.1.say(&["get", "oak"]).trim(), "600");
+        assert_eq!(full.1.say(&["scan", "--keyspace", "cache"]), "");
+        assert_reports_no_space(&full.1, "");
+        assert_reports_no_space(&full.1, "cache");
+    }
+    let (volume, node) = &mut full;
+    volume.free();
+    for keyspace in ["", "cache"] {
+        until("writes resume", || put_once(node, keyspace, "yew").is_ok());
+    }
+    node.say(&["put", "oak", "601"]);
+    node.kill();
+    node.begin();
+    assert_eq!(node.say(&["get", "oak"]).trim(), "601");
+}
+
+#[test]
+fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
+    // The founder is among the full nodes, so the metadata group also loses its leader.
+    let Some(mut first) = start_on_volume(&[]) else { return };
+    let seed = first.1.peer.clone();
+    let Some(mut second) = start_on_volume(&["--join", &seed]) else { return };
+    let third = Node::start(&["--join", &seed]);
+    third.status_at_rest();
+    let keys: Vec<String> = (0..10).map(|number| format!("tree{number}")).collect();
+    keys.iter().for_each(|key| drop(third.say(&["put", key, "600", "--level", "all"])));
+
+    restart_full(&mut first);
+    restart_full(&mut second);
+    for node in [&third, &first.1] {
+        until("a quorum read succeeds", || node.ask(&["get", "tree0"]).status.success());
+    }
+    for node in [&third, &first.1] {
+        assert_reports_no_space(node, "");
+    }
+
+    second.0.free();
+    for node in [&third, &first.1] {
+        until("writes resume with one full replica", || put_once(node, "", "yew").is_ok());
+    }
+    let fourth = Node::start(&["--join", &third.peer]);
+    until("the drain is accepted", || third.ask(&["node", "drain", "1"]).status.success());
+    third.status_at_rest();
+    third.say(&["node", "remove", "1"]);
+    first.1.kill();
+    for key in &keys {
+        assert_eq!(fourth.say(&["get", key, "--level", "all"]).trim(), "600");
+    }
+}
