@@ -74,6 +74,24 @@ pub trait EntryCursor {
             }
         }
     }
+    /// Returns the bytes that `release_value` would free, or 0 if the current block is not large.
+    #[inline]
+    fn releasable_bytes(&self) -> usize {
+        0
+    }
+    /// Drops the current block if it is large, and keeps the position. Call `load_value` before
+    /// reading the value or stepping.
+    fn release_value(&mut self) {}
+    /// Returns true if the current entry is not loaded. `key` and `tag` are then only a bound: in
+    /// the direction of the last move, the real entry does not come before it.
+    #[inline]
+    fn is_released(&self) -> bool {
+        false
+    }
+    /// Loads the current entry if it was released.
+    fn load_value(&mut self) -> Result<()> {
+        Ok(())
+    }
     /// Moves all of `cursors` to the same place. They may share their waiting: for the device, for memory.
     fn go_all(cursors: &mut [Self], target: Target<'_>) -> Result<()>
     where

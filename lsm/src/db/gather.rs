@@ -13,7 +13,7 @@ use crate::mem::memtable::Memtable;
 use std::sync::Arc;
 
 /// A read of one key on its way.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Gather {
     /// The newest version that it may still see.
     bound: SequenceNumber,

@@ -147,7 +147,7 @@ pub(crate) enum Looked {
 }
 
 /// A search that can be left and taken up again, as long as its view is held.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Progress {
     keyspace: KeyspaceId,
     hash: u64,
