@@ -1,0 +1,20 @@
+//! `db_bench --open_files` bounds the descriptors of the real program.
+
+use std::process::Command;
+
+#[test]
+fn open_files_lets_many_tables_work_under_a_low_descriptor_limit() {
+    let directory = tempfile::tempdir().unwrap();
+    let output = Command::new("sh")
+        .args(["-c", r#"ulimit -n 48 && exec "$@""#, "sh", env!("CARGO_BIN_EXE_db_bench")])
+        .arg(format!("--db={}", directory.path().display()))
+        .args(["--benchmarks=fillseq,flush,compact,readrandom", "--num=20000", "--open_files=8"])
+        .args(["--target_file_size_base=16384", "--compression_type=none"])
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && text.contains("(20000 of 20000 found)"), "{text}");
+    assert!(!text.contains("open_files"), "the flag was reported as having no effect: {text}");
+    let files = std::fs::read_dir(directory.path()).unwrap().count();
+    assert!(files > 48, "only {files} files");
+}
