@@ -27,8 +27,10 @@ const COMPARE_PAUSE: Duration = Duration::from_millis(500);
 pub(super) enum ClusterCall {
     /// Show the nodes, how they are, and what is on the move
     ///
-    /// "share" is a node's part of all replicas of tablets. "in tables" leaves out what is only in memory and in the log so far. "unverified for" is the longest time that
-    /// one of its tablets has not been known to be equal on all replicas. Tablets are "at rest" when none is to move.
+    /// "owns" is the node's share of all tablet replicas. "on disk" is the size of its SSTs,
+    /// without memtables and the WAL. "repair age" is the longest time since anti-entropy last
+    /// found one of its tablets equal on all replicas. A DEGRADED node has a storage fault or a
+    /// wrong clock, which the line below it describes.
     Status {
         #[command(flatten)]
         target: Target,

@@ -234,6 +234,12 @@ impl Collector for State {
             let descriptor = encoder.encode_descriptor(name, help, None, metric.metric_type())?;
             metric.encode(descriptor)?;
         }
+        let own = self.driver.look(|node| node.id());
+        let skew_ms = self.driver.clock_skews_ms().get(&own).copied().unwrap_or(0);
+        let help = "How far this node's clock is ahead of the cluster time; negative if behind";
+        let skew =
+            encoder.encode_descriptor("clock_skew_seconds", help, None, MetricType::Gauge)?;
+        ConstGauge::new(skew_ms as f64 / 1000.0).encode(skew)?;
         let (keyspaces, counters) = self.driver.look(|node| (node.gauges(), node.counter_names()));
         let names: std::collections::BTreeSet<&str> =
             keyspaces.iter().flat_map(|(_, gauges)| gauges.iter().map(|(name, _)| *name)).collect();
