@@ -4,13 +4,178 @@
 mod common;
 
 use common::{MiniCluster, entry, key, page, read, write};
-use treering_replication::base::ids::NodeId;
+use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Command, Outcome, Settings};
-use treering_replication::engine::{Answer, Level, What};
+use treering_replication::engine::{Answer, Entry, Level, What};
 use treering_replication::node::make_engine;
+use treering_replication::store::{Call, Reply, Span, Table};
 use treering_replication::version::Conflict;
 
 const HOUR_MS: i64 = 3_600_000;
+const SECOND_US: u64 = 1_000_000;
+const LONG_TTL_MS: u64 = 600_000;
+const SHORT_TTL_MS: u64 = 1000;
+
+/// Writes a value with a TTL through `node`, computing the expiry as the server does.
+fn put_with_ttl(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId, name: &str, ttl_ms: u64) {
+    let expires = Some(mini.cluster_time_ms(NodeId(node)).unwrap() + ttl_ms);
+    let entry = Entry { expires, ..entry(&key(name, ""), Some("value")) };
+    let written = mini.ask(node, keyspace, write(vec![entry], Level::All, true));
+    assert!(matches!(written, Answer::Written(_)), "{written:?}");
+}
+
+/// Returns a cluster with one tablet that holds the keys "live" and, past its TTL, "expired".
+fn cluster_with_ttls(node_count: u64, replicas: u16) -> (MiniCluster, KeyspaceId) {
+    let mut mini = MiniCluster::new(make_engine, node_count);
+    let keyspace = mini.create("quorum", replicas, 1);
+    mini.pass_time(SECOND_US);
+    put_with_ttl(&mut mini, 1, keyspace, "live", LONG_TTL_MS);
+    put_with_ttl(&mut mini, 1, keyspace, "expired", SHORT_TTL_MS);
+    mini.pass_time(2 * SECOND_US);
+    (mini, keyspace)
+}
+
+/// Asserts that gets and a scan through `node` return the key "live" and not the key "expired".
+#[track_caller]
+fn assert_ttls_hold(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId, level: Level) {
+    let context = format!("node {node}, {level:?}, {:?}", mini.clock_offsets_ms);
+    for (name, value_count) in [("live", 1), ("expired", 0)] {
+        let key = key(name, "");
+        let span = Span::partition(name.as_bytes());
+        for what in [What::Keys(vec![key]), What::Span { span, bytes_max: 1000 }] {
+            let found = page(mini.ask(node, keyspace, read(what, level)));
+            let values = found.entries.iter().flat_map(|entry| &entry.values);
+            assert_eq!(values.count(), value_count, "{name}: {context}");
+        }
+    }
+}
+
+fn restart(mini: &mut MiniCluster, node: u64) {
+    mini.stop(NodeId(node), false, 0);
+    mini.start(NodeId(node));
+}
+
+/// Returns which of the keys "live" and "expired" have a record in the store of `node`.
+fn stored(mini: &MiniCluster, node: NodeId, keyspace: KeyspaceId) -> [bool; 2] {
+    ["live", "expired"].map(|name| {
+        let call = Call::Read(Table::Records(keyspace), [key(name, "").stored().clone()].into());
+        let reply = mini.nodes[&node].1.carry_out(&call);
+        let Ok(Reply::Values(values)) = reply else { panic!("{reply:?}") };
+        values[0].is_some()
+    })
+}
+
+#[test]
+fn skewed_coordinator_or_replica_neither_hides_nor_revives_values() {
+    // With 3 replicas ONE is a direct read. With 1, QUORUM is too, and two nodes are no replicas.
+    for (replicas, offset_ms) in [(3, HOUR_MS), (3, -HOUR_MS), (1, HOUR_MS), (1, -HOUR_MS)] {
+        let (mut mini, keyspace) = cluster_with_ttls(3, replicas);
+        for skewed in 1..=3 {
+            mini.clock_offsets_ms = [(NodeId(skewed), offset_ms)].into();
+            // Right after the jump, and after heartbeats have spread it.
+            for _ in 0..2 {
+                for node in 1..=3 {
+                    assert_ttls_hold(&mut mini, node, keyspace, Level::ONE);
+                    assert_ttls_hold(&mut mini, node, keyspace, Level::Quorum);
+                }
+                mini.pass_time(SECOND_US);
+            }
+            mini.clock_offsets_ms.clear();
+            mini.pass_time(SECOND_US);
+        }
+    }
+}
+
+#[test]
+fn skewed_node_computes_the_right_expiry() {
+    for offset_ms in [HOUR_MS, -HOUR_MS] {
+        let (mut mini, keyspace) = cluster_with_ttls(3, 3);
+        mini.clock_offsets_ms.insert(NodeId(3), offset_ms);
+        mini.pass_time(SECOND_US);
+        put_with_ttl(&mut mini, 3, keyspace, "live", LONG_TTL_MS);
+        put_with_ttl(&mut mini, 3, keyspace, "expired", SHORT_TTL_MS);
+        mini.pass_time(2 * SECOND_US);
+        assert_ttls_hold(&mut mini, 1, keyspace, Level::Quorum);
+    }
+}
+
+#[test]
+fn node_that_starts_with_a_skewed_clock_waits_for_the_cluster_time() {
+    for offset_ms in [HOUR_MS, -HOUR_MS] {
+        for level in [Level::ONE, Level::Quorum] {
+            let (mut mini, keyspace) = cluster_with_ttls(3, 3);
+            mini.clock_offsets_ms.insert(NodeId(3), offset_ms);
+            restart(&mut mini, 3);
+            assert_eq!(mini.cluster_time_ms(NodeId(3)), None);
+            assert_ttls_hold(&mut mini, 3, keyspace, level);
+        }
+    }
+}
+
+#[test]
+fn skewed_node_keeps_the_cluster_time_during_a_partition() {
+    for offset_ms in [HOUR_MS, -HOUR_MS] {
+        let (mut mini, keyspace) = cluster_with_ttls(3, 3);
+        mini.clock_offsets_ms.insert(NodeId(3), offset_ms);
+        mini.divide(&[1, 2], &[3]);
+        mini.pass_time(10 * SECOND_US);
+        assert_ttls_hold(&mut mini, 3, keyspace, Level::ONE);
+    }
+}
+
+#[test]
+fn two_disagreeing_nodes_keep_the_cluster_time_across_restarts() {
+    for offset_ms in [HOUR_MS, -HOUR_MS] {
+        let (mut mini, keyspace) = cluster_with_ttls(3, 3);
+        mini.stop(NodeId(1), false, 0);
+        mini.clock_offsets_ms.insert(NodeId(3), offset_ms);
+        for restarted in [2, 3] {
+            restart(&mut mini, restarted);
+            mini.pass_time(3 * SECOND_US);
+            for node in [2, 3] {
+                assert_ttls_hold(&mut mini, node, keyspace, Level::Quorum);
+            }
+        }
+    }
+}
+
+#[test]
+fn only_replica_with_a_clock_ahead_purges_only_expired_values() {
+    for is_isolated in [false, true] {
+        let (mut mini, keyspace) = cluster_with_ttls(3, 1);
+        let tablets = mini.cluster.keyspace(keyspace).unwrap();
+        let replica = tablets.tablets().next().unwrap().1.members().read[0];
+        let purge_us = 2 * u64::from(tablets.settings().retry_ms) * 1000 + 10 * SECOND_US;
+        mini.clock_offsets_ms.insert(replica, HOUR_MS);
+        if is_isolated {
+            // It starts with no other clock to compare its own with.
+            let others: Vec<u64> = (1..=3).filter(|node| *node != replica.0).collect();
+            mini.divide(&[replica.0], &others);
+            restart(&mut mini, replica.0);
+            mini.pass_time(purge_us);
+            assert_eq!(stored(&mini, replica, keyspace), [true, true]);
+            mini.cut.clear();
+        }
+        mini.pass_time(purge_us);
+        assert_eq!(stored(&mini, replica, keyspace), [true, false]);
+        mini.clock_offsets_ms.clear();
+        assert_ttls_hold(&mut mini, replica.0, keyspace, Level::Quorum);
+    }
+}
+
+#[test]
+fn every_node_measures_the_skew_until_the_clock_is_corrected() {
+    let (mut mini, _) = cluster_with_ttls(3, 3);
+    for offset_ms in [HOUR_MS, -HOUR_MS, 0] {
+        mini.clock_offsets_ms.insert(NodeId(3), offset_ms);
+        mini.pass_time(SECOND_US);
+        let peers = |node| mini.nodes[&NodeId(node)].0.peers();
+        let own = |node| peers(node).own_clock_skew_ms(mini.now_us, mini.wall_ms(NodeId(node)));
+        assert_eq!([own(1), own(2), own(3)], [Some(0), Some(0), Some(offset_ms)]);
+        assert_eq!(peers(1).peer_clock_skew_ms(NodeId(3), mini.now_us), Some(offset_ms));
+        assert_eq!(peers(3).peer_clock_skew_ms(NodeId(1), mini.now_us), Some(0));
+    }
+}
 
 #[test]
 fn a_clock_that_was_set_right_lets_nobody_win_an_hour_longer() {
