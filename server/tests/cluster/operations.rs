@@ -1,1 +1,400 @@
-//! Logs, status output and clock skew.
+//! What an operator observes: the event log, `status`, clock skew and revoked admin calls.
+
+use super::node::Node;
+use serde_json::Value;
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use tempfile::NamedTempFile;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request};
+use treering_server::base::wire::v1::admin_client::AdminClient;
+use treering_server::base::wire::v1::kv_client::KvClient;
+use treering_server::base::wire::v1::{
+    BackupRequest, GetRequest, Level, PutRequest, ReadOptions, StatusRequest, WriteOptions,
+};
+use treering_server::net::tokens;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Polls `probe` until it returns `Ok`. Panics with its last error after [`TIMEOUT`].
+#[track_caller]
+fn eventually<T>(mut probe: impl FnMut() -> Result<T, String>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match probe() {
+            Ok(value) => return value,
+            Err(last) => assert!(Instant::now() < deadline, "timed out: {last}"),
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Polls `text` until it contains `expected`, and returns it.
+#[track_caller]
+fn wait_for_text(expected: &str, mut text: impl FnMut() -> String) -> String {
+    eventually(|| match text() {
+        text if text.contains(expected) => Ok(text),
+        text => Err(format!("no {expected:?} in:\n{text}")),
+    })
+}
+
+#[track_caller]
+fn wait_for_status(node: &Node, expected: &str) -> String {
+    wait_for_text(expected, || node.say(&["status"]))
+}
+
+fn status_json(node: &Node) -> Value {
+    serde_json::from_str(&node.say(&["status", "--json"])).unwrap()
+}
+
+fn metric(node: &Node, name: &str) -> f64 {
+    let mut stream = TcpStream::connect(&node.client).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").unwrap();
+    let mut page = String::new();
+    stream.read_to_string(&mut page).unwrap();
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.unwrap_or_else(|| panic!("no {name} in:\n{page}")).parse().unwrap()
+}
+
+/// The log of a node, and how far the test has read it.
+struct Log {
+    file: NamedTempFile,
+    position: usize,
+}
+
+impl Log {
+    /// Starts `node` with its log in a file.
+    fn start(node: &mut Node) -> Log {
+        if !node.flags.iter().any(|flag| flag == "--log") {
+            node.flags.extend(["--log", "info,openraft=off"].map(str::to_owned));
+        }
+        let (file, mut command) = (NamedTempFile::new().unwrap(), node.command());
+        command.stderr(file.reopen().unwrap());
+        node.begin_with(command);
+        Log { file, position: 0 }
+    }
+
+    fn text(&self) -> String {
+        std::fs::read_to_string(self.file.path()).unwrap()
+    }
+
+    /// Waits until all of `expected` have been logged since the previous call.
+    #[track_caller]
+    fn expect(&mut self, expected: &[&str]) {
+        let mut end = 0;
+        for part in expected {
+            let text = wait_for_text(part, || self.text().split_off(self.position));
+            end = end.max(text.find(part).unwrap() + part.len());
+        }
+        self.position += end;
+    }
+
+    fn count(&self, part: &str) -> usize {
+        self.text().matches(part).count()
+    }
+}
+
+/// Starts a node without the default keyspace, whose 256 tablets would make rebalancing slow.
+fn start_founder() -> (Node, Log) {
+    let mut node = Node::new(&[]);
+    let log = Log::start(&mut node);
+    node.say(&["keyspace", "drop", "default"]);
+    (node, log)
+}
+
+#[test]
+fn log_has_one_line_for_each_change_of_the_cluster() {
+    let (first, mut log) = start_founder();
+    log.expect(&["this is node 1 of cluster", "node 1 is the metadata leader"]);
+    first.say(&["keyspace", "create", "forest", "--factor", "1", "--tablets", "8"]);
+    log.expect(&["keyspace \"forest\" was created (replication factor: 1, tablets: 8)"]);
+    let join = ["--join", &first.peer];
+
+    let _second = Node::start(&[&join[..], &["--rack", r"a\b"]].concat());
+    log.expect(&["node 2 joined at", r"/a\\b", "(tablets to move: 4)", "rebalancing finished"]);
+    assert_eq!(log.count("rebalancing"), 2, "{}", log.text());
+    let mut third = Node::start(&join);
+    log.expect(&["node 3 joined at", "metadata voters: 1, 2, 3"]);
+    first.status_at_rest();
+    let status = wait_for_status(&first, "3 nodes, all up");
+    assert!(status.contains("; voters: 1, 2, 3\n") && status.contains(r"/a\\b"), "{status}");
+
+    third.kill();
+    log.expect(&["node 3 is down"]);
+    third.begin();
+    log.expect(&["node 3 is up"]);
+    third.kill();
+    let _fourth = Node::start(&[&join[..], &["--replace", "3"]].concat());
+    log.expect(&["node 4 replaced node 3 at", "metadata voters: 1, 2, 4"]);
+    first.status_at_rest();
+
+    first.say(&["node", "drain", "4"]);
+    log.expect(&["node 4 is draining", "node 4 is drained and can be removed"]);
+    first.say(&["node", "remove", "4"]);
+    log.expect(&["node 4 was removed"]);
+    first.say(&["keyspace", "drop", "forest"]);
+    log.expect(&["keyspace \"forest\" was dropped"]);
+    let counts = ["joined", "replaced", "was removed", "draining"].map(|part| log.count(part));
+    assert_eq!(counts, [2, 1, 1, 1], "{}", log.text());
+}
+
+#[test]
+fn change_and_loss_of_the_leader_are_logged_and_shown() {
+    let (mut first, _) = start_founder();
+    let mut second = Node::new(&["--join", &first.peer]);
+    let mut log = Log::start(&mut second);
+    let mut third = Node::start(&["--join", &first.peer]);
+    log.expect(&["metadata voters: 1, 2, 3"]);
+    wait_for_status(&third, "voters: 1, 2, 3");
+    assert_eq!(log.count("keyspace \"default\""), 0, "history is not logged");
+
+    first.kill();
+    let leader = eventually(|| match status_json(&second)["leader"].as_u64().unwrap() {
+        leader @ (2 | 3) => Ok(leader),
+        leader => Err(format!("the leader is {leader}")),
+    });
+    log.expect(&[&format!("node {leader} is the metadata leader")]);
+    third.kill();
+    log.expect(&["no metadata leader"]);
+    let status = wait_for_status(&second, "3 nodes, 2 DOWN, NO LEADER");
+    assert!(status.contains("metadata leader: none"), "{status}");
+    let status = status_json(&second);
+    assert_eq!(status["voters"], serde_json::json!([1, 2, 3]));
+    assert_eq!(status["is_healthy"], false);
+}
+
+/// A small file system in memory, unmounted on drop.
+struct Tmpfs(PathBuf);
+
+impl Tmpfs {
+    fn mount(path: &Path) -> Option<Tmpfs> {
+        let mut mount = Command::new("mount");
+        let output = mount.args(["-t", "tmpfs", "-o", "size=128m", "tmpfs"]).arg(path).output();
+        output.is_ok_and(|output| output.status.success()).then(|| Tmpfs(path.to_owned()))
+    }
+}
+
+impl Drop for Tmpfs {
+    fn drop(&mut self) {
+        // Lazy, because the node may still be running. A failure only leaves the mount behind.
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+#[test]
+fn full_disk_and_recovery_are_logged_and_shown() {
+    let mut node = Node::new(&[]);
+    let Some(_tmpfs) = Tmpfs::mount(node.data()) else {
+        return println!("skipped: mounting a tmpfs requires root");
+    };
+    let mut log = Log::start(&mut node);
+    let filler = node.data().join("filler");
+    let mut file = File::options().create(true).append(true).open(&filler).unwrap();
+    let value = "x".repeat(100_000);
+    let status = wait_for_text("1 node, 1 DEGRADED", || {
+        // Repeated, because the engine frees its reserve when it first runs out of space.
+        while file.write_all(&[0; 1 << 16]).is_ok() {}
+        node.ask(&["put", "oak", &value]);
+        node.say(&["status"])
+    });
+    assert!(status.contains("disk full") && !status.contains("all up"), "{status}");
+    log.expect(&["disk full: writes are rejected"]);
+
+    file.set_len(0).unwrap();
+    log.expect(&["disk space recovered"]);
+    wait_for_status(&node, "1 node, all up");
+}
+
+/// Returns the path of libfaketime, which Debian installs in a directory per architecture.
+fn libfaketime() -> Option<String> {
+    let directories = std::fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
+    let mut paths = directories.map(|directory| directory.join("faketime/libfaketimeMT.so.1"));
+    paths.find(|path| path.exists()).map(|path| path.display().to_string())
+}
+
+fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
+}
+
+/// Reads a key through `node` alone, without the routing of the client library.
+/// Returns the expiry of its value, or `None` if it has no value.
+fn expiry_ms(node: &Node, key: &'static str, level: Level) -> Option<u64> {
+    let options = ReadOptions { level: level.into(), ..Default::default() };
+    let (keyspace, options) = ("ttl".to_owned(), Some(options));
+    let get = GetRequest { keyspace, key: key.into(), options, ..GetRequest::default() };
+    let found = eventually(|| {
+        block_on(async { KvClient::new(channel(node)).get(get.clone()).await })
+            .map_err(|error| error.to_string())
+    });
+    found.into_inner().values.first().map(|value| value.expires_ms)
+}
+
+/// Writes a key through `node` alone, and waits until all replicas have it.
+fn put_with_ttl(node: &Node, key: &'static str, ttl_ms: u64) {
+    let options = WriteOptions { level: Level::All.into(), ..Default::default() };
+    let (keyspace, options) = ("ttl".to_owned(), Some(options));
+    let put = PutRequest { keyspace, key: key.into(), ttl_ms, options, ..PutRequest::default() };
+    eventually(|| {
+        block_on(async { KvClient::new(channel(node)).put(put.clone()).await })
+            .map_err(|error| error.to_string())
+    });
+}
+
+fn channel(node: &Node) -> Channel {
+    let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
+    // A small window keeps the server from sending a stream far ahead of the test.
+    endpoint.initial_stream_window_size(1 << 16).connect_lazy()
+}
+
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async { tokio::time::timeout(TIMEOUT, future).await.unwrap() })
+}
+
+#[test]
+fn skewed_clock_is_reported_and_does_not_affect_ttls() {
+    const TTL_MS: u64 = 600_000;
+    let Some(libfaketime) = libfaketime() else {
+        return println!("skipped: requires the package libfaketime");
+    };
+    let (first, mut log) = start_founder();
+    let [_second, mut third] = [(); 2].map(|()| Node::start(&["--join", &first.peer]));
+    first.say(&["keyspace", "create", "ttl", "--factor", "3", "--tablets", "1"]);
+    put_with_ttl(&first, "live", TTL_MS);
+    put_with_ttl(&first, "expired", 1);
+
+    for (skew_s, direction) in [(3600, "ahead of"), (-3600, "behind")] {
+        third.kill();
+        let environment = [
+            ("LD_PRELOAD", libfaketime.clone()),
+            ("FAKETIME", format!("{skew_s:+}")),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+        ];
+        third.environment = environment.map(|(name, value)| (name.to_owned(), value)).into();
+        let mut own_log = Log::start(&mut third);
+        for level in [Level::One, Level::Quorum] {
+            assert!(expiry_ms(&third, "live", level).is_some(), "{skew_s} s, {level:?}");
+            assert_eq!(expiry_ms(&third, "expired", level), None, "{skew_s} s, {level:?}");
+        }
+        put_with_ttl(&third, "new", TTL_MS);
+        let expiry_ms = expiry_ms(&first, "new", Level::Quorum).unwrap();
+        assert!(expiry_ms.abs_diff(now_ms() + TTL_MS) < TTL_MS / 2, "{skew_s} s");
+
+        let described = format!(" s {direction} the cluster time");
+        own_log.expect(&["the clock of node 3 is ", &described]);
+        let status = wait_for_status(&first, "3 nodes, 1 DEGRADED");
+        assert!(status.contains(&described), "{status}");
+        let shown_ms = status_json(&third)["nodes"][2]["clock_skew_ms"].as_f64().unwrap();
+        for measured_s in [shown_ms / 1000.0, metric(&third, "treering_clock_skew_seconds")] {
+            assert!((measured_s - f64::from(skew_s)).abs() < 60.0, "{measured_s}");
+        }
+    }
+    log.expect(&["the clock of node 3 is 3"]);
+    third.kill();
+    third.environment.clear();
+    let _own_log = Log::start(&mut third);
+    log.expect(&["the clock of node 3 is in sync again"]);
+    wait_for_status(&first, "3 nodes, all up");
+}
+
+/// A token file in which each token's secret is its name.
+struct TokenFile(NamedTempFile);
+
+impl TokenFile {
+    fn new(rights: &[(&str, &str)]) -> TokenFile {
+        let file = TokenFile(NamedTempFile::new().unwrap());
+        file.write(rights);
+        file
+    }
+
+    fn write(&self, rights: &[(&str, &str)]) {
+        let entry = |(name, rights): &(&str, &str)| {
+            let hash = tokens::hash(name);
+            format!("[[token]]\nname = '{name}'\nsha256 = '{hash}'\nrights = '{rights}'\n")
+        };
+        // Replaced atomically, because the node also reloads the file periodically.
+        let next = self.0.path().with_extension("next");
+        std::fs::write(&next, rights.iter().map(entry).collect::<String>()).unwrap();
+        std::fs::rename(next, self.0.path()).unwrap();
+    }
+
+    fn start_node(&self) -> Node {
+        Node::start(&["--tokens", self.0.path().to_str().unwrap()])
+    }
+
+    /// Replaces the tokens and waits until `node` has loaded them.
+    fn replace(&self, node: &Node, rights: &[(&str, &str)]) {
+        self.write(&[rights, &[("marker", "read")]].concat());
+        let mut kill = Command::new("kill");
+        assert!(kill.args(["-HUP", &node.process_id().to_string()]).status().unwrap().success());
+        wait_for_text("cluster", || {
+            String::from_utf8(node.ask(&["status", "--token", "marker"]).stdout).unwrap()
+        });
+    }
+}
+
+fn with_token<T>(token: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+    request
+}
+
+#[test]
+fn backup_stream_ends_when_its_token_loses_the_right() {
+    let tokens = TokenFile::new(&[("backup", "admin")]);
+    let node = tokens.start_node();
+    block_on(async {
+        // More incompressible data than the server buffers for a stream.
+        let mut random = treering_replication::sim::Chance::new(1);
+        for key in 0..8_u8 {
+            let value = (0..1 << 17).flat_map(|_| random.next_u64().to_le_bytes());
+            let (key, value) = (vec![key].into(), value.collect());
+            let put = with_token("backup", PutRequest { key, value, ..PutRequest::default() });
+            KvClient::new(channel(&node)).put(put).await.unwrap();
+        }
+        let mut admin = AdminClient::new(channel(&node));
+        let backup = admin.backup(with_token("backup", BackupRequest {})).await;
+        let mut stream = backup.unwrap().into_inner();
+        let first = stream.message().await.unwrap().unwrap();
+        tokens.replace(&node, &[("backup", "write")]);
+        let mut received_bytes = first.bytes.len() as u64;
+        let error = loop {
+            match stream.message().await {
+                Ok(piece) => {
+                    received_bytes += piece.expect("the backup completed").bytes.len() as u64
+                }
+                Err(error) => break error,
+            }
+        };
+        assert_eq!(error.code(), Code::PermissionDenied, "{error}");
+        assert!(received_bytes < first.total_bytes);
+    });
+}
+
+#[test]
+fn waiting_status_call_ends_when_its_token_is_revoked() {
+    let tokens = TokenFile::new(&[("root", "admin"), ("watcher", "read")]);
+    let first = tokens.start_node();
+    let root = |arguments: &[&str]| first.say(&[arguments, &["--token", "root"]].concat());
+    root(&["keyspace", "drop", "default"]);
+    root(&["keyspace", "create", "forest", "--factor", "1", "--tablets", "1"]);
+    // A move to a node that is down never ends.
+    drop(Node::start(&["--join", &first.peer]));
+    root(&["keyspace", "factor", "forest", "2"]);
+    block_on(async {
+        let mut admin = AdminClient::new(channel(&first));
+        let mut same_connection = admin.clone();
+        let waiting = StatusRequest { at_rest: true, ..StatusRequest::default() };
+        let local = StatusRequest { is_local: true, ..StatusRequest::default() };
+        let (waited, ()) = tokio::join!(admin.status(with_token("watcher", waiting)), async {
+            // The earlier call has been admitted when this one returns.
+            same_connection.status(with_token("watcher", local)).await.unwrap();
+            tokens.replace(&first, &[]);
+        });
+        assert_eq!(waited.unwrap_err().code(), Code::Unauthenticated);
+    });
+}
