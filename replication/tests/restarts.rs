@@ -5,8 +5,10 @@ mod common;
 
 use common::{MiniCluster, entry, key, write};
 use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::Settings;
 use treering_replication::engine::{Answer, Level};
 use treering_replication::node::make_engine;
+use treering_replication::store::{Call, Reply, Span, Table};
 
 /// Guards: a client is told that a write is there which no other replica has.
 #[test]
@@ -30,4 +32,29 @@ fn an_answer_to_an_earlier_process_acknowledges_nothing() {
     }
     let answer = mini.wait(asked);
     assert!(matches!(answer, Answer::Refused(_)), "{answer:?}: the other one is away");
+}
+
+/// The store holds a checkpoint followed by deltas.
+#[test]
+fn saved_cluster_state_is_restored_from_deltas() {
+    let mut mini = MiniCluster::new(make_engine, 2);
+    let mut delta_count = 0;
+    mini.create("quorum", 1, 256);
+    for round in 0..40 {
+        let name = format!("small{round}");
+        mini.create_with(Settings { name, ..MiniCluster::settings("quorum", 1, 16) });
+        if round % 13 == 0 {
+            let deltas = Call::Scan(Table::System, Span::prefix(b"cluster/"), usize::MAX);
+            let Ok(Reply::Page { entries, .. }) = mini.nodes[&NodeId(1)].1.carry_out(&deltas)
+            else {
+                panic!("the store cannot be read");
+            };
+            delta_count += entries.len();
+            mini.stop(NodeId(1), false, 0);
+            mini.divide(&[1], &[2]);
+            mini.start(NodeId(1));
+            assert_eq!(*mini.nodes[&NodeId(1)].0.cluster(), mini.cluster);
+        }
+    }
+    assert!(delta_count > 0, "only checkpoints were written");
 }

@@ -9,6 +9,8 @@ use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use crate::placement::{Factor, Node, WEIGHT_MAX};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// One entry of the metadata log.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -64,6 +66,13 @@ pub enum Command {
     },
 }
 
+impl Command {
+    /// Returns whether this is a progress report of a move. Reports never fail and may be repeated.
+    pub fn is_report(&self) -> bool {
+        matches!(self, Command::Copied { .. } | Command::Adopted { .. })
+    }
+}
+
 /// What a command made.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Outcome {
@@ -86,29 +95,72 @@ impl Cluster {
     /// - [`Error::InvalidSetting`].
     ///
     /// # Cost
-    /// A copy of the cluster; and a [`place`](crate::placement::place) for each keyspace that nodes or factor concern, which takes a few ms for 256 tablets and seconds for 65536.
+    /// A copy of each keyspace that changes; and a [`place`](crate::placement::place) for each
+    /// keyspace that nodes or factor concern, which takes a few ms for 256 tablets and seconds for
+    /// 65536.
     pub fn apply(&mut self, command: &Command) -> Result<Outcome> {
+        if command.is_report() {
+            // Reports cannot fail, so there is nothing to roll back.
+            return self.apply_in_place(command);
+        }
         let mut next = self.clone();
-        let (outcome, is_news) = next.carry_out(command)?;
+        let outcome = next.apply_in_place(command)?;
+        *self = next;
+        Ok(outcome)
+    }
+
+    /// Returns whether `command` is a progress report that this state already reflects or has made
+    /// obsolete, so that proposing it is pointless.
+    pub fn is_redundant(&self, command: &Command) -> bool {
+        match *command {
+            Command::Copied { keyspace, tablet, node, since } => {
+                since <= self.epoch && !self.awaits_copy(keyspace, tablet, node, since)
+            }
+            Command::Adopted { node, epoch } => {
+                self.adopted.get(&node).is_some_and(|adopted| *adopted >= epoch)
+            }
+            _ => false,
+        }
+    }
+
+    /// Applies a command. After an error the state may be partly updated.
+    fn apply_in_place(&mut self, command: &Command) -> Result<Outcome> {
+        if self.is_redundant(command) {
+            return Ok(Outcome::Done);
+        }
+        let (outcome, is_news) = self.carry_out(command)?;
         let epoch = Epoch(self.epoch.0 + 1);
-        let (nodes, adopted) = (&next.nodes, &next.adopted);
-        let adopted = |node: NodeId| match nodes.contains_key(&node) {
-            true => adopted.get(&node).copied().unwrap_or_default(),
-            // Gone for good, it answers nobody any more.
-            false => Epoch(u64::MAX),
-        };
+        let nodes = &self.nodes;
+        let adopted = |node| adopted_epoch(nodes, &self.adopted, node);
         let datacenter = |node: NodeId| nodes.get(&node).map(|node| &node.datacenter[..]);
         let mut is_moved = false;
-        for keyspace in next.keyspaces.values_mut() {
+        for (id, keyspace) in &mut self.keyspaces {
+            // Every command leaves all keyspaces without a possible step, so only those whose
+            // inputs this command changed can take one.
+            let is_affected = match command {
+                Command::Copied { keyspace, .. } | Command::SetFactor { keyspace, .. } => {
+                    keyspace == id
+                }
+                Command::Adopted { .. } => keyspace.can_settle(adopted, datacenter),
+                Command::CreateKeyspace(_) => outcome == Outcome::Keyspace(*id),
+                Command::DropKeyspace(_) => false,
+                Command::AddNode { .. }
+                | Command::ChangeNode(_)
+                | Command::RemoveNode { .. }
+                | Command::StopMoves => true,
+            };
+            if !is_affected {
+                continue;
+            }
+            let keyspace = Keyspace::make_mut(keyspace);
             // One step may be what the next one waited for. Nobody sees what lies between.
             while keyspace.advance(adopted, datacenter, epoch) {
                 is_moved = true;
             }
         }
         if is_news || is_moved {
-            next.epoch = epoch;
+            self.epoch = epoch;
         }
-        *self = next;
         Ok(outcome)
     }
 
@@ -149,7 +201,7 @@ impl Cluster {
                 let id = KeyspaceId(self.last_keyspace);
                 let epoch = Epoch(self.epoch.0 + 1);
                 let keyspace = Keyspace::new(settings.clone(), &self.node_list(), epoch)?;
-                self.keyspaces.insert(id, keyspace);
+                self.keyspaces.insert(id, Arc::new(keyspace));
                 Ok((Outcome::Keyspace(id), true))
             }
             Command::DropKeyspace(id) => {
@@ -160,7 +212,7 @@ impl Cluster {
             Command::SetFactor { keyspace, factor } => {
                 self.keyspace(*keyspace)?;
                 let nodes = self.node_list();
-                if let Some(keyspace) = self.keyspaces.get_mut(keyspace) {
+                if let Some(keyspace) = self.keyspaces.get_mut(keyspace).map(Keyspace::make_mut) {
                     let old = std::mem::replace(&mut keyspace.settings.factor, factor.clone());
                     keyspace.old_factor.get_or_insert(old);
                     keyspace.aim(&nodes)?;
@@ -169,7 +221,7 @@ impl Cluster {
             }
             Command::StopMoves => {
                 let nodes = self.node_list();
-                self.keyspaces.values_mut().try_for_each(|keyspace| keyspace.stay(&nodes))?;
+                self.keyspaces_mut().try_for_each(|keyspace| keyspace.stay(&nodes))?;
                 Ok((Outcome::Done, false))
             }
             Command::Copied { keyspace, tablet, node, since } => {
@@ -188,14 +240,24 @@ impl Cluster {
 
     /// Late and repeated reports change nothing.
     fn note_copied(&mut self, keyspace: KeyspaceId, tablet: TabletId, node: NodeId, since: Epoch) {
-        let Some(keyspace) = self.keyspaces.get_mut(&keyspace) else { return };
-        let Some(tablet) = keyspace.tablets.get_mut(tablet.0 as usize) else { return };
-        if tablet.phase == Phase::Copying
-            && tablet.since == since
-            && tablet.copying().any(|copying| copying == node)
+        if self.awaits_copy(keyspace, tablet, node, since)
+            && let Some(keyspace) = self.keyspaces.get_mut(&keyspace)
         {
-            tablet.copied.push(node);
+            Keyspace::make_mut(keyspace).tablets[tablet.0 as usize].copied.push(node);
         }
+    }
+
+    fn awaits_copy(&self, id: KeyspaceId, tablet: TabletId, node: NodeId, since: Epoch) -> bool {
+        let tablet = self.keyspaces.get(&id).and_then(|it| it.tablets.get(tablet.0 as usize));
+        tablet.is_some_and(|tablet| {
+            tablet.phase == Phase::Copying
+                && tablet.since == since
+                && tablet.copying().any(|copying| copying == node)
+        })
+    }
+
+    fn keyspaces_mut(&mut self) -> impl Iterator<Item = &mut Keyspace> {
+        self.keyspaces.values_mut().map(Keyspace::make_mut)
     }
 
     fn node_list(&self) -> Vec<Node> {
@@ -204,7 +266,7 @@ impl Cluster {
 
     fn aim(&mut self) -> Result<()> {
         let nodes = self.node_list();
-        self.keyspaces.values_mut().try_for_each(|keyspace| keyspace.aim(&nodes))
+        self.keyspaces_mut().try_for_each(|keyspace| keyspace.aim(&nodes))
     }
 
     fn must_have(&self, node: NodeId) -> Result<()> {
@@ -212,6 +274,19 @@ impl Cluster {
             true => Ok(()),
             false => Err(Error::NoSuchNode { node }),
         }
+    }
+}
+
+/// Returns the newest epoch that `node` is known to work under.
+pub(super) fn adopted_epoch(
+    nodes: &BTreeMap<NodeId, Node>,
+    adopted: &BTreeMap<NodeId, Epoch>,
+    node: NodeId,
+) -> Epoch {
+    match nodes.contains_key(&node) {
+        true => adopted.get(&node).copied().unwrap_or_default(),
+        // Gone for good, it answers nobody any more.
+        false => Epoch(u64::MAX),
     }
 }
 

@@ -9,6 +9,7 @@ use crate::placement::{Factor, Node, Placement, Request, place};
 use crate::version::Conflict;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
 
 /// Longest name of a keyspace.
 pub const NAME_BYTES_MAX: usize = 128;
@@ -38,18 +39,59 @@ pub struct Settings {
 }
 
 /// A keyspace as all nodes agree on it.
-#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Keyspace {
     pub(super) settings: Settings,
     /// Where the tablets should be.
-    pub(super) goal: Placement,
+    pub(super) goal: Arc<Placement>,
     /// Where they are, in the order of the ring.
     pub(super) tablets: Vec<Tablet>,
     /// The factor before it was changed, until all tablets are where the new one wants them.
     pub(super) old_factor: Option<Factor>,
+    #[serde(skip)]
+    progress: ProgressCache,
+}
+
+/// A summary of the keyspace's moves, derived from its tablets.
+struct Progress {
+    /// Tablets that are not settled.
+    moving: Vec<TabletId>,
+    moves_left: usize,
+}
+
+/// Holds the [`Progress`] once it is computed. It is not part of the keyspace's value: clones start
+/// empty and comparisons ignore it.
+#[derive(Default)]
+struct ProgressCache(OnceLock<Progress>);
+
+impl Clone for ProgressCache {
+    fn clone(&self) -> ProgressCache {
+        ProgressCache::default()
+    }
+}
+
+impl PartialEq for ProgressCache {
+    fn eq(&self, _: &ProgressCache) -> bool {
+        true
+    }
+}
+
+impl Eq for ProgressCache {}
+
+impl std::fmt::Debug for ProgressCache {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ProgressCache")
+    }
 }
 
 impl Keyspace {
+    /// Returns the keyspace for modification, copying it first if another state shares it.
+    pub(super) fn make_mut(shared: &mut Arc<Keyspace>) -> &mut Keyspace {
+        let keyspace = Arc::make_mut(shared);
+        keyspace.progress = ProgressCache::default();
+        keyspace
+    }
+
     pub(super) fn new(settings: Settings, nodes: &[Node], epoch: Epoch) -> Result<Keyspace> {
         let name = &settings.name;
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
@@ -64,15 +106,19 @@ impl Keyspace {
         let goal = place(&Request { nodes, factor, tablets, holders: &[] })?;
         let tablets =
             goal.lists().map(|(_, members)| Tablet::settled(members.to_vec(), epoch)).collect();
-        Ok(Keyspace { settings, goal, tablets, old_factor: None })
+        let (goal, progress) = (Arc::new(goal), ProgressCache::default());
+        Ok(Keyspace { settings, goal, tablets, old_factor: None, progress })
     }
 
     /// False for what no command makes.
     pub(super) fn is_sound(&self) -> bool {
+        self.has_matching_counts() && self.tablets.iter().all(Tablet::is_sound)
+    }
+
+    /// Returns whether the settings, the goal and the tablet list agree on the number of tablets.
+    pub(super) fn has_matching_counts(&self) -> bool {
         let count = self.settings.tablets.count();
-        self.tablets.len() == count as usize
-            && self.goal.tablets().count() == count
-            && self.tablets.iter().all(Tablet::is_sound)
+        self.tablets.len() == count as usize && self.goal.tablets().count() == count
     }
 
     /// What it was made with.
@@ -112,6 +158,23 @@ impl Keyspace {
 
     /// Tablets that are not where they should be: on the move, or waiting for their turn.
     pub fn moves_left(&self) -> usize {
+        self.progress().moves_left
+    }
+
+    /// Returns the tablets that are copying or have switched.
+    pub(crate) fn moving(&self) -> impl Iterator<Item = &Tablet> {
+        self.progress().moving.iter().map(|id| self.tablet(*id))
+    }
+
+    fn progress(&self) -> &Progress {
+        self.progress.0.get_or_init(|| {
+            let moving = self.tablets().filter(|(_, tablet)| tablet.phase != Phase::Settled);
+            let moving = moving.map(|(id, _)| id).collect();
+            Progress { moving, moves_left: self.count_moves_left() }
+        })
+    }
+
+    fn count_moves_left(&self) -> usize {
         let is_there =
             |tablet: &Tablet, goal| tablet.phase == Phase::Settled && same_nodes(&tablet.old, goal);
         self.tablets
@@ -132,7 +195,7 @@ impl Keyspace {
         // Not from the last goal: nothing may have gone there yet.
         let holders: Vec<Vec<NodeId>> = self.tablets.iter().map(Tablet::holders).collect();
         let holders: Vec<&[NodeId]> = holders.iter().map(Vec::as_slice).collect();
-        self.goal = place(&Request { nodes, factor, tablets, holders: &holders })?;
+        self.goal = Arc::new(place(&Request { nodes, factor, tablets, holders: &holders })?);
         Ok(())
     }
 
@@ -152,7 +215,7 @@ impl Keyspace {
             return Err(Error::invalid_setting("stopped moves", detail));
         }
         let lists = lists.flatten().copied().collect();
-        self.goal = Placement::from_lists(self.settings.tablets, most as u16, lists)?;
+        self.goal = Arc::new(Placement::from_lists(self.settings.tablets, most as u16, lists)?);
         if self.settings.factor.replica_count() as usize != most {
             let old = self.old_factor.take();
             let old = old.filter(|factor| factor.replica_count() as usize == most);
@@ -187,8 +250,20 @@ impl Keyspace {
             }
             lists.extend(mended);
         }
-        self.goal = Placement::from_lists(tablets, self.goal.replica_count(), lists)?;
+        self.goal = Arc::new(Placement::from_lists(tablets, self.goal.replica_count(), lists)?);
         Ok(())
+    }
+
+    /// Returns whether [`Keyspace::advance`] would settle a tablet that has switched.
+    pub(super) fn can_settle<'a>(
+        &self,
+        adopted: impl Fn(NodeId) -> Epoch,
+        datacenter: impl Fn(NodeId) -> Option<&'a str>,
+    ) -> bool {
+        self.moving().any(|tablet| {
+            tablet.phase == Phase::Switched
+                && !can_be_read(&tablet.old, |node| adopted(node) < tablet.since, &datacenter)
+        })
     }
 
     /// Takes every step that nothing stands in the way of; true if any was taken. `next` is the epoch that the change will have.
@@ -244,7 +319,7 @@ impl Keyspace {
                 }
             }
         }
-        if self.old_factor.is_some() && self.moves_left() == 0 {
+        if self.old_factor.is_some() && self.count_moves_left() == 0 {
             self.old_factor = None;
         }
         is_changed

@@ -20,8 +20,11 @@
 //! write that was acknowledged before, whatever the two coordinators know. Old members that were removed as dead are waited for by nobody: they refuse every reader, and what only they held is lost. Why each step waits for just that is in PROTOCOL.md.
 
 mod command;
+mod delta;
 mod keyspace;
 mod tablet;
+#[cfg(test)]
+mod tests;
 
 pub use command::{Command, Outcome};
 pub use keyspace::{Keyspace, NAME_BYTES_MAX, RETRY_MS, Settings};
@@ -32,6 +35,7 @@ use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::placement::Node;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// What all nodes agree on.
@@ -40,7 +44,8 @@ pub struct Cluster {
     /// Rises with every change that reads or writes must know.
     pub(crate) epoch: Epoch,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
-    pub(crate) keyspaces: BTreeMap<KeyspaceId, Keyspace>,
+    /// Copy-on-write: successive states share the keyspaces that did not change.
+    pub(crate) keyspaces: BTreeMap<KeyspaceId, Arc<Keyspace>>,
     /// By node the newest epoch that it works under, as far as it has said so.
     pub(crate) adopted: BTreeMap<NodeId, Epoch>,
     /// Given out last; none is given out twice.
@@ -66,7 +71,7 @@ impl Cluster {
 
     /// All keyspaces.
     pub fn keyspaces(&self) -> impl Iterator<Item = (KeyspaceId, &Keyspace)> {
-        self.keyspaces.iter().map(|(id, keyspace)| (*id, keyspace))
+        self.keyspaces.iter().map(|(id, keyspace)| (*id, &**keyspace))
     }
 
     /// A keyspace.
@@ -74,7 +79,8 @@ impl Cluster {
     /// # Errors
     /// [`Error::NoSuchKeyspace`].
     pub fn keyspace(&self, id: KeyspaceId) -> Result<&Keyspace> {
-        self.keyspaces.get(&id).ok_or_else(|| Error::NoSuchKeyspace { name: id.to_string() })
+        let keyspace = self.keyspaces.get(&id).map(Arc::as_ref);
+        keyspace.ok_or_else(|| Error::NoSuchKeyspace { name: id.to_string() })
     }
 
     /// The keyspace of this name.
@@ -88,9 +94,23 @@ impl Cluster {
 
     /// True if any tablet is on the move.
     pub fn is_moving(&self) -> bool {
-        self.keyspaces
-            .values()
-            .any(|keyspace| keyspace.tablets().any(|t| t.1.phase() != Phase::Settled))
+        self.keyspaces.values().any(|keyspace| keyspace.moving().next().is_some())
+    }
+
+    /// Returns the number of tablets in all keyspaces.
+    pub fn tablet_count(&self) -> usize {
+        self.keyspaces.values().map(|keyspace| keyspace.tablets.len()).sum()
+    }
+
+    /// Returns the number of keyspaces ever created, including dropped ones.
+    pub fn created_keyspace_count(&self) -> u32 {
+        self.last_keyspace
+    }
+
+    /// Returns whether both states have this keyspace, with equal contents.
+    pub(crate) fn has_same_keyspace(&self, other: &Cluster, id: KeyspaceId) -> bool {
+        let both = self.keyspaces.get(&id).zip(other.keyspaces.get(&id));
+        both.is_some_and(|(own, other)| Arc::ptr_eq(own, other) || own == other)
     }
 
     /// As bytes, for peers that are behind. The last 8 are a checksum: a node that believed a flipped bit could drop a keyspace for it.

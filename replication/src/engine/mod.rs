@@ -89,6 +89,17 @@ pub trait Engine: std::fmt::Debug {
     /// The cluster has changed; the scope shows the new one.
     fn cluster_changed(&mut self, scope: &mut Scope<'_>);
 
+    /// Called instead of [`Engine::cluster_changed`] for a new epoch in which neither this keyspace
+    /// nor any node changed. The default forwards to it; most engines have nothing to do.
+    fn other_keyspace_changed(&mut self, scope: &mut Scope<'_>) {
+        self.cluster_changed(scope);
+    }
+
+    /// Returns whether the engine has loaded its state and accepts requests.
+    fn has_started(&self) -> bool {
+        true
+    }
+
     /// The keyspace is being dropped, and with it everything that is stored of it: whoever still waits for an answer is to get one now.
     fn dropped(&mut self, scope: &mut Scope<'_>);
 

@@ -8,9 +8,6 @@ use crate::membership::{GossipAction, HEARTBEAT_US, Heartbeat};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A node that is behind is told of the cluster at most so often.
-const TELL_US: u64 = 50_000;
-
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) enum Control {
     /// I am here, and my clock says this.
@@ -50,7 +47,7 @@ impl Node {
                     self.moments.note(now.steady_us, last);
                 }
                 if epoch < self.cluster.epoch() {
-                    self.tell(now, from, actions);
+                    self.tell(now, from, epoch, actions);
                 }
             }
             Control::Gossip(packet) => {
@@ -59,7 +56,7 @@ impl Node {
                     self.carry_out_gossip(now, wanted, actions);
                 }
             }
-            Control::Behind => self.tell(now, from, actions),
+            Control::Behind => self.tell(now, from, epoch, actions),
             Control::Cluster(bytes) => {
                 if let Ok(cluster) = Cluster::decode(&bytes) {
                     self.adopt(now, cluster, actions);
@@ -68,10 +65,9 @@ impl Node {
         }
     }
 
-    /// Tells a node of the cluster.
-    pub(super) fn tell(&mut self, now: Now, to: NodeId, actions: &mut Vec<Action>) {
-        if self.told.get(&to).is_none_or(|at| now.steady_us >= at + TELL_US) {
-            self.told.insert(to, now.steady_us);
+    /// Sends the cluster state to a peer that is at the outdated `epoch`, if a copy is due.
+    pub(super) fn tell(&mut self, now: Now, to: NodeId, epoch: Epoch, actions: &mut Vec<Action>) {
+        if self.laggards.should_send(now.steady_us, to, epoch, self.cluster.tablet_count()) {
             let cluster = Bytes::from(self.cluster.encode());
             self.send_control(to, &Control::Cluster(cluster), actions);
         }

@@ -13,6 +13,8 @@
 //! ```
 
 mod control;
+mod journal;
+mod laggards;
 
 use crate::base::budget::Budgets;
 use crate::base::chunk::Chunk;
@@ -29,6 +31,8 @@ use crate::store::{Call, Change, Reply, Span, StoreError, Table};
 use crate::version::Incarnation;
 use bytes::{Buf, Bytes};
 use control::Control;
+use journal::Journal;
+use laggards::Laggards;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -40,7 +44,6 @@ const WAITING_COUNT_MAX: usize = 1024;
 const WAITING_BYTES_MAX: usize = 16 << 20;
 
 const BIRTH_KEY: &[u8] = b"birth";
-const CLUSTER_KEY: &[u8] = b"cluster";
 
 /// Tokens of the node itself.
 const LOAD: u64 = 1;
@@ -102,6 +105,9 @@ pub struct Node {
     /// The birth of the last life.
     birth: u64,
     cluster: Cluster,
+    /// The state that the engines were last notified of.
+    announced: Cluster,
+    journal: Journal,
     engines: BTreeMap<KeyspaceId, Box<dyn Engine + Send>>,
     peers: Peers,
     moments: Moments,
@@ -125,8 +131,7 @@ pub struct Node {
     saved: Epoch,
     /// The newest one that it may confirm: on the device, or refused there for lack of room.
     kept: Epoch,
-    /// Who was told of the cluster, and when, so that a burst of old messages is answered once.
-    told: BTreeMap<NodeId, u64>,
+    laggards: Laggards,
     is_loaded: bool,
     is_being_born: bool,
     chunk: Chunk,
@@ -163,6 +168,8 @@ impl Node {
             identity: Identity::default(),
             birth: 0,
             cluster: Cluster::default(),
+            announced: Cluster::default(),
+            journal: Journal::default(),
             engines: BTreeMap::new(),
             peers: Peers::default(),
             moments: Moments::default(),
@@ -178,7 +185,7 @@ impl Node {
             is_unsaved: false,
             saved: Epoch(0),
             kept: Epoch(0),
-            told: BTreeMap::new(),
+            laggards: Laggards::default(),
             is_loaded: false,
             is_being_born: false,
             chunk: Chunk::default(),
@@ -205,6 +212,11 @@ impl Node {
     /// This node's view of the others: reachability, clock skew and the cluster time.
     pub fn peers(&self) -> &Peers {
         &self.peers
+    }
+
+    /// Returns whether the node and the engines of all its keyspaces have loaded their state.
+    pub fn is_ready(&self) -> bool {
+        self.was_born() && self.engines.values().all(|engine| engine.has_started())
     }
 
     /// Nodes that the cluster takes for down, or that have been silent since this one began: for people, who may then remove them. Requests do not go by it.
@@ -392,7 +404,7 @@ impl Node {
             return self.send_control(from, &Control::Behind, actions);
         }
         if epoch < self.cluster.epoch() {
-            self.tell(now, from, actions);
+            self.tell(now, from, epoch, actions);
         }
         message.advance(envelope_bytes);
         self.with(now, keyspace, actions, |engine, scope| {
@@ -432,8 +444,14 @@ impl Node {
         }
         self.match_engines(now, actions);
         let ids: Vec<KeyspaceId> = self.engines.keys().copied().collect();
+        let before = std::mem::replace(&mut self.announced, self.cluster.clone());
+        let has_same_nodes = before.nodes == self.cluster.nodes;
         for id in ids {
-            self.with(now, id, actions, |engine, scope| engine.cluster_changed(scope));
+            let is_unchanged = has_same_nodes && self.cluster.has_same_keyspace(&before, id);
+            self.with(now, id, actions, |engine, scope| match is_unchanged {
+                true => engine.other_keyspace_changed(scope),
+                false => engine.cluster_changed(scope),
+            });
         }
         for (from, message) in std::mem::take(&mut self.waiting) {
             self.receive(now, from, message, actions);
@@ -447,9 +465,7 @@ impl Node {
             return;
         }
         self.is_unsaved = false;
-        let cluster = Bytes::from(self.cluster.encode());
-        let mut changes =
-            vec![Change::Put(Table::System, Bytes::from_static(CLUSTER_KEY), cluster)];
+        let mut changes = self.journal.save(&self.cluster);
         for id in self.dropped.iter().copied() {
             let all = Span { start: Bytes::new(), end: None };
             let tables = [Table::Records(id), Table::Sums(id), Table::Graves(id)];
@@ -476,8 +492,8 @@ impl Node {
 
     /// True if this node is an old member of a tablet that had switched by this epoch.
     fn is_waited_for(&self, epoch: Epoch) -> bool {
-        let mut tablets = self.cluster.keyspaces().flat_map(|(_, keyspace)| keyspace.tablets());
-        tablets.any(|(_, tablet)| {
+        let mut tablets = self.cluster.keyspaces().flat_map(|(_, keyspace)| keyspace.moving());
+        tablets.any(|tablet| {
             tablet.phase() == Phase::Switched
                 && tablet.members().since <= epoch
                 && tablet.sources().contains(&self.id)
@@ -508,11 +524,12 @@ impl Node {
         actions: &mut Vec<Action>,
     ) {
         match (token, reply) {
-            (LOAD, Ok(Reply::Values(values))) => {
+            (LOAD, Ok(Reply::Page { entries, .. })) => {
                 let word = |value: &Bytes| Some(u64::from_le_bytes(value[..].try_into().ok()?));
-                self.birth = values[0].as_ref().and_then(word).unwrap_or(0);
+                let birth = entries.iter().find(|(key, _)| key == BIRTH_KEY);
+                self.birth = birth.and_then(|(_, value)| word(value)).unwrap_or(0);
                 self.is_loaded = true;
-                self.early[0] = values[1].as_ref().and_then(|value| Cluster::decode(value).ok());
+                self.early[0] = self.journal.load(&entries);
                 self.be_born(now, actions);
             }
             // A store that cannot be read or written now may be later. Until then the node answers nothing.
@@ -540,6 +557,7 @@ impl Node {
                     self.say_adopted(actions);
                 }
                 if reply.is_err() {
+                    self.journal.write_failed();
                     self.is_unsaved = true;
                     return self.set_timer(now.steady_us + HEARTBEAT_US, SAVED);
                 }
@@ -572,10 +590,7 @@ impl Node {
 
     fn wake(&mut self, now: Now, token: u64, actions: &mut Vec<Action>) {
         match token {
-            LOAD => {
-                let keys = [BIRTH_KEY, CLUSTER_KEY].map(Bytes::from_static).into_iter().collect();
-                self.ask_store(LOAD, Call::Read(Table::System, keys), actions);
-            }
+            LOAD => self.ask_store(LOAD, Journal::load_call(), actions),
             BORN => self.write_birth(actions),
             BEAT => self.beat(now, actions),
             SAVED if self.is_unsaved => self.save(actions),

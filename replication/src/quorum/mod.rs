@@ -519,6 +519,12 @@ impl Engine for Quorum {
         self.look_for_transfers(scope);
     }
 
+    fn other_keyspace_changed(&mut self, _scope: &mut Scope<'_>) {}
+
+    fn has_started(&self) -> bool {
+        self.is_ready()
+    }
+
     fn dropped(&mut self, scope: &mut Scope<'_>) {
         self.end_direct_reads();
         let kept = self.purposes.values().filter_map(|purpose| match purpose {

@@ -1,0 +1,79 @@
+//! The node's own copy of the cluster state in the system table.
+//!
+//! ```text
+//! "birth"                          -> the last incarnation number, u64 little-endian
+//! "cluster"                        -> a checkpoint (`Cluster::encode`)
+//! "cluster/" | epoch u64 big-endian -> the changes up to that epoch (`Cluster::encode_delta`)
+//! ```
+//!
+//! A new checkpoint replaces the deltas once they outgrow the old one, so the bytes written stay
+//! proportional to the changes.
+
+use super::BIRTH_KEY;
+use crate::cluster::Cluster;
+use crate::store::{Call, Change, Span, Table};
+use bytes::Bytes;
+
+const CHECKPOINT_KEY: &[u8] = b"cluster";
+const DELTA_PREFIX: &[u8] = b"cluster/";
+/// Approximate cost of one more entry in the store, in addition to its value.
+const ENTRY_OVERHEAD_BYTES: usize = 64;
+
+/// Tracks what the store holds, and chooses between a delta and a checkpoint.
+#[derive(Debug, Default)]
+pub(super) struct Journal {
+    /// The state after the last write. `None` requires a checkpoint.
+    written: Option<Cluster>,
+    /// Bytes of deltas that may be written before the next checkpoint.
+    budget_bytes: usize,
+    may_have_deltas: bool,
+    /// The last write deletes deltas, which remain if it fails.
+    is_deleting_deltas: bool,
+}
+
+impl Journal {
+    /// Returns the call that reads the incarnation number, the checkpoint and all deltas.
+    pub(super) fn load_call() -> Call {
+        let span = Span { start: Bytes::from_static(BIRTH_KEY), ..Span::prefix(DELTA_PREFIX) };
+        Call::Scan(Table::System, span, usize::MAX)
+    }
+
+    /// Rebuilds the saved state from the reply to [`Journal::load_call`]. Returns `None` if there
+    /// is none or it is corrupt; the node then learns the state from the metadata log or a peer.
+    pub(super) fn load(&mut self, entries: &[(Bytes, Bytes)]) -> Option<Cluster> {
+        let mut deltas = entries.iter().filter(|(key, _)| key.starts_with(DELTA_PREFIX)).peekable();
+        self.may_have_deltas = deltas.peek().is_some();
+        let (_, checkpoint) = entries.iter().find(|(key, _)| key == CHECKPOINT_KEY)?;
+        let checkpoint = Cluster::decode(checkpoint).ok()?;
+        deltas.try_fold(checkpoint, |cluster, (_, delta)| cluster.apply_delta(delta)).ok()
+    }
+
+    /// Returns the changes that save `cluster`. They must be written atomically.
+    pub(super) fn save(&mut self, cluster: &Cluster) -> Vec<Change> {
+        let base = self.written.replace(cluster.clone());
+        if let Some(base) = base.filter(|base| base.epoch() < cluster.epoch()) {
+            let delta = cluster.encode_delta(&base);
+            if let Some(left) = self.budget_bytes.checked_sub(delta.len() + ENTRY_OVERHEAD_BYTES) {
+                self.budget_bytes = left;
+                self.may_have_deltas = true;
+                let key = [DELTA_PREFIX, &cluster.epoch().0.to_be_bytes()].concat();
+                return vec![Change::Put(Table::System, Bytes::from(key), Bytes::from(delta))];
+            }
+        }
+        let checkpoint = Bytes::from(cluster.encode());
+        self.budget_bytes = checkpoint.len();
+        let key = Bytes::from_static(CHECKPOINT_KEY);
+        let mut changes = vec![Change::Put(Table::System, key, checkpoint)];
+        self.is_deleting_deltas = std::mem::take(&mut self.may_have_deltas);
+        if self.is_deleting_deltas {
+            changes.push(Change::DeleteSpan(Table::System, Span::prefix(DELTA_PREFIX)));
+        }
+        changes
+    }
+
+    /// Records that the last write failed, so its effect is unknown.
+    pub(super) fn write_failed(&mut self) {
+        self.written = None;
+        self.may_have_deltas |= self.is_deleting_deltas;
+    }
+}
