@@ -47,7 +47,7 @@ use treering_replication::store::{Call, LsmStore, Progress, Reply, StoreError};
 use turn::Turns;
 
 /// Commands of the node that wait for the metadata log; more are dropped, the node says them again.
-const PROPOSAL_COUNT_MAX: usize = 64;
+const PROPOSAL_COUNT_MAX: usize = 4096;
 /// Behind so many inputs nothing new is taken: a tenth of a second's work.
 const WAITING_COUNT_MAX: usize = 64 << 10;
 /// Messages of other nodes that wait may take so many bytes; more are dropped, and come again.

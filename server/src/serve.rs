@@ -1,6 +1,7 @@
 //! Floor 9: a whole node: opens the data, finds out who it is, starts everything, and ends it in order.
 
 mod control;
+mod follower;
 mod routes;
 mod threads;
 
@@ -9,7 +10,7 @@ use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
 use crate::base::wire::v1::kv_server::KvServer;
 use crate::driver::Driver;
-use crate::meta::{Address, Change, DEFAULT_KEYSPACE, Meta, MetaState};
+use crate::meta::{Address, Change, Meta, MetaState};
 use crate::net::accept;
 use crate::net::links::Links;
 use crate::net::tls::{Callers, Certificates};
@@ -23,30 +24,27 @@ use crate::node::names::Names;
 use crate::node::neighbours::{Neighbours, Removed};
 use crate::service::{AdminService, KvService, PeerService};
 use crate::settings::Settings;
+use follower::Follower;
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use threads::Threads;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tonic::server::NamedService;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use treering_lsm::{Db, KeyspaceOptions, Options};
 use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::Command;
-use treering_replication::engine::{Answer, Level, Read, Refusal, Request, What};
-use treering_replication::node::{Event, Node, make_engine};
-use treering_replication::store::{Key, LsmStore};
+use treering_replication::node::{Node, make_engine};
+use treering_replication::store::LsmStore;
 
 /// Requests in work have so long to end when the node goes down.
 const DRAIN: Duration = Duration::from_secs(10);
 /// How often certificates are looked at.
 const RELOAD: Duration = Duration::from_secs(10);
 
-/// A node that starts waits so long for what the others say of it.
-const GREETING: Duration = Duration::from_secs(1);
 /// A node waits so long for others before it says that it does.
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -95,23 +93,23 @@ pub async fn serve(
     let store = Arc::new(LsmStore::new(db.clone(), KeyspaceOptions::default()));
     let (driver, proposed) = Driver::start_with(node, store, Arc::clone(&links), admission)
         .map_err(|error| Error::Refused(format!("no thread could be started: {error}")))?;
-    let names = Arc::new(Names::new(meta.watch()));
+    let names = Arc::new(Names::closed(meta.watch()));
     let (fate, mut fated) = watch::channel(Fate::Serves);
     let removal = fate.clone();
-    tokio::spawn(follow(
-        meta.clone(),
-        identity,
-        Arc::clone(&driver),
+    let follower = Follower {
+        node: identity.node,
+        meta: meta.clone(),
+        driver: Arc::clone(&driver),
         links,
-        Arc::clone(&names),
-        fate,
-    ));
+        names: Arc::clone(&names),
+    };
+    tokio::spawn(follower.clone().run(fate));
     let moves = Arc::new(Moves::default());
     tokio::spawn(count_moves(meta.watch(), Arc::clone(&moves), clock));
-    tokio::spawn(propose(meta.clone(), proposed));
+    tokio::spawn(meta.clone().propose_all(proposed));
     tokio::spawn(meta.clone().keep_voters());
+    tokio::spawn(crate::node::events::log_events(meta.clone(), Arc::clone(&driver), clock));
 
-    let ready_names = Arc::clone(&names);
     let metrics = Arc::new(Metrics::new(Arc::clone(&driver), meta.clone(), clock));
     let kv = KvService::new(
         Arc::clone(&driver),
@@ -144,16 +142,15 @@ pub async fn serve(
     tokio::spawn(accept::accept(clients, threads.clients.clone()));
     tokio::spawn(accept::accept(peers, threads.peers.clone()));
     let getting_ready = async {
-        // The others have a second to say that it was removed: later it ends by itself.
-        if let Ok(Err(Removed)) = tokio::time::timeout(GREETING, neighbours.greet()).await {
-            return Err(Fate::removed());
-        }
+        let newest = neighbours.survey().await.map_err(|Removed| Fate::removed())?;
+        let searching = neighbours.clone();
         tokio::spawn(async move {
-            let Removed = neighbours.keep().await;
+            let Removed = searching.keep().await;
             let _ = removal.send(Fate::Removed);
         });
         begin(&meta, identity, &settings, &address).await?;
-        become_ready(&driver, &ready_names).await;
+        follower.catch_up(&neighbours, newest).await.map_err(|Removed| Fate::removed())?;
+        driver.wait_for_cluster_time().await;
         say_health(&health, ServingStatus::Serving).await;
         started(&settings, identity);
         std::future::pending::<Result<Infallible>>().await
@@ -171,7 +168,7 @@ pub async fn serve(
     let _ = end.send(true);
     threads.join().await;
     meta.stop().await;
-    drop(driver);
+    drop((follower, driver));
     db.close().map_err(|source| Error::Database { path: settings.data, source })?;
     match fate {
         Fate::Serves => failure.map_or(Ok(()), Err),
@@ -207,6 +204,7 @@ impl Fate {
 
 fn open(settings: &Settings) -> Result<Db> {
     checkpoint::check_unmarked(&settings.data)?;
+    crate::base::directory::create_private(&settings.data).map_err(Error::file(&settings.data))?;
     let mut options = Options::default();
     options.memory_limit = MemoryPlan::new(settings.memory).engine_bytes;
     Db::open(&settings.data, options)
@@ -316,68 +314,6 @@ fn say_differences(state: &MetaState, identity: Identity, settings: &Settings) {
     }
 }
 
-/// Waits until the state machine takes requests: it reads its own state first.
-async fn become_ready(driver: &Driver, names: &Names) {
-    let Some((keyspace, _)) = names.await_name(DEFAULT_KEYSPACE).await else { return };
-    let mut tries = 0;
-    loop {
-        tries += 1;
-        if tries == 1000 {
-            tracing::warn!("the node cannot read or write its own state yet");
-        }
-        let what = What::Keys(vec![Key::new(b"ready", b"").expect("it is short")]);
-        let read = Request::Read(Read { what, level: Level::ONE, timeout_ms: 100 });
-        match driver.ask(keyspace, read).await {
-            Answer::Refused(Refusal::Overloaded { .. }) => {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            // Whatever else it says, it answers.
-            _ => return,
-        }
-    }
-}
-
-/// Tells everyone here what all nodes have agreed on.
-async fn follow(
-    meta: Meta,
-    identity: Identity,
-    driver: Arc<Driver>,
-    links: Arc<Links>,
-    names: Arc<Names>,
-    fate: watch::Sender<Fate>,
-) {
-    let mut states = meta.watch();
-    let (mut was_member, mut is_news) = (false, true);
-    loop {
-        let state = match is_news {
-            true => states.borrow_and_update().clone(),
-            false => states.borrow().clone(),
-        };
-        // A node may have moved without the log's knowing it yet.
-        let mut addresses = meta.addresses();
-        addresses.retain(|node, _| state.addresses.contains_key(node));
-        links.set(addresses.into_iter().map(|(node, address)| (node, address.peer)));
-        if is_news {
-            driver.tell(Event::Cluster(state.cluster.clone()));
-            names.set(&state);
-        }
-        // Others may tell the node that it is gone when the log does not reach it any more.
-        let is_member = driver.look(|node| node.cluster().node(identity.node).is_some());
-        was_member |= is_member;
-        if was_member && !is_member {
-            let _ = fate.send(Fate::Removed);
-        }
-        is_news = match tokio::time::timeout(Duration::from_secs(1), states.changed()).await {
-            Ok(Ok(())) => true,
-            Err(_) => false,
-            Ok(Err(_)) => {
-                let _ = fate.send(Fate::Failed);
-                return;
-            }
-        };
-    }
-}
-
 /// Notes after each change of the cluster how many moves are left.
 async fn count_moves(mut states: watch::Receiver<Arc<MetaState>>, moves: Arc<Moves>, clock: Clock) {
     states.mark_changed();
@@ -385,14 +321,5 @@ async fn count_moves(mut states: watch::Receiver<Arc<MetaState>>, moves: Arc<Mov
         let state = Arc::clone(&states.borrow_and_update());
         moves
             .note(clock.elapsed(), state.cluster.keyspaces().map(|(id, it)| (id, it.moves_left())));
-    }
-}
-
-/// Puts what the node wants into the log. What fails it says again.
-async fn propose(meta: Meta, mut proposed: mpsc::Receiver<Command>) {
-    while let Some(command) = proposed.recv().await {
-        if let Err(error) = meta.propose(Change::Command(command)).await {
-            tracing::debug!(%error, "a step of the cluster was not taken");
-        }
     }
 }

@@ -116,8 +116,9 @@ impl Cluster {
                     keyspace.goal = goal;
                 }
                 for (at, tablet) in tablets {
-                    *keyspace.tablets.get_mut(at.0 as usize).filter(|_| tablet.is_sound())? =
-                        tablet;
+                    let slot =
+                        keyspace.tablets.get_mut(at.0 as usize).filter(|_| tablet.is_sound())?;
+                    *slot = tablet;
                 }
                 keyspace.has_matching_counts()
             }

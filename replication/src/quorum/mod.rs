@@ -244,6 +244,8 @@ impl Quorum {
                 self.exchange_joined(scope, id, *step, joined, records);
             }
             (Concern::Burial(mut burial), Done::Stored { records, .. }) => {
+                let purged = records.iter().filter(|(_, record)| record.is_empty());
+                self.counts.keys_forgotten += purged.count() as u64;
                 burial.has_graves |= records.iter().any(|(_, record)| !record.is_empty());
                 self.bury(scope, *burial);
             }

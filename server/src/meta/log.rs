@@ -4,14 +4,14 @@
 //!
 //! Raft ends for good at the first write that fails, and the node with it. A full disk passes, though, and nodes tend to be full together: so it is waited out.
 
-use super::{TypeConfig, decode, encode};
+use super::{LogTypes, decode, encode};
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{
     AnyError, Entry, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,
     Vote,
 };
 use std::fmt::Debug;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,6 +20,9 @@ use treering_lsm::{Db, Error, Keyspace, ReadOptions, WriteBatch, WriteOptions};
 const VOTE_KEY: &[u8] = b"vote";
 const PURGED_KEY: &[u8] = b"purged";
 const ENTRY_PREFIX: &[u8] = b"log/";
+
+/// An `AppendEntries` request ends with the entry that takes it past this size.
+const APPEND_BYTES_MAX: usize = 512 << 10;
 
 /// A full disk is tried again after so long.
 const ROOM_PAUSE: Duration = Duration::from_millis(500);
@@ -93,23 +96,45 @@ impl Log {
         stored.map(|bytes| decode(&bytes).ok_or_else(|| newer("vote"))).transpose()
     }
 
-    fn last(&self) -> Result<Option<LogId<u64>>, Failure> {
+    /// Returns the id of the last entry, or `None` if all entries were purged.
+    pub(super) fn last(&self) -> Result<Option<LogId<u64>>, Failure> {
         let mut cursor = self.keyspace.cursor(&ReadOptions::default()).map_err(reading)?;
         if cursor.seek_for_prev(&key(u64::MAX)).map_err(reading)?
             && cursor.key().starts_with(ENTRY_PREFIX)
         {
-            let entry: Entry<TypeConfig> = decode(cursor.value()).ok_or_else(|| newer("log"))?;
+            let entry: Entry<LogTypes> = decode(cursor.value()).ok_or_else(|| newer("log"))?;
             return Ok(Some(entry.log_id));
         }
         Ok(None)
     }
+
+    /// Reads entries until they take `bytes_max`.
+    fn entries(
+        &self,
+        keys: Range<Vec<u8>>,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry<LogTypes>>, Failure> {
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        if keys.is_empty() {
+            return Ok(entries);
+        }
+        for entry in self.keyspace.range(keys, &ReadOptions::default()).map_err(reading)? {
+            let (_, encoded) = entry.map_err(reading)?;
+            entries.push(decode(&encoded).ok_or_else(|| newer("log"))?);
+            bytes += encoded.len();
+            if bytes >= bytes_max {
+                break;
+            }
+        }
+        Ok(entries)
+    }
 }
 
-impl RaftLogReader<TypeConfig> for Log {
+impl RaftLogReader<LogTypes> for Log {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Result<Vec<Entry<TypeConfig>>, Failure> {
+    ) -> Result<Vec<Entry<LogTypes>>, Failure> {
         let first = match range.start_bound() {
             Bound::Included(index) => *index,
             Bound::Excluded(index) => index.saturating_add(1),
@@ -120,22 +145,22 @@ impl RaftLogReader<TypeConfig> for Log {
             Bound::Excluded(index) => key(*index),
             Bound::Unbounded => key(u64::MAX),
         };
-        if key(first) >= end {
-            return Ok(Vec::new());
-        }
-        let entries = self.keyspace.range(key(first)..end, &ReadOptions::default());
-        let entries = entries.map_err(reading)?.map(|entry| {
-            let (_, bytes) = entry.map_err(reading)?;
-            decode(&bytes).ok_or_else(|| newer("log"))
-        });
-        entries.collect()
+        self.entries(key(first)..end, usize::MAX)
+    }
+
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry<LogTypes>>, Failure> {
+        self.entries(key(start)..key(end), APPEND_BYTES_MAX)
     }
 }
 
-impl RaftLogStorage<TypeConfig> for Log {
+impl RaftLogStorage<LogTypes> for Log {
     type LogReader = Log;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, Failure> {
+    async fn get_log_state(&mut self) -> Result<LogState<LogTypes>, Failure> {
         let purged: Option<LogId<u64>> = self.read(PURGED_KEY)?;
         Ok(LogState { last_purged_log_id: purged, last_log_id: self.last()?.or(purged) })
     }
@@ -157,13 +182,9 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.read(VOTE_KEY)
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        written: LogFlushed<TypeConfig>,
-    ) -> Result<(), Failure>
+    async fn append<I>(&mut self, entries: I, written: LogFlushed<LogTypes>) -> Result<(), Failure>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
+        I: IntoIterator<Item = Entry<LogTypes>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut batch = WriteBatch::new();

@@ -4,17 +4,25 @@
 //! of the cluster, and neither reads nor writes. Raft itself is the library openraft; its log and state lie in a keyspace of the engine.
 
 mod addresses;
+mod epochs;
+mod leader;
+mod limits;
 mod log;
+mod machine;
 mod network;
+mod peers;
+mod reports;
 mod state;
+mod stored;
 mod voters;
 
 pub use state::{
     Address, Change, DEFAULT_KEYSPACE, MetaState, Outcome, keyspace_name, usual_settings,
 };
 
+pub(crate) use peers::PROTOCOL;
+
 use crate::base::clock::Clock;
-use crate::base::wire::peer::peer_client::PeerClient;
 use crate::base::wire::peer::{
     HelloRequest, Place, ProposeRequest, ProposeResponse, RaftRequest, raft_request,
 };
@@ -22,28 +30,49 @@ use crate::net::dial::Dialer;
 use crate::net::hello::hello;
 use addresses::Addresses;
 use bytes::Bytes;
+use leader::{Committed, Leader};
 use log::{Log, Room};
-use network::Network;
-use openraft::error::{ClientWriteError, RaftError};
-use openraft::raft::AppendEntriesResponse;
-use openraft::{BasicNode, Config, Raft, ServerState};
-use state::Machine;
+use machine::Machine;
+use network::{CALL_TIMEOUT, Network};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
+use peers::Peers;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io::Cursor;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use stored::Stored;
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use treering_lsm::{Db, KeyspaceOptions};
-use treering_replication::base::ids::NodeId;
+use treering_replication::base::ids::{Epoch, NodeId};
+use treering_replication::cluster::Command;
 
 openraft::declare_raft_types!(
-    /// The types of the log.
+    /// The types of a log without batched entries, as nodes of protocol 0 read it.
     pub TypeConfig:
         D = Change,
         R = Outcome,
 );
+
+openraft::declare_raft_types!(
+    /// The types of the log.
+    LogTypes:
+        D = Payload,
+        R = Outcome,
+);
+
+/// The application data of a log entry.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+enum Payload {
+    /// Progress reports of moves, applied in order. Requires protocol 1 on every node.
+    Reports(Vec<Command>),
+    /// One change, encoded as in protocol 0.
+    #[serde(untagged)]
+    Change(Change),
+}
 
 /// The keyspace of the engine that all of this lies in.
 const KEYSPACE: &str = "meta";
@@ -51,6 +80,10 @@ const KEYSPACE: &str = "meta";
 const HOPS_MAX: u32 = 3;
 /// How long a change may take.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// Pause between two attempts to reach a leader.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Interval between two checks of the voters.
+const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(500);
 /// How long its end may take.
 const STOP: Duration = Duration::from_secs(2);
 /// A leader that has not spoken for so long, or that no majority has answered, leads nobody.
@@ -61,7 +94,11 @@ const LEADS_MS: u64 = 2000;
 pub struct Meta {
     node: NodeId,
     cluster: u64,
-    raft: Raft<TypeConfig>,
+    raft: Raft<LogTypes>,
+    leader: Arc<Leader>,
+    peers: Arc<Peers>,
+    /// The epoch under which client requests are served; `None` if the node has no such service.
+    served: watch::Sender<Option<Epoch>>,
     state: watch::Receiver<Arc<MetaState>>,
     addresses: Arc<Addresses>,
     room: Room,
@@ -102,24 +139,34 @@ impl Meta {
             heartbeat_interval: 250,
             election_timeout_min: 1000,
             election_timeout_max: 2000,
+            install_snapshot_timeout: CALL_TIMEOUT.as_millis() as u64,
+            // A chunk triples in JSON, and then still fits the HTTP/2 window of one round trip.
+            snapshot_max_chunk_size: 256 << 10,
+            // Snapshots cost nothing until they are sent. Frequent ones keep the log near the
+            // 1,000 entries that are retained behind a snapshot.
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(100),
+            max_in_snapshot_log_to_keep: 1000,
             ..Config::default()
         };
         let config = Arc::new(config.validate().map_err(|error| error.to_string())?);
         let room = Room::default();
-        let machine = Machine::load(keyspace.clone(), room.clone())?;
+        let (stored, applied) = Stored::load(db.clone(), keyspace.clone(), room.clone())?;
+        let machine = Machine::new(stored, applied);
         let state = machine.watch();
         let addresses = Arc::new(Addresses::new(state.clone()));
-        let network =
-            Network { cluster, dialer: dialer.clone(), addresses: Arc::clone(&addresses) };
         let log = Log::new(db.clone(), keyspace, room.clone());
         let (send_raft, raft) = oneshot::channel();
         let (end, ended) = oneshot::channel::<Infallible>();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
+        let handle = runtime.handle().clone();
+        let peers = Peers::new(cluster, clock, dialer.clone(), Arc::clone(&addresses), handle);
+        let peers = Arc::new(peers);
+        let (network, raft_log) = (Network(Arc::clone(&peers)), log.clone());
         // The log is synced where it is written: only its own thread may wait for that.
         let run = move || {
             runtime.block_on(async move {
-                let raft = Raft::new(node.0, config, network, log, machine).await;
+                let raft = Raft::new(node.0, config, network, raft_log, machine).await;
                 let _ = send_raft.send(raft);
                 // Comes as an error when the last handle is dropped.
                 let _ = ended.await;
@@ -129,10 +176,21 @@ impl Meta {
         thread.map_err(|error| error.to_string())?;
         let raft = raft.await.map_err(|_| "the thread of the log ended at once".to_owned())?;
         let raft = raft.map_err(|error| error.to_string())?;
+        let leader = Leader {
+            node,
+            raft: raft.clone(),
+            log,
+            peers: Arc::clone(&peers),
+            state: state.clone(),
+            exclusive: Mutex::default(),
+        };
         Ok(Meta {
             node,
             cluster,
             raft,
+            leader: Arc::new(leader),
+            peers,
+            served: watch::Sender::default(),
             state,
             addresses,
             room,
@@ -219,26 +277,77 @@ impl Meta {
     /// # Errors
     /// [`MetaError::Refused`]: nothing was changed. [`MetaError::NoLeader`]: it may have been.
     pub async fn propose(&self, change: Change) -> Result<Outcome, MetaError> {
-        self.propose_until(change).await.map(|proposed| proposed.0)
+        self.propose_until(Payload::Change(change)).await.map(|proposed| proposed.0)
     }
 
-    /// As [`Meta::propose`], and waits until this node has heard of it: who asks it next is told of the change.
+    /// Like [`Meta::propose`], but returns only after this node has applied the change. After a
+    /// keyspace is created or dropped, it also waits until every live node serves the result.
     pub async fn change(&self, change: Change) -> Result<Outcome, MetaError> {
-        let (outcome, index) = self.propose_until(change).await?;
-        let heard = self.raft.wait(Some(PATIENCE));
-        // If the log does not come here, the change was made all the same.
-        let _ = heard.applied_index_at_least(Some(index), "the change is known here").await;
+        let is_for_all_nodes = matches!(
+            change,
+            Change::Command(Command::CreateKeyspace(_) | Command::DropKeyspace(_))
+        );
+        let (outcome, index) = self.propose_until(Payload::Change(change)).await?;
+        self.await_applied(index).await;
+        if is_for_all_nodes && tokio::time::timeout(PATIENCE, self.await_all_nodes()).await.is_err()
+        {
+            tracing::warn!("a keyspace change is committed, but some nodes have not applied it");
+        }
         Ok(outcome)
     }
 
-    /// What came of it, and where in the log it is.
-    async fn propose_until(&self, change: Change) -> Result<(Outcome, u64), MetaError> {
+    /// Proposes the commands of the replication layer until `queue` is closed. Failed commands are
+    /// dropped, because the replication layer repeats them for as long as they matter.
+    pub(crate) async fn propose_all(self, mut queue: mpsc::Receiver<Command>) {
+        while let Some(commands) = reports::receive(&mut queue).await {
+            let (reports, others): (Vec<_>, _) = commands.into_iter().partition(Command::is_report);
+            let reports = reports::coalesce(reports, &self.state().cluster);
+            let (batch, singles) = match self.leader_protocol() {
+                1.. if !reports.is_empty() => (Some(Payload::Reports(reports)), others),
+                _ => (None, [reports, others].concat()),
+            };
+            let singles = singles.into_iter().map(Change::Command).map(Payload::Change);
+            let mut last_index = 0;
+            for payload in batch.into_iter().chain(singles) {
+                match self.propose_until(payload).await {
+                    Ok((_, index)) => last_index = index,
+                    Err(error) => {
+                        tracing::debug!(%error, "cannot commit the progress of a move");
+                        // The rest may be outdated by now.
+                        break;
+                    }
+                }
+            }
+            // With the new state, the next batch leaves out repetitions of this one.
+            self.await_applied(last_index).await;
+        }
+    }
+
+    async fn await_applied(&self, index: u64) {
+        let wait = self.raft.wait(Some(PATIENCE));
+        // The entry is committed even if it does not reach this node in time.
+        let _ = wait.applied_index_at_least(Some(index), "entry applied").await;
+    }
+
+    fn current_leader(&self) -> Option<NodeId> {
+        self.raft.metrics().borrow().current_leader.map(NodeId)
+    }
+
+    /// Returns the protocol version of the leader, or 0 if it is unknown.
+    fn leader_protocol(&self) -> u32 {
+        match self.current_leader() {
+            Some(leader) if leader == self.node => PROTOCOL,
+            Some(leader) => self.peers.contact(leader).protocol,
+            None => 0,
+        }
+    }
+
+    /// Proposes `payload`, and retries while there is no leader.
+    async fn propose_until(&self, payload: Payload) -> Committed {
         let trying = async {
             loop {
-                match self.propose_once(change.clone(), 0).await {
-                    Err(MetaError::NoLeader) => {
-                        tokio::time::sleep(Duration::from_millis(100)).await
-                    }
+                match self.propose_once(payload.clone(), 0).await {
+                    Err(MetaError::NoLeader) => tokio::time::sleep(RETRY_PAUSE).await,
                     ended => return ended,
                 }
             }
@@ -246,27 +355,39 @@ impl Meta {
         tokio::time::timeout(PATIENCE, trying).await.unwrap_or(Err(MetaError::NoLeader))
     }
 
-    async fn propose_once(&self, change: Change, hops: u32) -> Result<(Outcome, u64), MetaError> {
+    async fn propose_once(&self, payload: Payload, hops: u32) -> Committed {
         if self.room.is_awaited() {
             return Err(MetaError::NoLeader);
         }
-        let forward = match self.raft.client_write(change.clone()).await {
-            Ok(written) => {
-                return written.data.into_result().map(|it| (it, written.log_id.index));
-            }
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => forward,
-            Err(_) => return Err(MetaError::NoLeader),
-        };
-        let leader = forward.leader_id.filter(|leader| *leader != self.node.0 && hops < HOPS_MAX);
-        let leader = leader.ok_or(MetaError::NoLeader)?;
-        let known = self.addresses.of(NodeId(leader)).map(|address| address.peer);
-        let address = known.or(forward.leader_node.map(|node| node.addr));
-        let address = address.ok_or(MetaError::NoLeader)?;
-        let channel = self.dialer.dial(&address).map_err(|_| MetaError::NoLeader)?;
-        let change = Bytes::from(encode(&change));
+        let leader = self.current_leader().ok_or(MetaError::NoLeader)?;
+        if leader == self.node {
+            let is_full = async {
+                while !self.room.is_awaited() {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+            };
+            return tokio::select! {
+                committed = self.leader.commit(payload) => committed,
+                // The entry cannot be written; the caller retries with the next leader.
+                () = is_full => Err(MetaError::NoLeader),
+            };
+        }
+        if hops >= HOPS_MAX {
+            return Err(MetaError::NoLeader);
+        }
+        if self.leader_protocol() == 0 {
+            // Such a leader checks no limits and cannot decode a batch.
+            let Payload::Change(change) = &payload else { return Err(MetaError::NoLeader) };
+            limits::check(&self.state(), change).map_err(MetaError::Refused)?;
+        }
+        let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
+        let first_address = membership.membership().get_node(&leader.0).map(|it| &it.addr[..]);
+        let change = Bytes::from(encode(&payload));
         let request = ProposeRequest { cluster: self.cluster, change, hops: hops + 1 };
-        let answer = PeerClient::new(channel).propose(request).await;
-        let answer = answer.map_err(|_| MetaError::NoLeader)?.into_inner();
+        let call = self
+            .peers
+            .call(leader, first_address, |mut client| async move { client.propose(request).await });
+        let answer = call.await.map_err(|_| MetaError::NoLeader)?;
         let outcome = decode::<Outcome>(&answer.outcome).ok_or(MetaError::NoLeader)?;
         outcome.into_result().map(|outcome| (outcome, answer.index))
     }
@@ -295,8 +416,8 @@ impl Meta {
         if request.cluster != self.cluster {
             return None;
         }
-        let change: Change = decode(&request.change)?;
-        if let Change::Join { replaces: Some(dead), address, .. } = &change
+        let payload: Payload = decode(&request.change)?;
+        if let Payload::Change(Change::Join { replaces: Some(dead), address, .. }) = &payload
             && request.hops == 0
             // Where the new node is the old one cannot be.
             && self.addresses.of(*dead).is_some_and(|known| known.peer != address.peer)
@@ -305,7 +426,7 @@ impl Meta {
             let outcome = Bytes::from(encode(&Outcome::Refused(why)));
             return Some(ProposeResponse { outcome, index: 0 });
         }
-        let proposing = self.propose_once(change, request.hops);
+        let proposing = self.propose_once(payload, request.hops);
         let proposed = tokio::time::timeout(PATIENCE, proposing).await;
         let (outcome, index) = match proposed.unwrap_or(Err(MetaError::NoLeader)) {
             Ok(proposed) => proposed,
@@ -324,7 +445,10 @@ impl Meta {
         let result = match request.request? {
             raft_request::Request::Vote(bytes) => encode(&self.raft.vote(decode(&bytes)?).await),
             raft_request::Request::Append(bytes) => {
-                let appended = self.raft.append_entries(decode(&bytes)?).await;
+                let append: AppendEntriesRequest<LogTypes> = decode(&bytes)?;
+                let sender = NodeId(append.vote.leader_id().node_id);
+                self.peers.update(sender, |contact| contact.protocol = request.protocol);
+                let appended = self.raft.append_entries(append).await;
                 // Who has an old vote leads nobody.
                 if !matches!(appended, Ok(AppendEntriesResponse::HigherVote(_)) | Err(_)) {
                     self.led_ms.store(self.now_ms(), Ordering::Relaxed);
@@ -342,13 +466,15 @@ impl Meta {
     pub async fn keep_voters(self) {
         let mut state = self.watch();
         loop {
-            // Changes at once; and now and then, because voters come and go without one.
-            if let Ok(Err(_)) = tokio::time::timeout(Duration::from_secs(2), state.changed()).await
-            {
+            // Nodes also fail, recover and catch up without a change of the state.
+            if let Ok(Err(_)) = tokio::time::timeout(MEMBERSHIP_INTERVAL, state.changed()).await {
                 return;
             }
-            if let Err(error) = voters::keep(&self.raft, self.node, &self.state()).await {
-                tracing::debug!(error, "voters not changed");
+            // Without a quorum a membership change never returns.
+            match tokio::time::timeout(PATIENCE, self.leader.maintain_membership()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::debug!(error, "voters not changed"),
+                Err(_) => tracing::debug!("a membership change timed out"),
             }
         }
     }

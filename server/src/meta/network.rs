@@ -1,119 +1,268 @@
 //! Raft's messages to other nodes, as calls.
+//!
+//! openraft cancels an `AppendEntries` call after one heartbeat interval and then repeats it, so on
+//! a slower link no call would ever complete. Calls therefore run as tasks of their own, and a
+//! repeated call waits for the one in flight. This keeps heartbeats and failover fast on a LAN and
+//! still works at round trips of several heartbeats.
 
-use super::addresses::Addresses;
-use super::{TypeConfig, decode, encode};
-use crate::base::wire::MESSAGE_BYTES_MAX;
-use crate::base::wire::peer::peer_client::PeerClient;
+use super::peers::{PROTOCOL, Peers};
+use super::{LogTypes, Payload, decode, encode};
 use crate::base::wire::peer::{RaftRequest, raft_request::Request};
-use crate::net::dial::Dialer;
 use bytes::Bytes;
-use openraft::error::{
-    InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable,
-};
+use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
 use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, BasicNode};
+use openraft::{BasicNode, Entry, EntryPayload, LogId, Vote};
 use serde::de::DeserializeOwned;
 use std::error::Error;
 use std::sync::Arc;
-use tonic::transport::Channel;
+use std::time::Duration;
+use tokio::task::JoinHandle;
+use tonic::{Code, Status};
 use treering_replication::base::ids::NodeId;
 
-/// Makes connections.
-pub(super) struct Network {
-    pub(super) cluster: u64,
-    pub(super) dialer: Dialer,
-    pub(super) addresses: Arc<Addresses>,
+/// Deadline of one call. HTTP/2 keep-alive detects a dead connection much earlier.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+type Failure<E> = RPCError<u64, BasicNode, E>;
+type Appended = Result<AppendEntriesResponse<u64>, Failure<RaftError<u64>>>;
+type Position = Option<LogId<u64>>;
+
+/// Creates a [`Target`] for each replication stream and election.
+pub(super) struct Network(pub(super) Arc<Peers>);
+
+/// Sends calls to one node.
+#[derive(Clone)]
+struct Caller {
+    node: NodeId,
+    /// Where it was when it became a member.
+    first_address: String,
+    peers: Arc<Peers>,
+}
+
+/// The part of the log that an append covers. A heartbeat has `last == previous`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Range {
+    vote: Vote<u64>,
+    previous: Position,
+    last: Position,
+    commit: Position,
 }
 
 /// The way to one node.
 pub(super) struct Target {
-    id: u64,
-    cluster: u64,
-    /// Where it was when it became a member.
-    first_address: String,
-    dialer: Dialer,
-    addresses: Arc<Addresses>,
-    channel: Option<(String, Channel)>,
+    caller: Caller,
+    in_flight: Option<(Range, JoinHandle<Appended>)>,
+    /// The result of the last append with entries, until openraft has received it.
+    undelivered: Option<(Range, AppendEntriesResponse<u64>)>,
 }
 
-type Failure<E> = RPCError<u64, BasicNode, E>;
-
-impl RaftNetworkFactory<TypeConfig> for Network {
+impl RaftNetworkFactory<LogTypes> for Network {
     type Network = Target;
 
     async fn new_client(&mut self, id: u64, node: &BasicNode) -> Target {
-        let (dialer, addresses) = (self.dialer.clone(), Arc::clone(&self.addresses));
-        let (cluster, first_address) = (self.cluster, node.addr.clone());
-        Target { id, cluster, first_address, dialer, addresses, channel: None }
+        let (first_address, peers) = (node.addr.clone(), Arc::clone(&self.0));
+        let caller = Caller { node: NodeId(id), first_address, peers };
+        Target { caller, in_flight: None, undelivered: None }
     }
 }
 
-impl Target {
-    /// The node may have moved since the last call.
-    fn channel(&mut self) -> Result<Channel, crate::base::error::Error> {
-        let known = self.addresses.of(NodeId(self.id)).map(|address| address.peer);
-        let address = known.unwrap_or_else(|| self.first_address.clone());
-        match &self.channel {
-            Some((old, channel)) if *old == address => Ok(channel.clone()),
-            _ => {
-                let channel = self.dialer.dial(&address)?;
-                self.channel = Some((address, channel.clone()));
-                Ok(channel)
-            }
-        }
+impl Caller {
+    /// Returns the encoded result.
+    async fn send(&self, request: Request) -> Result<Bytes, Status> {
+        let mut request = tonic::Request::new(RaftRequest {
+            cluster: self.peers.cluster,
+            target: self.node.0,
+            protocol: PROTOCOL,
+            request: Some(request),
+        });
+        request.set_timeout(CALL_TIMEOUT);
+        let call = self.peers.call(self.node, Some(&self.first_address), |mut client| async move {
+            client.raft(request).await
+        });
+        let response = call.await?;
+        self.peers.update(self.node, |contact| contact.protocol = response.protocol);
+        Ok(response.result)
     }
 
-    async fn call<T, E>(&mut self, request: Request, option: &RPCOption) -> Result<T, Failure<E>>
+    fn parse<T, E>(&self, response: Result<Bytes, Status>) -> Result<T, Failure<E>>
     where
         T: DeserializeOwned,
         E: Error + DeserializeOwned,
     {
-        let channel = self.channel().map_err(|error| Unreachable::new(&error))?;
-        let mut client = PeerClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let mut request = tonic::Request::new(RaftRequest {
-            cluster: self.cluster,
-            target: self.id,
-            request: Some(request),
+        let result = response.and_then(|bytes| {
+            decode::<Result<T, E>>(&bytes).ok_or_else(|| Status::internal("invalid Raft response"))
         });
-        request.set_timeout(option.hard_ttl());
-        let response = client.raft(request).await.map_err(|status| {
-            // The next one is dialled anew, with the certificates of then.
-            self.channel = None;
-            Unreachable::new(&status)
-        })?;
-        let result: Option<Result<T, E>> = decode(&response.into_inner().result);
-        let unreadable = || NetworkError::from(AnyError::error("an answer that cannot be read"));
-        let result = result.ok_or_else(unreadable)?;
-        result.map_err(|error| RPCError::RemoteError(RemoteError::new(self.id, error)))
+        let result = result.map_err(|status| Unreachable::new(&status))?;
+        result.map_err(|error| RPCError::RemoteError(RemoteError::new(self.node.0, error)))
+    }
+
+    async fn append(self, request: AppendEntriesRequest<LogTypes>) -> Appended {
+        let sent = Some(self.peers.clock.elapsed());
+        let response = self.send(Request::Append(Bytes::from(encode(&request)))).await;
+        if response.as_ref().is_err_and(|status| status.code() == Code::InvalidArgument)
+            && request.entries.iter().any(is_batch)
+        {
+            self.peers.update(self.node, |contact| contact.protocol = 0);
+            self.peers.note_rejected_batch();
+        }
+        let appended: Appended = self.parse(response);
+        self.peers.update(self.node, |contact| match &appended {
+            Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_)) => {
+                contact.acknowledged = contact.acknowledged.max(sent);
+            }
+            Ok(AppendEntriesResponse::Conflict) => {}
+            Ok(AppendEntriesResponse::HigherVote(_)) | Err(_) => {
+                contact.failed = contact.failed.max(sent);
+            }
+        });
+        appended
     }
 }
 
-impl RaftNetwork<TypeConfig> for Target {
+fn is_batch(entry: &Entry<LogTypes>) -> bool {
+    matches!(entry.payload, EntryPayload::Normal(Payload::Reports(_)))
+}
+
+impl Range {
+    fn of(request: &AppendEntriesRequest<LogTypes>) -> Range {
+        let previous = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+        Range { vote: request.vote, previous, last, commit: request.leader_commit }
+    }
+
+    fn is_heartbeat(&self) -> bool {
+        self.last == self.previous
+    }
+
+    /// Returns the response to this append that follows from the response to an `earlier` one.
+    fn infer(
+        &self,
+        earlier: &Range,
+        response: &AppendEntriesResponse<u64>,
+    ) -> Option<AppendEntriesResponse<u64>> {
+        if (earlier.vote, earlier.previous) != (self.vote, self.previous) {
+            return None;
+        }
+        let matched = match response {
+            AppendEntriesResponse::Success => earlier.last,
+            AppendEntriesResponse::PartialSuccess(matched) => *matched,
+            AppendEntriesResponse::Conflict => return Some(AppendEntriesResponse::Conflict),
+            AppendEntriesResponse::HigherVote(vote) => {
+                return Some(AppendEntriesResponse::HigherVote(*vote));
+            }
+        };
+        if matched >= self.last {
+            Some(AppendEntriesResponse::Success)
+        } else {
+            (matched > self.previous).then_some(AppendEntriesResponse::PartialSuccess(matched))
+        }
+    }
+}
+
+impl Target {
+    fn start(&mut self, request: AppendEntriesRequest<LogTypes>) {
+        let range = Range::of(&request);
+        self.in_flight = Some((range, tokio::spawn(self.caller.clone().append(request))));
+    }
+
+    /// Waits for the append in flight. If the wait is cancelled, the append stays in flight.
+    async fn finish(&mut self) -> Option<(Range, Appended)> {
+        let (range, task) = self.in_flight.as_mut()?;
+        let appended = task.await.unwrap_or_else(|error| Err(Unreachable::new(&error).into()));
+        let range = *range;
+        self.in_flight = None;
+        Some((range, appended))
+    }
+}
+
+impl RaftNetwork<LogTypes> for Target {
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, Failure<RaftError<u64>>> {
-        self.call(Request::Append(Bytes::from(encode(&request))), &option).await
+        request: AppendEntriesRequest<LogTypes>,
+        _: RPCOption,
+    ) -> Appended {
+        let range = Range::of(&request);
+        if !range.is_heartbeat() {
+            // Entries do not wait for a heartbeat. Its task runs on, detached.
+            self.in_flight.take_if(|(earlier, _)| earlier.is_heartbeat());
+        }
+        if let Some((earlier, appended)) = self.finish().await {
+            let response = appended?;
+            let inferred = range.infer(&earlier, &response).filter(|_| range.is_heartbeat());
+            if !earlier.is_heartbeat() {
+                self.undelivered = Some((earlier, response));
+            }
+            if let Some(inferred) = inferred {
+                // The follower still needs this heartbeat and its commit index.
+                self.start(request);
+                return Ok(inferred);
+            }
+        }
+        if !range.is_heartbeat()
+            && let Some((earlier, response)) = self.undelivered.take()
+            && let Some(inferred) = range.infer(&earlier, &response)
+        {
+            if range.commit > earlier.commit && inferred.is_success() {
+                self.start(AppendEntriesRequest {
+                    prev_log_id: range.last,
+                    entries: Vec::new(),
+                    ..request
+                });
+            }
+            return Ok(inferred);
+        }
+        self.start(request);
+        self.finish().await.expect("an append was just started").1
     }
 
     async fn install_snapshot(
         &mut self,
-        request: InstallSnapshotRequest<TypeConfig>,
-        option: RPCOption,
+        request: InstallSnapshotRequest<LogTypes>,
+        _: RPCOption,
     ) -> Result<InstallSnapshotResponse<u64>, Failure<RaftError<u64, InstallSnapshotError>>> {
-        self.call(Request::Snapshot(Bytes::from(encode(&request))), &option).await
+        let response = self.caller.send(Request::Snapshot(Bytes::from(encode(&request)))).await;
+        self.caller.parse(response)
     }
 
     async fn vote(
         &mut self,
         request: VoteRequest<u64>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<u64>, Failure<RaftError<u64>>> {
-        self.call(Request::Vote(Bytes::from(encode(&request))), &option).await
+        let (caller, request) = (self.caller.clone(), Request::Vote(Bytes::from(encode(&request))));
+        // If this election times out during the handshake, the next one finds the connection open.
+        let response = tokio::spawn(async move { caller.send(request).await }).await;
+        self.caller.parse(response.map_err(|error| Unreachable::new(&error))?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use AppendEntriesResponse::{Conflict, PartialSuccess, Success};
+    use openraft::CommittedLeaderId;
+
+    fn at(index: u64) -> Position {
+        Some(LogId::new(CommittedLeaderId::new(1, 1), index))
+    }
+
+    fn range(previous: u64, last: u64) -> Range {
+        let vote = Vote::new_committed(1, 1);
+        Range { vote, previous: at(previous), last: at(last), commit: None }
+    }
+
+    #[test]
+    fn earlier_response_acknowledges_only_the_entries_it_covered() {
+        assert_eq!(range(5, 9).infer(&range(5, 9), &Success), Some(Success));
+        assert_eq!(range(5, 12).infer(&range(5, 9), &Success), Some(PartialSuccess(at(9))));
+        assert_eq!(range(5, 12).infer(&range(5, 9), &Conflict), Some(Conflict));
+        assert_eq!(range(5, 9).infer(&range(5, 5), &Success), None);
+        assert_eq!(range(3, 9).infer(&range(5, 9), &Conflict), None);
+        let next_term = Range { vote: Vote::new_committed(2, 1), ..range(5, 9) };
+        assert_eq!(next_term.infer(&range(5, 9), &Success), None);
     }
 }

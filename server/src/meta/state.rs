@@ -1,18 +1,8 @@
 //! What the log makes: the cluster, and where its nodes can be reached.
 
-use super::log::Room;
-use super::{MetaError, TypeConfig, decode, encode};
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    AnyError, BasicNode, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot,
-    SnapshotMeta, StorageError, StorageIOError, StoredMembership,
-};
+use super::MetaError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io::Cursor;
-use std::sync::Arc;
-use tokio::sync::watch;
-use treering_lsm::Keyspace;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{self, Cluster, Command, RETRY_MS, Settings};
@@ -28,7 +18,6 @@ pub fn keyspace_name(named: &str) -> &str {
 
 /// Replicas that a keyspace gets by itself, as soon as there are nodes for them.
 const USUAL_FACTOR: u16 = 3;
-const STATE_KEY: &[u8] = b"state";
 
 /// Where a node can be reached.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -262,141 +251,6 @@ pub fn usual_settings(name: &str, replicas: u16) -> Settings {
         tablets: Tablets::new(256).expect("it is a power of two"),
         conflict: Conflict::Siblings,
         retry_ms: RETRY_MS,
-    }
-}
-
-type Membership = StoredMembership<u64, BasicNode>;
-type Id = LogId<u64>;
-
-/// The state with how far the log has come, as it is stored.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-struct Applied {
-    last: Option<Id>,
-    membership: Membership,
-    state: Arc<MetaState>,
-}
-
-/// The state machine under Raft. Its state is in the database when `apply` returns, in front of everything that is written later; so a snapshot is just that state.
-pub(super) struct Machine {
-    keyspace: Keyspace,
-    room: Room,
-    applied: Applied,
-    shown: watch::Sender<Arc<MetaState>>,
-}
-
-impl Machine {
-    pub(super) fn load(keyspace: Keyspace, room: Room) -> Result<Machine, String> {
-        let stored = keyspace.get(STATE_KEY).map_err(|error| error.to_string())?;
-        let applied = match stored {
-            Some(bytes) => decode::<Applied>(&bytes).ok_or(
-                "the state of the cluster cannot be read: it was written by a newer version",
-            )?,
-            None => Applied::default(),
-        };
-        let (shown, _) = watch::channel(applied.state.clone());
-        Ok(Machine { keyspace, room, applied, shown })
-    }
-
-    pub(super) fn watch(&self) -> watch::Receiver<Arc<MetaState>> {
-        self.shown.subscribe()
-    }
-
-    async fn store(&mut self) -> Result<(), StorageError<u64>> {
-        let applied = encode(&self.applied);
-        let stored = self.room.write(|| self.keyspace.put(STATE_KEY, &applied)).await;
-        stored.map_err(|error| StorageIOError::write_state_machine(AnyError::new(&error)))?;
-        self.shown.send_if_modified(|shown| {
-            let is_new = !Arc::ptr_eq(shown, &self.applied.state);
-            *shown = self.applied.state.clone();
-            is_new
-        });
-        Ok(())
-    }
-
-    fn snapshot(&self) -> Snapshot<TypeConfig> {
-        let last = self.applied.last;
-        let snapshot_id = last.map_or_else(|| "empty".to_owned(), |last| last.to_string());
-        let last_membership = self.applied.membership.clone();
-        let meta = SnapshotMeta { last_log_id: last, last_membership, snapshot_id };
-        Snapshot { meta, snapshot: Box::new(Cursor::new(encode(&self.applied.state))) }
-    }
-}
-
-/// A snapshot is cheap: it is made when it is asked for.
-pub(super) struct Builder(Option<Snapshot<TypeConfig>>);
-
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<u64>> {
-        self.0.take().ok_or_else(|| {
-            let error = AnyError::error("a snapshot is built once");
-            StorageIOError::read_state_machine(error).into()
-        })
-    }
-}
-
-impl RaftStateMachine<TypeConfig> for Machine {
-    type SnapshotBuilder = Builder;
-
-    async fn applied_state(&mut self) -> Result<(Option<Id>, Membership), StorageError<u64>> {
-        Ok((self.applied.last, self.applied.membership.clone()))
-    }
-
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>, StorageError<u64>>
-    where
-        I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
-        I::IntoIter: OptionalSend,
-    {
-        let mut outcomes = Vec::new();
-        for entry in entries {
-            self.applied.last = Some(entry.log_id);
-            outcomes.push(match entry.payload {
-                EntryPayload::Blank => Outcome::Done,
-                EntryPayload::Normal(change) => {
-                    let mut state = MetaState::clone(&self.applied.state);
-                    let outcome = state.apply(&change);
-                    if state != *self.applied.state {
-                        self.applied.state = Arc::new(state);
-                    }
-                    outcome
-                }
-                EntryPayload::Membership(membership) => {
-                    self.applied.membership = StoredMembership::new(Some(entry.log_id), membership);
-                    Outcome::Done
-                }
-            });
-        }
-        self.store().await?;
-        Ok(outcomes)
-    }
-
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder(Some(self.snapshot()))
-    }
-
-    async fn begin_receiving_snapshot(
-        &mut self,
-    ) -> Result<Box<Cursor<Vec<u8>>>, StorageError<u64>> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<u64, BasicNode>,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError<u64>> {
-        let state = decode::<MetaState>(snapshot.get_ref()).ok_or_else(|| {
-            let error = AnyError::error("the snapshot was written by a newer version");
-            StorageIOError::read_snapshot(Some(meta.signature()), error)
-        })?;
-        let (last, membership) = (meta.last_log_id, meta.last_membership.clone());
-        self.applied = Applied { last, membership, state: Arc::new(state) };
-        self.store().await
-    }
-
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<Snapshot<TypeConfig>>, StorageError<u64>> {
-        Ok(self.applied.last.map(|_| self.snapshot()))
     }
 }
 

@@ -1,25 +1,36 @@
 //! Who votes: an odd number of up to five nodes, spread over datacenters and racks, those that vote already first.
 
-use super::TypeConfig;
+use super::LogTypes;
+use super::peers::Peers;
 use super::state::MetaState;
-use openraft::{BasicNode, ChangeMembers, Raft};
-use std::collections::{BTreeMap, BTreeSet};
+use openraft::{BasicNode, ChangeMembers, Raft, StoredMembership};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 use treering_replication::base::ids::NodeId;
 use treering_replication::placement::Node;
 
 /// More voters make changes slower and hardly safer.
 const VOTER_COUNT_MAX: usize = 5;
+/// A learner can be promoted if it is at most this many entries behind.
+const LAG_MAX: u64 = 100;
+/// A voter that has not acknowledged anything for this long is replaced by a live learner.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// How long the leader waits for the responses to a liveness probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Who should vote.
-pub(super) fn choose(nodes: &[&Node], voting: &BTreeSet<u64>) -> BTreeSet<u64> {
-    // Of two voters none may be missing: that is worse than one.
-    let count = match nodes.len() {
-        0..=2 => 1,
-        3..=4 => 3,
-        _ => VOTER_COUNT_MAX,
-    };
+/// Returns the voters that `nodes` should have, or an empty set if no choice has a live majority.
+/// Only live nodes are promoted. Dead voters stay only if no live node can take their place.
+fn choose(nodes: &[&Node], voting: &BTreeSet<u64>, live: &BTreeSet<u64>) -> BTreeSet<u64> {
+    let is_eligible = |node: &&Node| voting.contains(&node.id.0) || live.contains(&node.id.0);
+    let nodes: Vec<&Node> = nodes.iter().copied().filter(is_eligible).collect();
+    let live_count = nodes.iter().filter(|node| live.contains(&node.id.0)).count();
+    // An odd number, because one more voter would tolerate no more failures.
+    let count = [VOTER_COUNT_MAX, 3, 1].into_iter();
+    let count = count.filter(|count| *count <= nodes.len() && 2 * live_count > *count).max();
     let mut chosen: Vec<&Node> = Vec::new();
-    while chosen.len() < count.min(nodes.len()) {
+    while chosen.len() < count.unwrap_or(0) {
         let left = nodes.iter().filter(|node| !chosen.iter().any(|other| other.id == node.id));
         let best = left.min_by_key(|node| {
             let same = |of: fn(&Node) -> (&str, &str)| {
@@ -27,72 +38,154 @@ pub(super) fn choose(nodes: &[&Node], voting: &BTreeSet<u64>) -> BTreeSet<u64> {
             };
             let datacenter = same(|node| (&node.datacenter, ""));
             let rack = same(|node| (&node.datacenter, &node.rack));
+            let (is_dead, is_learner) = (!live.contains(&node.id.0), !voting.contains(&node.id.0));
             // Who is on his way out must not be the only one who can let himself go.
-            (node.weight == 0, datacenter, rack, !voting.contains(&node.id.0), node.id)
+            (is_dead, node.weight == 0, datacenter, rack, is_learner, node.id)
         });
         chosen.extend(best);
     }
     chosen.into_iter().map(|node| node.id.0).collect()
 }
 
-/// One step towards the members that there should be, if this node leads.
-pub(super) async fn keep(
-    raft: &Raft<TypeConfig>,
-    own: NodeId,
-    state: &MetaState,
-) -> Result<(), String> {
-    let (leader, membership, reached, up_to_date) = {
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow();
-        let reached = metrics.replication.iter().flatten();
-        let reached = reached.filter(|(_, matching)| matching.is_some()).map(|(id, _)| *id);
-        let reached: BTreeSet<u64> = reached.collect();
-        let all = metrics.replication.iter().flatten();
-        let up_to_date = all.filter(|(_, matching)| **matching >= metrics.last_applied);
-        let up_to_date: BTreeSet<u64> = up_to_date.map(|(id, _)| *id).collect();
-        let membership = metrics.membership_config.membership().clone();
-        (metrics.current_leader, membership, reached, up_to_date)
-    };
-    // At the very beginning the founder is a voter before it is a node.
-    if leader != Some(own.0) || state.addresses.is_empty() {
-        return Ok(());
+/// Changes the membership of the Raft group. Only the leader's calls have an effect.
+pub(super) struct Voters<'a> {
+    pub(super) own: NodeId,
+    pub(super) raft: &'a Raft<LogTypes>,
+    pub(super) peers: &'a Peers,
+}
+
+impl Voters<'_> {
+    /// Returns whether `node` votes, in either half of a joint configuration.
+    pub(super) fn contains(&self, node: NodeId) -> bool {
+        self.membership().voter_ids().any(|id| id == node.0)
     }
-    let known: BTreeMap<u64, BasicNode> =
-        membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
-    for (node, address) in state.addresses.iter().filter(|(node, _)| !known.contains_key(&node.0)) {
-        let added = raft.add_learner(node.0, BasicNode::new(&address.peer), false).await;
-        added.map_err(|error| error.to_string())?;
+
+    /// Adds new nodes as learners, adjusts the voters, and drops nodes that have left.
+    pub(super) async fn maintain(&self, state: &MetaState) -> Result<(), String> {
+        let leader = self.raft.metrics().borrow().current_leader;
+        let known: BTreeSet<u64> = self.membership().nodes().map(|(id, _)| *id).collect();
+        self.peers.retain(|node| known.contains(&node.0) || state.addresses.contains_key(&node));
+        // At the very beginning the founder is a voter before it is a node.
+        if leader != Some(self.own.0) || state.addresses.is_empty() {
+            return Ok(());
+        }
+        for (node, address) in state.addresses.iter().filter(|(node, _)| !known.contains(&node.0)) {
+            let added = self.raft.add_learner(node.0, BasicNode::new(&address.peer), false).await;
+            added.map_err(|error| error.to_string())?;
+        }
+        // Past acknowledgements decide only whether a probe is worthwhile.
+        let recently = self.peers.clock.elapsed().saturating_sub(SILENCE_MAX);
+        if !self.is_current(&self.choose(state, &self.live_since(recently))) {
+            self.reconfigure(state).await?;
+        }
+        let gone = known.into_iter().map(NodeId);
+        let gone = gone.filter(|node| !state.addresses.contains_key(node) && !self.contains(*node));
+        let gone: BTreeSet<u64> = gone.map(|node| node.0).collect();
+        if !gone.is_empty() {
+            let removed = self.raft.change_membership(ChangeMembers::RemoveNodes(gone), true).await;
+            removed.map_err(|error| error.to_string())?;
+        }
+        Ok(())
     }
-    let voting: BTreeSet<u64> = membership.voter_ids().collect();
-    // Who was never reached, for a wrong address say, would stop every change if it had to vote.
-    let can_vote = |node: &&Node| voting.contains(&node.id.0) || reached.contains(&node.id.0);
-    let nodes: Vec<&Node> = state.cluster.nodes().filter(can_vote).collect();
-    let chosen = choose(&nodes, &voting);
-    // Who hands on the only vote must be sure that somebody takes it.
-    let is_safe = !chosen.is_disjoint(&voting) || chosen.is_subset(&up_to_date);
-    if chosen != voting && !chosen.is_empty() && is_safe {
-        let changed = raft.change_membership(chosen.clone(), true).await;
-        changed.map_err(|error| error.to_string())?;
+
+    /// Probes the members and makes the best live nodes of `state` the voters.
+    ///
+    /// A membership takes effect when it is appended, so one that cannot commit blocks the group
+    /// for good. It is proposed only if both the old and the new voters have a live majority.
+    pub(super) async fn reconfigure(&self, state: &MetaState) -> Result<(), String> {
+        let live = self.probe().await?;
+        let chosen = self.choose(state, &live);
+        if self.is_current(&chosen) {
+            return Ok(());
+        }
+        let membership = self.membership();
+        let has_quorum = |set: &BTreeSet<u64>| 2 * set.intersection(&live).count() > set.len();
+        if !membership.membership().get_joint_config().iter().chain([&chosen]).all(has_quorum) {
+            return Err(format!("the live nodes {live:?} are not a majority of the voters"));
+        }
+        let changed = self.raft.change_membership(chosen, true).await;
+        changed.map(drop).map_err(|error| error.to_string())
     }
-    let gone = known.keys().filter(|id| !state.addresses.contains_key(&NodeId(**id)));
-    let gone: BTreeSet<u64> = gone.copied().filter(|id| !chosen.contains(id)).collect();
-    if !gone.is_empty() {
-        let removed = raft.change_membership(ChangeMembers::RemoveNodes(gone), true).await;
-        removed.map_err(|error| error.to_string())?;
+
+    fn membership(&self) -> Arc<StoredMembership<u64, BasicNode>> {
+        Arc::clone(&self.raft.metrics().borrow().membership_config)
     }
-    Ok(())
+
+    /// A joint configuration is never current: an interrupted change must be completed.
+    fn is_current(&self, voters: &BTreeSet<u64>) -> bool {
+        self.membership().membership().get_joint_config()[..] == *std::slice::from_ref(voters)
+    }
+
+    fn choose(&self, state: &MetaState, live: &BTreeSet<u64>) -> BTreeSet<u64> {
+        let nodes: Vec<&Node> = state.cluster.nodes().collect();
+        choose(&nodes, &self.membership().voter_ids().collect(), live)
+    }
+
+    /// Returns this node and the members that acknowledged an append sent at or after `time`.
+    /// Learners count only if they have nearly caught up.
+    fn live_since(&self, time: Duration) -> BTreeSet<u64> {
+        let metrics = self.raft.metrics().borrow().clone();
+        let applied = metrics.last_applied.map_or(0, |last| last.index);
+        let live = metrics.replication.into_iter().flatten().filter(|(id, matched)| {
+            let has_caught_up = matched.is_some_and(|it| it.index + LAG_MAX >= applied);
+            self.peers.contact(NodeId(*id)).acknowledged >= Some(time)
+                && (has_caught_up || self.contains(NodeId(*id)))
+        });
+        live.map(|(id, _)| id).chain([self.own.0]).collect()
+    }
+
+    /// Sends a heartbeat and returns the members that acknowledge it.
+    async fn probe(&self) -> Result<BTreeSet<u64>, String> {
+        let (membership, start) = (self.membership(), self.peers.clock.elapsed());
+        self.raft.trigger().heartbeat().await.map_err(|error| error.to_string())?;
+        let is_decided = |node: NodeId| {
+            let contact = self.peers.contact(node);
+            node == self.own || contact.acknowledged.max(contact.failed) >= Some(start)
+        };
+        while !membership.nodes().all(|(id, _)| is_decided(NodeId(*id)))
+            && self.peers.clock.elapsed() < start + PROBE_TIMEOUT
+        {
+            tokio::time::sleep(PROBE_POLL_INTERVAL).await;
+        }
+        Ok(self.live_since(start))
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Chooses among nodes that are all live.
+    fn choose_live(nodes: &[&Node], voting: &BTreeSet<u64>) -> BTreeSet<u64> {
+        choose(nodes, voting, &nodes.iter().map(|node| node.id.0).collect())
+    }
+
+    #[test]
+    fn every_choice_has_a_live_majority_and_promotes_no_dead_node() {
+        let nodes: Vec<Node> = (0..6).map(|id| Node::new(NodeId(id), 100, "east", "a")).collect();
+        let set = |bits: u64| (0..6).filter(|id| bits >> id & 1 == 1).collect::<BTreeSet<u64>>();
+        for count in 1..=6 {
+            let nodes: Vec<&Node> = nodes.iter().take(count).collect();
+            for voting in (0..64).map(set) {
+                for live in (1..1 << count).map(set) {
+                    let chosen = choose(&nodes, &voting, &live);
+                    assert!(2 * chosen.intersection(&live).count() > chosen.len());
+                    assert!(chosen.difference(&voting).all(|id| live.contains(id)));
+                    assert_eq!(choose(&nodes, &chosen, &live), chosen, "the choice is stable");
+                }
+            }
+        }
+    }
+
     #[test]
     fn voters_are_odd_in_number_and_stand_apart() {
         let node = |id, rack| Node::new(NodeId(id), 100, "east", rack);
         let nodes = [node(1, "a"), node(2, "a"), node(3, "b"), node(4, "c")];
         let of = |count: usize, voting: &[u64]| {
-            choose(&nodes.iter().take(count).collect::<Vec<_>>(), &voting.iter().copied().collect())
+            choose_live(
+                &nodes.iter().take(count).collect::<Vec<_>>(),
+                &voting.iter().copied().collect(),
+            )
         };
         assert_eq!(of(1, &[]), BTreeSet::from([1]));
         assert_eq!(of(2, &[2]), BTreeSet::from([2]));
@@ -104,7 +197,7 @@ mod tests {
         // Guards: the only voter was removed before another one voted, and nothing could be changed any more.
         let [drained, other] =
             [(1, 0), (2, 100)].map(|(id, weight)| Node::new(NodeId(id), weight, "east", "a"));
-        assert_eq!(choose(&[&drained, &other], &BTreeSet::from([1])), BTreeSet::from([2]));
-        assert_eq!(choose(&[&drained], &BTreeSet::from([1])), BTreeSet::from([1]));
+        assert_eq!(choose_live(&[&drained, &other], &BTreeSet::from([1])), BTreeSet::from([2]));
+        assert_eq!(choose_live(&[&drained], &BTreeSet::from([1])), BTreeSet::from([1]));
     }
 }

@@ -1,13 +1,14 @@
 //! Names of keyspaces as every call looks them up.
 
 use crate::meta::{MetaState, keyspace_name};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::base::token::Tablets;
+use treering_replication::cluster::Cluster;
 
 /// A keyspace that was made through another node a moment ago may not be known here yet.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -16,27 +17,73 @@ const PATIENCE: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct Names {
     ids: RwLock<HashMap<String, (KeyspaceId, Tablets)>>,
+    source: Mutex<Source>,
     state: watch::Receiver<Arc<MetaState>>,
     /// Tells those who wait for a name that there may be new ones.
     news: watch::Sender<()>,
 }
 
+/// The state that the names come from.
+#[derive(Debug, Default)]
+struct Source {
+    cluster: Cluster,
+    /// No name resolves before the node has caught up, so no request sees a dropped keyspace.
+    is_open: bool,
+}
+
 impl Names {
     /// Those of this state; [`Names::set`] brings news.
     pub fn new(state: watch::Receiver<Arc<MetaState>>) -> Names {
-        let names = Names { ids: RwLock::default(), state, news: watch::Sender::default() };
-        let now = names.state.borrow().clone();
-        names.set(&now);
+        let names = Names::closed(state);
+        names.set(&names.state());
+        names.open();
         names
+    }
+
+    /// Returns names that do not resolve before [`Names::open`].
+    pub(crate) fn closed(state: watch::Receiver<Arc<MetaState>>) -> Names {
+        let (ids, source) = (RwLock::default(), Mutex::default());
+        Names { ids, source, state, news: watch::Sender::default() }
+    }
+
+    /// Starts to resolve names, which admits client requests.
+    pub(crate) fn open(&self) {
+        let mut source = self.source.lock();
+        source.is_open = true;
+        self.publish(&source);
+    }
+
+    /// Returns whether the node has caught up and resolves names.
+    pub(crate) fn is_open(&self) -> bool {
+        self.source.lock().is_open
     }
 
     /// From now on these.
     pub fn set(&self, state: &MetaState) {
-        let known = state.cluster.keyspaces().map(|(id, keyspace)| {
+        let mut source = self.source.lock();
+        source.cluster = state.cluster.clone();
+        self.publish(&source);
+    }
+
+    /// Switches to the keyspaces of `cluster` if it is newer than the current source.
+    pub(crate) fn set_cluster(&self, cluster: &Cluster) {
+        let mut source = self.source.lock();
+        if cluster.epoch() > source.cluster.epoch() {
+            source.cluster = cluster.clone();
+            self.publish(&source);
+        }
+    }
+
+    fn publish(&self, source: &Source) {
+        if !source.is_open {
+            return;
+        }
+        let known = source.cluster.keyspaces().map(|(id, keyspace)| {
             let settings = keyspace.settings();
             (settings.name.clone(), (id, settings.tablets))
         });
-        *self.ids.write() = known.collect();
+        let known = known.collect();
+        *self.ids.write() = known;
         self.news.send_replace(());
     }
 

@@ -10,7 +10,7 @@ use crate::net::hello::hello;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use treering_replication::base::ids::NodeId;
+use treering_replication::base::ids::{Epoch, NodeId};
 
 /// Several heartbeats of a leader.
 const SILENCE: Duration = Duration::from_secs(1);
@@ -20,6 +20,7 @@ const SILENCE: Duration = Duration::from_secs(1);
 pub struct Removed;
 
 /// The other nodes, and how to look for them.
+#[derive(Clone)]
 pub struct Neighbours {
     /// What this node knows of them.
     pub meta: Meta,
@@ -39,6 +40,11 @@ impl Neighbours {
     /// # Errors
     /// [`Removed`]: the log does not reach a node any more that was removed while it was down.
     pub async fn greet(&self) -> Result<(), Removed> {
+        self.survey().await.map(drop)
+    }
+
+    /// Like [`Neighbours::greet`], and returns the newest epoch among the nodes that respond.
+    pub(crate) async fn survey(&self) -> Result<Epoch, Removed> {
         let known = self.meta.addresses().into_values().map(|address| address.peer);
         let mut addresses: BTreeSet<String> = known.chain(self.seeds.iter().cloned()).collect();
         addresses.remove(&self.own);
@@ -46,23 +52,29 @@ impl Neighbours {
             .into_iter()
             .map(|address| {
                 let (cluster, places) = (self.meta.cluster(), self.meta.places());
-                let request = HelloRequest { cluster, places, node: self.node.0 };
+                let request = HelloRequest { cluster, places, node: self.node.0, await_epoch: 0 };
                 let dialer = self.dialer.clone();
                 async move { hello(&dialer, &address, request).await }
             })
             .collect();
+        let (mut newest, mut epochs) = (Epoch(0), JoinSet::new());
         while let Some(greeted) = greetings.join_next().await {
             // Who does not answer may be found by another one.
-            if let Ok(Ok(other)) = greeted
+            if let Ok(Ok(mut other)) = greeted
                 && other.cluster == self.meta.cluster()
             {
                 if other.was_removed {
                     return Err(Removed);
                 }
-                self.meta.learn(other.places);
+                self.meta.learn(std::mem::take(&mut other.places));
+                let meta = self.meta.clone();
+                epochs.spawn(async move { meta.epoch_of(&other).await });
             }
         }
-        Ok(())
+        while let Some(epoch) = epochs.join_next().await {
+            newest = newest.max(epoch.ok().flatten().unwrap_or_default());
+        }
+        Ok(newest)
     }
 
     /// Greets everybody again and again, as long as no leader is heard. Ends when somebody says that this node was removed.

@@ -174,9 +174,10 @@ impl KvService {
         if let Some(found) = self.names.find(name) {
             return Ok(found);
         }
+        let was_open = self.names.is_open();
         self.names.await_name(name).await.ok_or_else(|| {
-            if self.names.state().id == 0 {
-                let message = "this node has not heard of its cluster yet: ask another one";
+            if !was_open || self.names.state().id == 0 {
+                let message = "this node is catching up with the cluster; try another node";
                 let error = error(Code::Unavailable, ErrorReason::Unavailable, message);
                 return Error { retry_after_ms: 200, ..error };
             }

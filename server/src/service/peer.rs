@@ -5,12 +5,12 @@ use crate::base::wire::peer::{
     HelloRequest, HelloResponse, ProposeRequest, ProposeResponse, RaftRequest, RaftResponse,
 };
 use crate::driver::Driver;
-use crate::meta::Meta;
+use crate::meta::{Meta, PROTOCOL};
 use crate::net::links::{CLUSTER_HEADER, NODE_HEADER, TARGET_HEADER};
 use std::sync::Arc;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
-use treering_replication::base::ids::NodeId;
+use treering_replication::base::ids::{Epoch, NodeId};
 
 /// The service of a node.
 #[derive(Clone)]
@@ -61,7 +61,7 @@ fn unreadable() -> Status {
 impl Peer for PeerService {
     async fn raft(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
         let result = self.meta.take_raft(request.into_inner()).await.ok_or_else(unreadable)?;
-        Ok(Response::new(RaftResponse { result }))
+        Ok(Response::new(RaftResponse { result, protocol: PROTOCOL }))
     }
 
     async fn propose(
@@ -77,12 +77,16 @@ impl Peer for PeerService {
         &self,
         request: Request<HelloRequest>,
     ) -> Result<Response<HelloResponse>, Status> {
-        let HelloRequest { cluster, places, node } = request.into_inner();
+        let HelloRequest { cluster, places, node, await_epoch } = request.into_inner();
         let is_neighbour = cluster == self.cluster;
         if is_neighbour {
             self.meta.learn(places);
         }
+        let served_epoch = self.meta.await_served(Epoch(await_epoch)).await.0;
         Ok(Response::new(HelloResponse {
+            protocol: PROTOCOL,
+            epoch: served_epoch.max(self.meta.state().cluster.epoch().0),
+            served_epoch,
             cluster: self.cluster,
             cluster_name: self.meta.state().name.clone(),
             node: self.node.0,

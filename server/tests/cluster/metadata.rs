@@ -1,1 +1,316 @@
-//! Faults of the metadata group.
+//! The metadata group: voters, limits, the cost of changes, distant nodes and stale state.
+
+mod delay;
+
+use super::node::{Node, until};
+use delay::Proxy;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+use tokio::runtime::Runtime;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+use treering_lsm::{Db, Options, ReadOptions as ScanOptions};
+use treering_server::base::wire::v1::admin_client::AdminClient;
+use treering_server::base::wire::v1::kv_client::KvClient;
+use treering_server::base::wire::v1::{
+    CreateKeyspaceRequest, DropKeyspaceRequest, GetRequest, Level, PutRequest, ReadOptions,
+    StatusRequest, StatusResponse, StopMovesRequest,
+};
+
+/// Something that has not happened after this long never will.
+const TIMEOUT: Duration = Duration::from_secs(150);
+const ROUND_TRIP: Duration = Duration::from_millis(500);
+
+/// A connection to one node, without the retries and routing of the real client.
+struct Direct {
+    channel: Channel,
+    runtime: Runtime,
+}
+
+impl Direct {
+    fn to(node: &Node) -> Direct {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
+        let channel = runtime.block_on(async { endpoint.connect_lazy() });
+        Direct { channel, runtime }
+    }
+
+    fn admin(&self) -> AdminClient<Channel> {
+        AdminClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    fn create(&self, name: &str, tablets: u32) -> Result<(), Status> {
+        self.runtime.block_on(self.admin().create_keyspace(creation(name, tablets))).map(drop)
+    }
+
+    fn drop_keyspace(&self, name: &str) {
+        let request = DropKeyspaceRequest { name: name.to_owned() };
+        self.runtime.block_on(self.admin().drop_keyspace(request)).unwrap();
+    }
+
+    fn status(&self, is_local: bool) -> StatusResponse {
+        let request = StatusRequest { is_local, ..StatusRequest::default() };
+        self.runtime.block_on(self.admin().status(request)).unwrap().into_inner()
+    }
+
+    fn voters(&self) -> Vec<u64> {
+        self.status(false).nodes.iter().filter(|node| node.is_voter).map(|node| node.id).collect()
+    }
+
+    fn put(&self, keyspace: &str, key: &'static str) -> Result<(), Status> {
+        let (keyspace, key, value) = (keyspace.to_owned(), key.into(), "value".into());
+        let request = PutRequest { keyspace, key, value, ..PutRequest::default() };
+        self.runtime.block_on(KvClient::new(self.channel.clone()).put(request)).map(drop)
+    }
+
+    /// Reads at level ONE.
+    fn contains(&self, keyspace: &str, key: &'static str) -> Result<bool, Status> {
+        let options = Some(ReadOptions { level: Level::One.into(), ..ReadOptions::default() });
+        let (keyspace, key) = (keyspace.to_owned(), key.into());
+        let request = GetRequest { keyspace, key, options, ..GetRequest::default() };
+        let response = self.runtime.block_on(KvClient::new(self.channel.clone()).get(request))?;
+        Ok(!response.get_ref().values.is_empty())
+    }
+}
+
+fn creation(name: &str, tablets: u32) -> CreateKeyspaceRequest {
+    CreateKeyspaceRequest { name: name.to_owned(), tablets, ..CreateKeyspaceRequest::default() }
+}
+
+fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let start = Instant::now();
+    until(what, || {
+        assert!(start.elapsed() < TIMEOUT, "timed out until {what}");
+        holds() || {
+            std::thread::sleep(Duration::from_millis(10));
+            false
+        }
+    });
+}
+
+/// Starts the process without waiting until it serves.
+fn spawn(node: &mut Node) {
+    node.process = Some(node.command().stdout(Stdio::null()).spawn().unwrap());
+}
+
+/// Starts a cluster without keyspaces, so that no tablets move, and waits for its voters.
+fn empty_cluster<const COUNT: usize>() -> [Node; COUNT] {
+    let first = Node::start(&[]);
+    let direct = Direct::to(&first);
+    direct.drop_keyspace("default");
+    let (seed, mut first) = (first.peer.clone(), Some(first));
+    let nodes =
+        [(); COUNT].map(|()| first.take().unwrap_or_else(|| Node::start(&["--join", &seed])));
+    eventually("all nodes vote", || direct.voters().len() == COUNT);
+    nodes
+}
+
+fn written_bytes(node: &Node) -> u64 {
+    let mut stream = TcpStream::connect(&node.client).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").unwrap();
+    let mut page = String::new();
+    stream.read_to_string(&mut page).unwrap();
+    let mut lines = page.lines();
+    let bytes = lines.find_map(|line| line.strip_prefix("treering_engine_written_bytes_total "));
+    bytes.unwrap().parse().unwrap()
+}
+
+/// Stops the node and returns the indexes of the entries in its metadata log.
+fn log_indexes(node: &mut Node) -> Vec<u64> {
+    assert!(node.stop());
+    let db = Db::open(node.data(), Options::default()).unwrap();
+    let entries = db.keyspace("meta").unwrap().prefix(b"log/", &ScanOptions::default());
+    let index = |key: &[u8]| u64::from_be_bytes(key[4..].try_into().unwrap());
+    entries.unwrap().map(|entry| index(&entry.unwrap().0)).collect()
+}
+
+#[test]
+fn removing_a_voter_while_two_are_dead_keeps_a_leader() {
+    let [mut first, mut second, third, _fourth, fifth] = empty_cluster();
+    let direct = Direct::to(&third);
+    direct.create("small", 4).unwrap();
+    third.say(&["node", "drain", "5"]);
+    third.status_at_rest();
+    first.kill();
+    second.kill();
+    eventually("a new leader is elected", || direct.status(true).leader > 2);
+
+    third.say(&["node", "remove", "5"]);
+    drop(fifth);
+    let voters = direct.voters();
+    assert!(voters.len() == 3 && voters.ends_with(&[3, 4]), "{voters:?}");
+    eventually("a change commits", || third.ask(&["node", "weigh", "3", "50"]).status.success());
+}
+
+#[test]
+fn invalid_names_are_refused_before_the_commit() {
+    let mut misnamed = Node::new(&["--cluster", "a\nb"]);
+    assert!(misnamed.begin_in_vain().contains("control character"));
+    misnamed.set_flags(&[]);
+    misnamed.begin();
+    let node = misnamed;
+
+    let refused = Direct::to(&node).create("a\u{1b}[2J", 1).unwrap_err();
+    assert!(refused.message().contains("control character"), "{refused}");
+    let long = "r".repeat(129);
+    assert!(node.refuse(&["node", "place", "1", "--rack", &long]).contains("the limit is 128"));
+    let joining = Node::new(&["--join", &node.peer, "--datacenter", "a\tb"]);
+    assert!(joining.begin_in_vain().contains("control character"));
+    assert_eq!(Direct::to(&node).status(false).nodes.len(), 1);
+}
+
+#[test]
+fn distant_node_installs_the_largest_state() {
+    let mut near = Node::new(&["--advertise", delay::HOST, "--memory", "256MiB"]);
+    let _near_link = Proxy::start(&near.peer, ROUND_TRIP);
+    near.begin();
+    let direct = Direct::to(&near);
+    direct.drop_keyspace("default");
+    // Enough entries to purge the start of the log, so that the new node needs a snapshot.
+    let no_op = |_| async { direct.admin().stop_moves(StopMovesRequest {}).await.unwrap() };
+    for _ in 0..12 {
+        direct.runtime.block_on(futures_util::future::join_all((0..100).map(no_op)));
+    }
+    // Of concurrent requests, only as many succeed as fit the limit.
+    let create = |name| {
+        let mut admin = direct.admin();
+        async move { admin.create_keyspace(creation(name, 65536)).await }
+    };
+    let names = ["a", "b", "c", "d"];
+    let results = direct.runtime.block_on(futures_util::future::join_all(names.map(create)));
+    let refusals: Vec<&Status> = results.iter().filter_map(|it| it.as_ref().err()).collect();
+    assert_eq!(refusals.len(), 2, "{refusals:?}");
+    assert!(refusals.iter().all(|it| it.message().contains("the limit is 131072")), "{refusals:?}");
+    let name = names[results.iter().position(Result::is_ok).unwrap()];
+
+    let seed = near.peer.replace("127.0.0.1", delay::HOST);
+    let mut far = Node::new(&[
+        "--advertise",
+        delay::HOST,
+        "--memory",
+        "256MiB",
+        "--weight",
+        "0",
+        "--join",
+        &seed,
+    ]);
+    let _far_link = Proxy::start(&far.peer, ROUND_TRIP);
+    let start = Instant::now();
+    spawn(&mut far);
+    let far_direct = Direct::to(&far);
+    eventually("the distant node serves", || far_direct.contains(name, "key").is_ok());
+    println!("joined in {:.1?}", start.elapsed());
+    assert!(log_indexes(&mut near)[0] > 0, "the log was complete, so no snapshot was sent");
+}
+
+#[test]
+fn distant_nodes_replicate_the_log_and_elect_a_leader() {
+    let start = |flags: &[&str]| {
+        let mut node = Node::new(&[flags, &["--advertise", delay::HOST]].concat());
+        let link = Proxy::start(&node.peer, ROUND_TRIP);
+        spawn(&mut node);
+        (node, link)
+    };
+    let (mut first, _link) = start(&[]);
+    let direct = Direct::to(&first);
+    eventually("the first node serves", || direct.contains("", "key").is_ok());
+    direct.drop_keyspace("default");
+    for _ in 0..100 {
+        direct.runtime.block_on(direct.admin().stop_moves(StopMovesRequest {})).unwrap();
+    }
+    let (seed, began) = (first.peer.replace("127.0.0.1", delay::HOST), Instant::now());
+    let others = [(); 2].map(|()| start(&["--join", &seed]));
+    eventually("all nodes vote", || direct.voters().len() == 3);
+    let second = Direct::to(&others[0].0);
+    // A change that commits after the joint configuration also commits that configuration.
+    second.create("before", 1).unwrap();
+    println!("3 voters after {:.1?}", began.elapsed());
+    assert!(second.status(false).nodes.iter().all(|node| !node.is_down));
+
+    first.kill();
+    let killed = Instant::now();
+    eventually("a new leader is elected", || second.status(true).leader > 1);
+    println!("new leader after {:.1?}", killed.elapsed());
+    second.create("after", 1).unwrap();
+}
+
+#[test]
+fn rebalancing_cost_is_proportional_to_the_moves() {
+    const KEYSPACE_COUNT: u64 = 20;
+    // The fourth node takes a quarter of the replicas.
+    const MOVE_COUNT: u64 = KEYSPACE_COUNT * 32 * 3 / 4;
+    let [mut first, _second, _third] = empty_cluster();
+    let direct = Direct::to(&first);
+    for number in 0..KEYSPACE_COUNT {
+        direct.create(&format!("k{number}"), 32).unwrap();
+    }
+    let before = written_bytes(&first);
+    let _fourth = Node::start(&["--join", &first.peer]);
+    let status = first.status_at_rest();
+    assert_eq!(status["nodes"].as_array().unwrap().len(), 4);
+
+    // The state takes about 8 KB in binary and 20 KB as JSON.
+    let bytes_per_move = (written_bytes(&first) - before) / MOVE_COUNT;
+    let entry_count = *log_indexes(&mut first).last().unwrap();
+    println!("{MOVE_COUNT} moves: {entry_count} log entries, {bytes_per_move} bytes per move");
+    assert!(bytes_per_move < 3000, "{bytes_per_move} bytes per move");
+    assert!(entry_count < MOVE_COUNT, "{entry_count} log entries");
+}
+
+#[test]
+fn restarted_node_never_serves_a_dropped_keyspace() {
+    let [mut first, mut second, mut third] = empty_cluster();
+    let direct = Direct::to(&first);
+    for _ in 0..3 {
+        direct.create("reused", 1).unwrap();
+        first.say(&["put", "old", "value", "--keyspace", "reused", "--level", "all"]);
+        third.kill();
+        direct.drop_keyspace("reused");
+        direct.create("reused", 1).unwrap();
+
+        let start = Instant::now();
+        spawn(&mut third);
+        let restarted = Direct::to(&third);
+        eventually("the node serves", || match restarted.contains("reused", "old") {
+            Ok(is_found) => {
+                assert!(!is_found, "the node returned dropped data");
+                true
+            }
+            Err(status) => {
+                assert_ne!(status.code(), Code::NotFound, "{status}");
+                false
+            }
+        });
+        println!("caught up after {:.1?}", start.elapsed());
+        direct.drop_keyspace("reused");
+    }
+
+    // Without any peer the node serves the state that it has.
+    direct.create("kept", 1).unwrap();
+    first.say(&["put", "key", "value", "--keyspace", "kept", "--level", "all"]);
+    for node in [&mut first, &mut second, &mut third] {
+        node.kill();
+    }
+    third.begin();
+    assert!(Direct::to(&third).contains("kept", "key").unwrap());
+}
+
+#[test]
+fn keyspace_changes_are_visible_on_every_node_when_they_return() {
+    let nodes: [Node; 3] = empty_cluster();
+    let directs = nodes.each_ref().map(Direct::to);
+    for round in 0..30 {
+        let (creator, reader) = (&directs[round % 3], &directs[(round + 1 + round / 3) % 3]);
+        creator.create("reused", 4).unwrap();
+        assert!(!reader.contains("reused", "key").unwrap(), "the dropped value is back");
+        for direct in &directs {
+            direct.put("reused", "key").unwrap();
+        }
+        creator.drop_keyspace("reused");
+        if round % 10 == 0 {
+            assert_eq!(reader.put("reused", "key").unwrap_err().code(), Code::NotFound);
+        }
+    }
+}

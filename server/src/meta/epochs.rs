@@ -1,0 +1,85 @@
+//! Asks other nodes which epoch they have reached.
+
+use super::Meta;
+use super::peers::Peers;
+use crate::base::wire::MESSAGE_BYTES_MAX;
+use crate::base::wire::peer::{HelloRequest, HelloResponse};
+use crate::base::wire::v1::StatusRequest;
+use crate::base::wire::v1::admin_client::AdminClient;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use treering_replication::base::ids::{Epoch, NodeId};
+
+/// How long a node holds a `Hello` that waits for an epoch.
+const HOLD: Duration = Duration::from_secs(1);
+/// A node that does not respond within this time is treated as down. It allows for [`HOLD`], a TLS
+/// handshake and the request at round trips of 500 ms.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause between two requests to a node that is still behind.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+impl Meta {
+    /// Records that this node serves client requests under `epoch`.
+    pub(crate) fn report_served(&self, epoch: Epoch) {
+        self.served.send_if_modified(|served| served.replace(epoch) != Some(epoch));
+    }
+
+    /// Waits briefly until this node serves `epoch`. Returns the epoch that it serves.
+    pub(crate) async fn await_served(&self, epoch: Epoch) -> Epoch {
+        let mut served = self.served.subscribe();
+        // On a timeout the caller sees the older epoch.
+        let _ = timeout(HOLD, served.wait_for(|it| it.is_none_or(|it| it >= epoch))).await;
+        let served = *served.borrow();
+        served.unwrap_or_else(|| self.state().cluster.epoch())
+    }
+
+    /// Returns the newest epoch that the sender of `hello` knows.
+    pub(crate) async fn epoch_of(&self, hello: &HelloResponse) -> Option<Epoch> {
+        match hello.protocol {
+            0 => status_epoch(&self.peers, NodeId(hello.node)).await,
+            _ => Some(Epoch(hello.epoch)),
+        }
+    }
+
+    /// Waits until every node that responds, including this one, serves the current epoch.
+    pub(super) async fn await_all_nodes(&self) {
+        let state = self.state();
+        let epoch = state.cluster.epoch();
+        let others = state.addresses.keys().filter(|node| **node != self.node);
+        let others = others.map(|node| await_node(Arc::clone(&self.peers), *node, epoch));
+        let others: JoinSet<()> = others.collect();
+        while self.await_served(epoch).await < epoch {}
+        others.join_all().await;
+    }
+}
+
+async fn await_node(peers: Arc<Peers>, node: NodeId, epoch: Epoch) {
+    while served_epoch(&peers, node, epoch).await.is_some_and(|served| served < epoch) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the epoch that `node` serves after a short wait for `wanted`, or `None` if it is down.
+async fn served_epoch(peers: &Peers, node: NodeId, wanted: Epoch) -> Option<Epoch> {
+    let request = HelloRequest { await_epoch: wanted.0, ..HelloRequest::default() };
+    let call = peers.call(node, None, |mut client| async move { client.hello(request).await });
+    let hello = timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?;
+    if (hello.cluster, hello.node) != (peers.cluster, node.0) {
+        return None;
+    }
+    match hello.protocol {
+        0 => status_epoch(peers, node).await,
+        _ => Some(Epoch(hello.served_epoch)),
+    }
+}
+
+/// Returns the epoch of a node of protocol 0, which reports it only in its status.
+async fn status_epoch(peers: &Peers, node: NodeId) -> Option<Epoch> {
+    let client = AdminClient::new(peers.channel(node, None).ok()?);
+    let mut client = client.max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let status = client.status(StatusRequest { is_local: true, ..StatusRequest::default() });
+    let status = timeout(RESPONSE_TIMEOUT, status).await.ok()?.ok()?.into_inner();
+    (status.node == node.0).then_some(Epoch(status.epoch))
+}

@@ -1,0 +1,143 @@
+//! The leader's side of a proposal: the checks before the commit, and the commit.
+
+use super::log::Log;
+use super::peers::Peers;
+use super::state::{Change, MetaState, Outcome};
+use super::voters::Voters;
+use super::{LogTypes, MetaError, Payload, limits};
+use openraft::{Raft, ServerState};
+use std::sync::Arc;
+use tokio::sync::{Mutex, watch};
+use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::Command;
+
+/// The outcome of a committed entry, and its index in the log.
+pub(super) type Committed = Result<(Outcome, u64), MetaError>;
+
+/// Appends entries and membership changes while this node is the leader. On any other node its
+/// methods change nothing.
+pub(super) struct Leader {
+    pub(super) node: NodeId,
+    pub(super) raft: Raft<LogTypes>,
+    pub(super) log: Log,
+    pub(super) peers: Arc<Peers>,
+    pub(super) state: watch::Receiver<Arc<MetaState>>,
+    /// Held from a check to the commit that depends on it.
+    pub(super) exclusive: Mutex<()>,
+}
+
+impl Leader {
+    /// Commits and applies a proposal. Waits without bound if there is no quorum.
+    pub(super) async fn commit(&self, payload: Payload) -> Committed {
+        let change = match payload {
+            Payload::Reports(reports) => return self.commit_reports(reports).await,
+            Payload::Change(change) => change,
+        };
+        let removed = match change {
+            Change::Command(Command::RemoveNode { node, .. }) => Some(node),
+            _ if limits::can_grow(&change) => None,
+            _ => return self.write(Payload::Change(change)).await,
+        };
+        let _exclusive = self.exclusive.lock().await;
+        let state = self.latest_state().await?;
+        limits::check(&state, &change).map_err(MetaError::Refused)?;
+        if let Some(node) = removed {
+            self.demote(node, &state, &change).await?;
+        }
+        self.write(Payload::Change(change)).await
+    }
+
+    /// Takes one step towards the membership that the state calls for.
+    pub(super) async fn maintain_membership(&self) -> Result<(), String> {
+        if self.peers.take_rejected_batch() {
+            // A node that cannot decode the log catches up from a snapshot once the log is gone.
+            let applied = self.raft.metrics().borrow().last_applied.map_or(0, |last| last.index);
+            self.raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
+            self.raft.trigger().purge_log(applied).await.map_err(|error| error.to_string())?;
+        }
+        let _exclusive = self.exclusive.lock().await;
+        let state = self.state.borrow().clone();
+        self.voters().maintain(&state).await
+    }
+
+    fn voters(&self) -> Voters<'_> {
+        Voters { own: self.node, raft: &self.raft, peers: &self.peers }
+    }
+
+    /// Returns the state after every entry in this leader's log, including entries of earlier
+    /// leaders and of proposals whose callers have given up.
+    async fn latest_state(&self) -> Result<Arc<MetaState>, MetaError> {
+        // The query is queued behind earlier writes, so they are in the log when it returns.
+        let leadership = || async {
+            let query = self.raft.with_raft_state(|raft| (raft.server_state, *raft.vote_ref()));
+            match query.await {
+                Ok((ServerState::Leader, vote)) => Ok(vote),
+                _ => Err(MetaError::NoLeader),
+            }
+        };
+        let vote = leadership().await?;
+        let last = self.log.last().map_err(|_| MetaError::NoLeader)?;
+        let wait = self.raft.wait(None);
+        let applied = wait.metrics(|it| it.last_applied >= last || it.vote != vote, "log applied");
+        applied.await.map_err(|_| MetaError::NoLeader)?;
+        match leadership().await? == vote {
+            true => Ok(self.state.borrow().clone()),
+            false => Err(MetaError::NoLeader),
+        }
+    }
+
+    /// Takes a node's vote away before `removal` is committed. A removed node exits at once, and
+    /// the membership change may need its vote.
+    async fn demote(
+        &self,
+        node: NodeId,
+        state: &MetaState,
+        removal: &Change,
+    ) -> Result<(), MetaError> {
+        if !self.voters().contains(node) {
+            return Ok(());
+        }
+        let (mut next, removal) = (state.clone(), removal.clone());
+        let trial = tokio::task::spawn_blocking(move || (next.apply(&removal), next)).await;
+        let (outcome, next) = trial.map_err(|_| MetaError::NoLeader)?;
+        outcome.into_result()?;
+        if let Err(error) = self.voters().reconfigure(&next).await {
+            tracing::debug!(error, node = node.0, "cannot demote the voter");
+        }
+        match self.voters().contains(node) {
+            false => Ok(()),
+            true if next.cluster.nodes().next().is_none() => Ok(()),
+            true => Err(MetaError::NoLeader),
+        }
+    }
+
+    /// Commits the reports as one entry if every member can decode that, and otherwise as one
+    /// entry each.
+    async fn commit_reports(&self, reports: Vec<Command>) -> Committed {
+        if !reports.iter().all(Command::is_report) {
+            return Err(MetaError::Refused("a batch may hold only progress reports".to_owned()));
+        }
+        if self.all_understand_batches() {
+            return self.write(Payload::Reports(reports)).await;
+        }
+        // Each entry is synced on its own. Writing them one by one leaves room for heartbeats.
+        let mut committed = (Outcome::Done, 0);
+        for report in reports {
+            committed = self.write(Payload::Change(Change::Command(report))).await?;
+        }
+        Ok(committed)
+    }
+
+    fn all_understand_batches(&self) -> bool {
+        let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
+        let state = self.state.borrow().clone();
+        let members = membership.nodes().map(|(id, _)| NodeId(*id));
+        let mut nodes = members.chain(state.addresses.keys().copied());
+        nodes.all(|node| node == self.node || self.peers.contact(node).protocol >= 1)
+    }
+
+    async fn write(&self, payload: Payload) -> Committed {
+        let written = self.raft.client_write(payload).await.map_err(|_| MetaError::NoLeader)?;
+        written.data.into_result().map(|outcome| (outcome, written.log_id.index))
+    }
+}

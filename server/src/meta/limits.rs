@@ -1,0 +1,234 @@
+//! Limits on the cluster metadata, chosen so that a node with 256 MiB of memory can hold it.
+//!
+//! The leader checks them before it appends an entry. They are not part of applying an entry,
+//! because every version must apply the same log to the same state. A state that is already over a
+//! limit stays valid and accepts every change that does not add to the excess.
+
+use super::state::{Address, Change, MetaState};
+use treering_replication::cluster::{Cluster, Command, Settings};
+use treering_replication::placement::NODE_COUNT_MAX;
+
+/// Keyspaces that exist at the same time.
+const KEYSPACE_COUNT_MAX: u64 = 256;
+/// Keyspaces ever created. Each uses 3 of the storage engine's 65,536 keyspace ids for good.
+const CREATED_KEYSPACE_COUNT_MAX: u64 = 20_000;
+/// Tablets of all keyspaces. Each takes about 150 bytes per copy of the state.
+const TABLET_COUNT_MAX: u64 = 1 << 17;
+/// The sum of tablets times replication factor over all keyspaces.
+const REPLICA_COUNT_MAX: u64 = 1 << 19;
+/// Tablets of one keyspace times nodes. Computing a placement takes about 40 bytes per pair.
+const PAIR_COUNT_MAX: u64 = 1 << 21;
+/// Names of keyspaces, engines, datacenters, racks and the cluster.
+const NAME_BYTES_MAX: usize = 128;
+/// The longest DNS name, a colon and a port.
+const ADDRESS_BYTES_MAX: usize = 253 + 1 + 5;
+
+/// Returns whether `change` can add to the state, so that it must be checked.
+pub(super) fn can_grow(change: &Change) -> bool {
+    match change {
+        Change::Found { .. } | Change::Join { .. } | Change::Readdress { .. } => true,
+        Change::Command(command) => match command {
+            Command::AddNode { .. }
+            | Command::ChangeNode(_)
+            | Command::CreateKeyspace(_)
+            | Command::SetFactor { .. } => true,
+            Command::RemoveNode { .. }
+            | Command::DropKeyspace(_)
+            | Command::StopMoves
+            | Command::Copied { .. }
+            | Command::Adopted { .. } => false,
+        },
+    }
+}
+
+/// Checks that applying `change` to `state` stays within the limits. Returns the error message.
+pub(super) fn check(state: &MetaState, change: &Change) -> Result<(), String> {
+    let cluster = &state.cluster;
+    match change {
+        Change::Found { name, .. } if state.id == 0 => check_name("cluster", name),
+        Change::Join { ticket, address, datacenter, rack, replaces, .. }
+            if !state.tickets.contains_key(ticket) =>
+        {
+            check_address(address)?;
+            check_location(cluster, datacenter, rack)?;
+            if replaces.is_some() { Ok(()) } else { check_new_node(cluster) }
+        }
+        // Retries, which change nothing.
+        Change::Found { .. } | Change::Join { .. } => Ok(()),
+        Change::Readdress { address, .. } => check_address(address),
+        Change::Command(Command::AddNode { datacenter, rack, .. }) => {
+            check_location(cluster, datacenter, rack)?;
+            check_new_node(cluster)
+        }
+        Change::Command(Command::ChangeNode(node)) => {
+            check_location(cluster, &node.datacenter, &node.rack)
+        }
+        Change::Command(Command::CreateKeyspace(settings)) => check_new_keyspace(cluster, settings),
+        Change::Command(Command::SetFactor { keyspace, factor }) => {
+            // Applying the command reports an unknown keyspace.
+            let Ok(keyspace) = cluster.keyspace(*keyspace) else { return Ok(()) };
+            let settings = keyspace.settings();
+            let added = factor.replica_count().saturating_sub(settings.factor.replica_count());
+            check_replicas(cluster, settings, added)
+        }
+        Change::Command(_) => Ok(()),
+    }
+}
+
+fn check_new_keyspace(cluster: &Cluster, settings: &Settings) -> Result<(), String> {
+    if cluster.find_keyspace(&settings.name).is_ok() {
+        // Applying the command reports the duplicate, and callers rely on that error.
+        return Ok(());
+    }
+    check_name("keyspace", &settings.name)?;
+    check_name("engine", &settings.engine)?;
+    let count = cluster.keyspaces().count() as u64 + 1;
+    check_count("keyspaces", count, KEYSPACE_COUNT_MAX, "drop a keyspace first")?;
+    check_count(
+        "keyspaces over its lifetime, including dropped ones",
+        u64::from(cluster.created_keyspace_count()) + 1,
+        CREATED_KEYSPACE_COUNT_MAX,
+        "reuse an existing keyspace",
+    )?;
+    let tablet_count = u64::from(settings.tablets.count());
+    let remedy = "use fewer tablets or drop a keyspace";
+    check_count("tablets", cluster.tablet_count() as u64 + tablet_count, TABLET_COUNT_MAX, remedy)?;
+    check_replicas(cluster, settings, settings.factor.replica_count())?;
+    check_pairs(settings, cluster.nodes().count() as u64)
+}
+
+/// Checks `added` more replicas of each tablet of a keyspace.
+fn check_replicas(cluster: &Cluster, settings: &Settings, added: u32) -> Result<(), String> {
+    // Applying the command rejects an impossible factor with a more precise error.
+    if added == 0 || added > u32::from(treering_replication::placement::REPLICA_COUNT_MAX) {
+        return Ok(());
+    }
+    let replicas =
+        |settings: &Settings, factor: u32| u64::from(settings.tablets.count()) * u64::from(factor);
+    let existing = cluster.keyspaces().map(|(_, keyspace)| keyspace.settings());
+    let existing: u64 = existing.map(|it| replicas(it, it.factor.replica_count())).sum();
+    let remedy = "use a lower replication factor or drop a keyspace";
+    check_count("tablet replicas", existing + replicas(settings, added), REPLICA_COUNT_MAX, remedy)
+}
+
+fn check_new_node(cluster: &Cluster) -> Result<(), String> {
+    let count = cluster.nodes().count() as u64 + 1;
+    check_count("nodes", count, NODE_COUNT_MAX as u64, "remove a node first")?;
+    cluster.keyspaces().try_for_each(|(_, keyspace)| check_pairs(keyspace.settings(), count))
+}
+
+fn check_pairs(settings: &Settings, node_count: u64) -> Result<(), String> {
+    let tablet_count = u64::from(settings.tablets.count());
+    if tablet_count * node_count <= PAIR_COUNT_MAX {
+        return Ok(());
+    }
+    Err(format!(
+        "keyspace {:?} with {tablet_count} tablets is limited to {} nodes, and the cluster would \
+         have {node_count}; use a keyspace with fewer tablets",
+        settings.name,
+        PAIR_COUNT_MAX / tablet_count
+    ))
+}
+
+fn check_count(what: &str, count: u64, limit: u64, remedy: &str) -> Result<(), String> {
+    if count <= limit {
+        return Ok(());
+    }
+    Err(format!("the cluster would have {count} {what}, and the limit is {limit}; {remedy}"))
+}
+
+/// Names that a node already uses stay valid.
+fn check_location(cluster: &Cluster, datacenter: &str, rack: &str) -> Result<(), String> {
+    if cluster.nodes().all(|node| node.datacenter != datacenter) {
+        check_name("datacenter", datacenter)?;
+    }
+    if cluster.nodes().all(|node| node.rack != rack) {
+        check_name("rack", rack)?;
+    }
+    Ok(())
+}
+
+fn check_name(what: &str, name: &str) -> Result<(), String> {
+    check_text(&format!("{what} name"), name, NAME_BYTES_MAX)
+}
+
+fn check_address(address: &Address) -> Result<(), String> {
+    check_text("peer address", &address.peer, ADDRESS_BYTES_MAX)?;
+    check_text("client address", &address.client, ADDRESS_BYTES_MAX)
+}
+
+fn check_text(what: &str, text: &str, bytes_max: usize) -> Result<(), String> {
+    if text.len() > bytes_max {
+        let length = text.len();
+        return Err(format!(
+            "the {what} has {length} bytes, and the limit is {bytes_max}; use a shorter one"
+        ));
+    }
+    if text.contains(char::is_control) {
+        return Err(format!("the {what} {text:?} contains a control character; remove it"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::{Outcome, usual_settings};
+    use treering_replication::base::ids::{KeyspaceId, NodeId};
+    use treering_replication::base::token::Tablets;
+    use treering_replication::placement::{Factor, Node};
+
+    fn add_node(rack: &str, weight: u32) -> Change {
+        let (datacenter, rack) = ("dc1".to_owned(), rack.to_owned());
+        Change::Command(Command::AddNode { weight, datacenter, rack })
+    }
+
+    fn create(name: &str, tablets: u32) -> Change {
+        let tablets = Tablets::new(tablets).unwrap();
+        Change::Command(Command::CreateKeyspace(Settings { tablets, ..usual_settings(name, 1) }))
+    }
+
+    /// Applies changes without checking them, as an older leader would.
+    fn state_of(changes: impl IntoIterator<Item = Change>) -> MetaState {
+        let mut state = MetaState::default();
+        for change in changes {
+            assert!(!matches!(state.apply(&change), Outcome::Refused(_)));
+        }
+        state
+    }
+
+    #[test]
+    fn keyspace_count_is_limited() {
+        let keyspaces = (1..256).map(|number| create(&number.to_string(), 1));
+        let mut state = state_of([add_node("r", 100)].into_iter().chain(keyspaces));
+        assert_eq!(check(&state, &create("last", 1)), Ok(()));
+        state.apply(&create("last", 1));
+        assert!(check(&state, &create("more", 1)).unwrap_err().contains("257 keyspaces"));
+    }
+
+    #[test]
+    fn nodes_and_replicas_are_limited_by_the_tablets() {
+        let nodes = (0..32).map(|number| add_node("r", if number == 0 { 100 } else { 0 }));
+        let state = state_of(nodes.chain([create("wide", 65536)]));
+        assert!(check(&state, &add_node("r", 100)).unwrap_err().contains("limited to 32 nodes"));
+        let set_factor = |count| {
+            let (keyspace, factor) = (KeyspaceId(1), Factor::Total(count));
+            check(&state, &Change::Command(Command::SetFactor { keyspace, factor }))
+        };
+        assert_eq!(set_factor(8), Ok(()));
+        assert!(set_factor(9).unwrap_err().contains("tablet replicas"));
+    }
+
+    #[test]
+    fn existing_names_are_exempt() {
+        let state = state_of([add_node("old\nrack", 100)]);
+        let move_to = |rack: &str| {
+            let node = Node::new(NodeId(1), 50, "dc1", rack);
+            check(&state, &Change::Command(Command::ChangeNode(node)))
+        };
+        assert_eq!(move_to("old\nrack"), Ok(()));
+        assert_eq!(check(&state, &add_node("old\nrack", 100)), Ok(()));
+        assert!(move_to("new\nrack").unwrap_err().contains("control character"));
+        assert!(move_to(&"r".repeat(129)).unwrap_err().contains("129 bytes"));
+    }
+}

@@ -1,0 +1,129 @@
+//! Connections to the other members of the metadata group, and what their responses have shown.
+//!
+//! Connections outlive openraft's replication streams, which are rebuilt at every membership
+//! change. On a distant link a handshake takes longer than several heartbeats.
+
+use super::addresses::Addresses;
+use crate::base::clock::Clock;
+use crate::base::wire::MESSAGE_BYTES_MAX;
+use crate::base::wire::peer::peer_client::PeerClient;
+use crate::net::dial::Dialer;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tonic::Status;
+use tonic::transport::Channel;
+use treering_replication::base::ids::NodeId;
+
+/// The version of the peer protocol that this build reports.
+///
+/// - 0: the first release, which reports no version.
+/// - 1: adds batched log entries and the epochs in `Hello`.
+pub(crate) const PROTOCOL: u32 = 1;
+
+/// What is known about one peer. Times are readings of [`Clock::elapsed`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Contact {
+    /// The protocol version in its last message; 0 if there was none.
+    pub(super) protocol: u32,
+    /// When the newest append that it acknowledged was sent.
+    pub(super) acknowledged: Option<Duration>,
+    /// When the newest append that failed was sent.
+    pub(super) failed: Option<Duration>,
+}
+
+#[derive(Default)]
+struct Peer {
+    contact: Contact,
+    connection: Option<(String, Channel)>,
+}
+
+/// The other members of the metadata group.
+pub(super) struct Peers {
+    pub(super) cluster: u64,
+    pub(super) clock: Clock,
+    dialer: Dialer,
+    addresses: Arc<Addresses>,
+    /// Runs the connections, so that client load on a serving thread does not delay them.
+    runtime: Handle,
+    peers: Mutex<HashMap<NodeId, Peer>>,
+    has_rejected_batch: AtomicBool,
+}
+
+impl Peers {
+    pub(super) fn new(
+        cluster: u64,
+        clock: Clock,
+        dialer: Dialer,
+        addresses: Arc<Addresses>,
+        runtime: Handle,
+    ) -> Peers {
+        let (peers, has_rejected_batch) = (Mutex::default(), AtomicBool::new(false));
+        Peers { cluster, clock, dialer, addresses, runtime, peers, has_rejected_batch }
+    }
+
+    /// Returns a connection to the node's current address, or to `fallback` if none is known.
+    pub(super) fn channel(&self, node: NodeId, fallback: Option<&str>) -> Result<Channel, Status> {
+        let known = self.addresses.of(node).map(|address| address.peer);
+        let address = known.or(fallback.map(str::to_owned));
+        let address = address.ok_or_else(|| Status::unavailable("the address is unknown"))?;
+        let mut peers = self.peers.lock();
+        let connection = &mut peers.entry(node).or_default().connection;
+        if let Some((_, channel)) = connection.as_ref().filter(|(old, _)| *old == address) {
+            return Ok(channel.clone());
+        }
+        let _entered = self.runtime.enter();
+        let channel = self.dialer.dial(&address);
+        let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
+        *connection = Some((address, channel.clone()));
+        Ok(channel)
+    }
+
+    /// Runs one call on the node's connection. After a failure the next call dials again, which
+    /// also picks up renewed certificates.
+    pub(super) async fn call<T, F>(
+        &self,
+        node: NodeId,
+        fallback: Option<&str>,
+        call: impl FnOnce(PeerClient<Channel>) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<tonic::Response<T>, Status>>,
+    {
+        let client = PeerClient::new(self.channel(node, fallback)?);
+        let response = call(client.max_encoding_message_size(MESSAGE_BYTES_MAX)).await;
+        if response.is_err()
+            && let Some(peer) = self.peers.lock().get_mut(&node)
+        {
+            peer.connection = None;
+        }
+        response.map(tonic::Response::into_inner)
+    }
+
+    pub(super) fn contact(&self, node: NodeId) -> Contact {
+        self.peers.lock().get(&node).map(|peer| peer.contact).unwrap_or_default()
+    }
+
+    pub(super) fn update(&self, node: NodeId, update: impl FnOnce(&mut Contact)) {
+        update(&mut self.peers.lock().entry(node).or_default().contact);
+    }
+
+    /// Closes the connections to nodes that have left the group.
+    pub(super) fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
+        self.peers.lock().retain(|node, _| is_member(*node));
+    }
+
+    /// Records that a node of protocol 0 could not decode a batched entry. That happens when it
+    /// joins after the entry was written.
+    pub(super) fn note_rejected_batch(&self) {
+        self.has_rejected_batch.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether a batched entry was rejected since the last call.
+    pub(super) fn take_rejected_batch(&self) -> bool {
+        self.has_rejected_batch.swap(false, Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,30 @@
+//! Collects a node's progress reports into batches, so that one log entry and one fsync cover the
+//! moves of all keyspaces.
+
+use std::collections::BTreeMap;
+use tokio::sync::mpsc;
+use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
+use treering_replication::cluster::{Cluster, Command};
+
+/// Commands that are taken from the queue for one batch: about 80 KB of JSON.
+const COMMAND_COUNT_MAX: usize = 1024;
+
+/// Waits for commands and returns those that are queued. Returns `None` when the queue is closed.
+pub(super) async fn receive(queue: &mut mpsc::Receiver<Command>) -> Option<Vec<Command>> {
+    let mut commands = Vec::new();
+    (queue.recv_many(&mut commands, COMMAND_COUNT_MAX).await > 0).then_some(commands)
+}
+
+/// Returns the newest report on each subject, without those that `cluster` already reflects.
+pub(super) fn coalesce(reports: Vec<Command>, cluster: &Cluster) -> Vec<Command> {
+    let mut newest: BTreeMap<(NodeId, Option<(KeyspaceId, TabletId)>), Command> = BTreeMap::new();
+    for report in reports.into_iter().filter(|report| !cluster.is_redundant(report)) {
+        let subject = match report {
+            Command::Copied { keyspace, tablet, node, .. } => (node, Some((keyspace, tablet))),
+            Command::Adopted { node, .. } => (node, None),
+            _ => unreachable!("{report:?} is not a report"),
+        };
+        newest.insert(subject, report);
+    }
+    newest.into_values().collect()
+}

@@ -1,0 +1,113 @@
+//! Passes the agreed cluster state on to the replication layer, the links and the keyspace names.
+
+use super::Fate;
+use crate::driver::Driver;
+use crate::meta::Meta;
+use crate::net::links::Links;
+use crate::node::names::Names;
+use crate::node::neighbours::{Neighbours, Removed};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use treering_replication::base::ids::{Epoch, NodeId};
+use treering_replication::node::Event;
+
+/// Interval between checks while the node is adopting a state. It doubles up to [`IDLE_INTERVAL`].
+const BUSY_INTERVAL: Duration = Duration::from_millis(1);
+/// Interval between checks for addresses and states that arrived from peers, not from the log.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+/// A node that is still behind after this long asks its peers again.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a starting node waits for the engines of all keyspaces. One that cannot read its
+/// state must not keep the others from serving.
+const ENGINE_START_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Keeps this node up to date with the cluster state.
+#[derive(Clone)]
+pub(super) struct Follower {
+    pub(super) node: NodeId,
+    pub(super) meta: Meta,
+    pub(super) driver: Arc<Driver>,
+    pub(super) links: Arc<Links>,
+    pub(super) names: Arc<Names>,
+}
+
+impl Follower {
+    /// Runs until the metadata log fails. Reports that, and this node's removal, to `fate`.
+    pub(super) async fn run(self, fate: watch::Sender<Fate>) {
+        let Follower { node, meta, driver, links, names } = self;
+        let mut states = meta.watch();
+        let (mut was_member, mut is_news, mut interval) = (false, true, BUSY_INTERVAL);
+        meta.report_served(Epoch(0));
+        loop {
+            let state = match is_news {
+                true => states.borrow_and_update().clone(),
+                false => states.borrow().clone(),
+            };
+            // A node may have moved without the log's knowing it yet.
+            let mut addresses = meta.addresses();
+            addresses.retain(|node, _| state.addresses.contains_key(node));
+            links.set(addresses.into_iter().map(|(node, address)| (node, address.peer)));
+            if is_news {
+                driver.tell(Event::Cluster(state.cluster.clone()));
+            }
+            // The replication layer may be ahead of the log: peers send it newer states directly.
+            let (cluster, is_ready) = driver.look(|node| (node.cluster().clone(), node.is_ready()));
+            names.set_cluster(&cluster);
+            if is_ready {
+                meta.report_served(cluster.epoch());
+            }
+            let is_member = cluster.node(node).is_some();
+            was_member |= is_member;
+            if was_member && !is_member {
+                fate.send_replace(Fate::Removed);
+            }
+            interval = match is_ready && cluster.epoch() >= state.cluster.epoch() {
+                true => IDLE_INTERVAL,
+                false if is_news => BUSY_INTERVAL,
+                false => (2 * interval).min(IDLE_INTERVAL),
+            };
+            is_news = match timeout(interval, states.changed()).await {
+                Ok(Ok(())) => true,
+                Err(_) => false,
+                Ok(Err(_)) => {
+                    fate.send_replace(Fate::Failed);
+                    return;
+                }
+            };
+        }
+    }
+
+    /// Waits until this node has reached `newest`, the newest epoch among its reachable peers, and
+    /// then admits client requests. If those peers become unreachable, it stops waiting for them.
+    pub(super) async fn catch_up(
+        &self,
+        neighbours: &Neighbours,
+        mut newest: Epoch,
+    ) -> Result<(), Removed> {
+        let logged = self.meta.state().cluster.epoch();
+        let epoch = || self.driver.look(|node| node.cluster().epoch());
+        while timeout(SURVEY_INTERVAL, until(|| epoch() >= newest.max(logged))).await.is_err() {
+            tracing::warn!(
+                epoch = epoch().0,
+                wanted = newest.max(logged).0,
+                "not serving yet: waiting for the current cluster metadata"
+            );
+            newest = newest.min(neighbours.survey().await?);
+        }
+        let started = until(|| self.driver.look(|node| node.is_ready()));
+        if timeout(ENGINE_START_TIMEOUT, started).await.is_err() {
+            tracing::warn!("some keyspaces cannot read their local state and reject requests");
+        }
+        self.names.set_cluster(&self.driver.look(|node| node.cluster().clone()));
+        self.names.open();
+        Ok(())
+    }
+}
+
+async fn until(holds: impl Fn() -> bool) {
+    while !holds() {
+        sleep(Duration::from_millis(5)).await;
+    }
+}
