@@ -37,7 +37,9 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use treering_lsm::{Db, KeyspaceOptions, Options};
 use treering_replication::base::ids::NodeId;
+use treering_replication::local::Local;
 use treering_replication::node::{Node, make_engine};
+use treering_replication::quorum::Quorum;
 use treering_replication::store::LsmStore;
 
 /// Requests in work have so long to end when the node goes down.
@@ -89,7 +91,11 @@ pub async fn serve(
     let admission = Admission::new(MemoryPlan::new(settings.memory), clock);
     let links = Links::new(identity.node, identity.cluster, dialer.clone(), runtime);
     let links = Arc::new(links.with_plan(&admission.plan));
-    let node = Node::new(identity.node, life, make_engine);
+    let node = Node::new(identity.node, life, |name| match name {
+        "quorum" => Some(Box::new(Quorum::new().reporting_full_disks())),
+        "local" => Some(Box::new(Local::new().reporting_full_disks())),
+        _ => make_engine(name),
+    });
     let store = Arc::new(LsmStore::new(db.clone(), KeyspaceOptions::default()));
     let (driver, proposed) = Driver::start_with(node, store, Arc::clone(&links), admission)
         .map_err(|error| Error::Refused(format!("no thread could be started: {error}")))?;
