@@ -176,7 +176,7 @@ mod tests {
     use treering_replication::cluster::Command;
 
     fn open(db: &Db) -> (Stored, Applied) {
-        Stored::load(db.clone(), db.default_keyspace(), Room::default()).unwrap()
+        Stored::load(db.clone(), db.default_keyspace().clone(), Room::default()).unwrap()
     }
 
     fn after(applied: &Applied, command: Command) -> Applied {
