@@ -63,6 +63,6 @@ async fn scans_and_pipes_end_with_their_permission() {
             }
         };
         assert_eq!(code, expected);
-        assert_eq!(count == entry_count.into(), code == Code::Ok, "{count} entries");
+        assert_eq!(count == usize::from(entry_count), code == Code::Ok, "{count} entries");
     }
 }
