@@ -203,7 +203,7 @@ impl Engine {
         // The lock of the state ends with the closure: it comes after that of the commits.
         let gave_up = MutexGuard::unlocked(&mut commit, move || {
             // Not "until the number changes": since the caller looked at it, it may have changed for the last time.
-            while state.frozen.len() as u64 >= MEMTABLE_COUNT_MAX - 1
+            while state.frozen_count() as u64 >= MEMTABLE_COUNT_MAX - 1
                 && !state.closing
                 && self.health.check().is_ok()
             {

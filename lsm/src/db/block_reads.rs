@@ -19,6 +19,8 @@ pub(super) struct BlockReads {
     token_of: HashMap<(*const TableReader, BlockHandle), usize>,
     /// For each token, who waits for it, until it is answered.
     waiters: Vec<Waiters>,
+    /// Tokens of large blocks. The caller reads them one at a time, after the others.
+    large: Vec<usize>,
 }
 
 /// The searches that wait for one block.
@@ -32,7 +34,8 @@ pub(super) struct Waiters {
 /// What came of a read, and who waited for it.
 #[derive(Debug)]
 pub(super) struct Answer {
-    pub(super) completion: Completion,
+    /// `None` for a large block, which the caller has to read.
+    pub(super) completion: Option<Completion>,
     pub(super) waiters: Waiters,
 }
 
@@ -44,6 +47,7 @@ impl BlockReads {
             pushed: 0,
             token_of: HashMap::with_capacity(searches),
             waiters: Vec::with_capacity(searches),
+            large: Vec::new(),
         }
     }
 
@@ -54,6 +58,9 @@ impl BlockReads {
             Entry::Vacant(place) => {
                 let token = *place.insert(self.waiters.len());
                 self.waiters.push(Waiters { first: search, others: Vec::new() });
+                if reader.properties().is_large_block(handle.bytes as usize) {
+                    return self.large.push(token);
+                }
                 self.queue.push(reader.request(handle, token as u64));
                 self.pushed += 1;
             }
@@ -75,8 +82,12 @@ impl BlockReads {
 
     /// Waits for a block; `None` when nothing is under way.
     pub(super) fn wait(&mut self) -> Option<Answer> {
-        let completion = self.queue.wait()?;
-        let waiters = std::mem::take(&mut self.waiters[completion.token as usize]);
+        let completion = self.queue.wait();
+        let token = match &completion {
+            Some(completion) => completion.token as usize,
+            None => self.large.pop()?,
+        };
+        let waiters = std::mem::take(&mut self.waiters[token]);
         Some(Answer { completion, waiters })
     }
 

@@ -207,7 +207,10 @@ fn take_answer(
 ) {
     let Answer { completion, waiters: Waiters { first, others } } = answer;
     let Some((reader, handle)) = searches[first].wanted() else { return };
-    let block = reader.admit(handle, completion, fill_cache);
+    let block = match completion {
+        Some(completion) => reader.admit(handle, completion, fill_cache),
+        None => reader.fetch(handle, fill_cache),
+    };
     reads.done(reader, handle);
     for at in std::iter::once(first).chain(others) {
         let search = &mut searches[at];

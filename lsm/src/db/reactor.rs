@@ -18,7 +18,15 @@
 //! 3. A get holds the view that it began with, so what it may see is not compacted away; it holds no handle of the database.
 //!
 //! At most [`DEPTH`] reads are in flight; gets above that wait in the inbox, whose length is the number of futures that callers keep.
+//! A get that needs a large block, or exceeds the allowance for medium-sized ones, is deferred: it
+//! returns to its future and continues in `large_reads.rs` once that future is polled.
 //! In manual mode, and under the model checkers, there is no reactor: the caller reads.
+
+mod allowance;
+mod large_reads;
+
+pub(crate) use allowance::Share;
+pub(crate) use large_reads::{DeferredGet, Ticket};
 
 use crate::base::error::Result;
 use crate::base::hash::key_hash;
@@ -30,17 +38,24 @@ use crate::db::keyspace::ReadOptions;
 use crate::db::read::{Cached, Looked, Progress};
 use crate::db::snapshot::Snapshot;
 use crate::file::table_reader::{BlockHandle, TableReader};
+use crate::format::block::frame;
 use crate::io::doorbell::{DOORBELL_BYTES, Doorbell};
 use crate::io::{AlignedBuffer, Completion, Disk, Operation, Queue, Request};
 use crate::job::pool::{Pool, Urgency};
+use crate::mem::arena::ArenaPool;
+use crate::mem::generation::Generation;
 use crate::version::view::View;
+use allowance::{Allowance, UNCOUNTED_BYTES_MAX};
+use large_reads::LargeReads;
 use std::collections::VecDeque;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 /// Reads in flight.
 const DEPTH: usize = 127;
 /// Token of the doorbell's read; those of blocks are below [`DEPTH`].
 const BELL: u64 = u64::MAX;
+/// Unreturned medium-sized blocks may take this share of the memory limit, and so may large ones.
+const RESULT_SHARE: u64 = 32;
 
 /// A get whose block must be read.
 #[derive(Debug)]
@@ -52,17 +67,30 @@ struct ColdGet {
     reader: Arc<TableReader>,
     handle: BlockHandle,
     promise: Promise,
+    share: Option<Share>,
     _snapshot: Option<Snapshot>,
 }
 
 impl ColdGet {
+    /// Returns the uncompressed size that the block in `completion` declares, if it may be one that
+    /// the allowance counts, and otherwise 0. Errors are left to `go_on`.
+    fn declared_bytes(&self, completion: &Completion) -> usize {
+        if self.reader.properties().largest_block as usize <= UNCOUNTED_BYTES_MAX {
+            return 0;
+        }
+        let start = (u64::from(self.handle.offset) % self.reader.read_unit()) as usize;
+        let end = start + self.handle.bytes as usize;
+        let is_read = completion.result.as_ref().is_ok_and(|&read| read >= end);
+        completion.buffer.get(start..end).filter(|_| is_read).map_or(0, frame::declared_bytes)
+    }
+
     /// Takes the block that was read and goes on; gives itself back if it wants another one.
     fn go_on(mut self, completion: Completion) -> Option<ColdGet> {
         let block = self.reader.admit(self.handle, completion, self.fill_cache);
         let looked = block.and_then(|block| self.progress.take(&block, &self.view, &self.key));
         match looked {
-            Ok(Looked::Known(found)) => self.promise.keep(Ok(found)),
-            Err(error) => self.promise.keep(Err(error)),
+            Ok(Looked::Known(found)) => self.promise.keep(Ok(found), self.share),
+            Err(error) => self.promise.keep(Err(error), None),
             Ok(Looked::Wants(reader, handle)) => {
                 (self.reader, self.handle) = (reader, handle);
                 return Some(self);
@@ -72,10 +100,48 @@ impl ColdGet {
     }
 }
 
+/// Decides which gets the reactor serves, and defers the others.
+struct Admission {
+    allowance: Arc<Allowance>,
+    large_reads: Arc<LargeReads>,
+    /// Stands in for the memtables in the views of deferred gets.
+    empty: Arc<Generation>,
+    /// The last view that was copied without its memtables, and the copy.
+    last_view: (Weak<View>, Weak<View>),
+}
+
+impl Admission {
+    /// Returns the get if the reactor may hold a block of `bytes` for it, and otherwise defers it.
+    #[inline]
+    fn admit(&mut self, mut get: ColdGet, bytes: usize) -> Option<ColdGet> {
+        let is_large = get.reader.properties().is_large_block(bytes);
+        if !is_large && self.allowance.cover(&mut get.share, bytes) {
+            return Some(get);
+        }
+        self.defer(get);
+        None
+    }
+
+    #[cold]
+    fn defer(&mut self, get: ColdGet) {
+        let ColdGet { key, fill_cache, view, progress, reader, handle, promise, .. } = get;
+        let is_last = self.last_view.0.as_ptr() == Arc::as_ptr(&view);
+        let tables = self.last_view.1.upgrade().filter(|_| is_last).unwrap_or_else(|| {
+            let (active, shapes) = (Arc::clone(&self.empty), view.shapes.clone());
+            Arc::new(View { active, frozen: Vec::new(), shapes })
+        });
+        self.last_view = (Arc::downgrade(&view), Arc::downgrade(&tables));
+        let (view, reads) = (tables, Arc::clone(&self.large_reads));
+        promise.defer(DeferredGet { key, fill_cache, view, progress, reader, handle, reads });
+    }
+}
+
 #[derive(Debug, Default)]
 struct Inbox {
     arrivals: VecDeque<ColdGet>,
     running: bool,
+    /// Set once its thread runs.
+    large_reads: Option<Arc<LargeReads>>,
     /// No more arrivals: the database closes, or the thread has ended.
     closed: bool,
     /// The reactor waits, or is about to, and has not seen what arrives from now on.
@@ -114,24 +180,17 @@ impl Reactor {
     }
 
     /// Hands a get over, starting the thread for the first one. A get that is refused is answered with `Closed`.
-    fn submit(&self, disk: &Arc<dyn Disk>, pool: &Pool, get: ColdGet) {
+    fn submit(&self, disk: &Arc<dyn Disk>, pool: &Pool, memory_limit: u64, get: ColdGet) {
         let was_waiting = {
             let mut inbox = self.shared.inbox.lock();
             if inbox.closed {
                 return;
             }
-            if !inbox.running {
-                if let Ok(bell) = Doorbell::new() {
-                    self.shared.bell.get_or_init(|| Arc::new(bell));
-                }
-                let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(disk));
-                if let Err(error) =
-                    pool.start("treering-read", Urgency::Now, move || run(&shared, &*disk))
-                {
-                    drop(inbox);
-                    return get.promise.keep(Err(error));
-                }
-                inbox.running = true;
+            if !inbox.running
+                && let Err(error) = self.start(&mut inbox, disk, pool, memory_limit)
+            {
+                drop(inbox);
+                return get.promise.keep(Err(error), None);
             }
             inbox.arrivals.push_back(get);
             std::mem::take(&mut inbox.waiting)
@@ -139,13 +198,48 @@ impl Reactor {
         self.shared.wake(was_waiting);
     }
 
-    /// Has the thread end. Its pool joins it.
+    /// Starts the threads that are not running yet.
+    #[cold]
+    fn start(
+        &self,
+        inbox: &mut Inbox,
+        disk: &Arc<dyn Disk>,
+        pool: &Pool,
+        memory_limit: u64,
+    ) -> Result<()> {
+        let result_bytes = (memory_limit / RESULT_SHARE) as usize;
+        let large_reads = match &inbox.large_reads {
+            Some(reads) => Arc::clone(reads),
+            None => {
+                let reads = LargeReads::new(result_bytes);
+                let own = Arc::clone(&reads);
+                pool.start("treering-large", Urgency::Now, move || own.run())?;
+                Arc::clone(inbox.large_reads.insert(reads))
+            }
+        };
+        let admission = Admission {
+            allowance: Allowance::new(result_bytes),
+            large_reads,
+            empty: Arc::new(Generation::new(0, ArenaPool::new(0, 0).take(0)?, &[])),
+            last_view: Default::default(),
+        };
+        if let Ok(bell) = Doorbell::new() {
+            self.shared.bell.get_or_init(|| Arc::new(bell));
+        }
+        let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(disk));
+        pool.start("treering-read", Urgency::Now, move || run(&shared, &*disk, admission))?;
+        inbox.running = true;
+        Ok(())
+    }
+
+    /// Makes the threads end. Their pool joins them.
     pub(crate) fn close(&self) {
-        let was_waiting = {
+        let (was_waiting, large_reads) = {
             let mut inbox = self.shared.inbox.lock();
             inbox.closed = true;
-            std::mem::take(&mut inbox.waiting)
+            (std::mem::take(&mut inbox.waiting), inbox.large_reads.take())
         };
+        large_reads.iter().for_each(|reads| reads.close());
         self.shared.wake(was_waiting);
     }
 }
@@ -168,13 +262,14 @@ impl Drop for EndGuard<'_> {
 }
 
 /// The body of the thread.
-fn run(shared: &Shared, disk: &dyn Disk) {
+fn run(shared: &Shared, disk: &dyn Disk, admission: Admission) {
     let _end = EndGuard { shared };
     let ring = shared.bell.get().and_then(|_| disk.ring(DEPTH + 1));
     let bell = if ring.is_some() { shared.bell.get().cloned() } else { None };
     let queue = ring.unwrap_or_else(|| disk.queue(DEPTH));
     let slots = (0..DEPTH).map(|_| None).collect();
-    let mut work = Work { queue, bell, bell_pushed: false, slots, free: (0..DEPTH).collect() };
+    let free = (0..DEPTH).collect();
+    let mut work = Work { queue, bell, bell_pushed: false, slots, free, admission };
     let mut ready: VecDeque<ColdGet> = VecDeque::new();
     while work.take_arrivals(shared, &mut ready) {
         work.push_bell();
@@ -183,7 +278,11 @@ fn run(shared: &Shared, disk: &dyn Disk) {
                 work.free.push(slot);
                 break;
             };
-            work.push(slot, get);
+            let bytes = get.handle.bytes as usize;
+            match work.admission.admit(get, bytes) {
+                Some(get) => work.push(slot, get),
+                None => work.free.push(slot),
+            }
         }
         work.take_completions(&mut ready);
     }
@@ -197,6 +296,7 @@ struct Work {
     bell_pushed: bool,
     slots: Vec<Option<ColdGet>>,
     free: Vec<usize>,
+    admission: Admission,
 }
 
 impl Work {
@@ -255,7 +355,9 @@ impl Work {
                 let slot = completion.token as usize;
                 self.free.push(slot);
                 let get = self.slots[slot].take().expect("a slot is answered once");
-                ready.extend(get.go_on(completion));
+                let bytes = get.declared_bytes(&completion);
+                let get = self.admission.admit(get, bytes);
+                ready.extend(get.and_then(|get| get.go_on(completion)));
             }
             if self.queue.ready() == 0 {
                 return;
@@ -341,9 +443,10 @@ impl Engine {
             reader,
             handle,
             promise,
+            share: None,
             _snapshot: options.snapshot.clone(),
         };
-        self.reactor.submit(&self.environment.disk, &self.pool, get);
+        self.reactor.submit(&self.environment.disk, &self.pool, self.options.memory_limit, get);
         Ok(future)
     }
 }

@@ -47,6 +47,14 @@ pub(crate) struct State {
     pub(crate) rest: (Duration, Duration),
 }
 
+impl State {
+    /// Returns the number of frozen generations. An oversized one counts twice, so that writers of
+    /// large values wait for its flush earlier.
+    pub(crate) fn frozen_count(&self) -> usize {
+        self.frozen.iter().map(|frozen| 1 + usize::from(frozen.generation.is_oversized())).sum()
+    }
+}
+
 /// What is waiting, and the two ways of waiting for it.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
@@ -61,8 +69,9 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
+    /// See [`State::frozen_count`].
     pub(crate) fn frozen_count(&self) -> usize {
-        self.state.lock().frozen.len()
+        self.state.lock().frozen_count()
     }
 
     /// Has a generation flushed.

@@ -17,6 +17,7 @@
 //! Measured (2-core EPYC guest, the table of `table_writer`): 15 to 16 ns an entry over 62 MB of cached blocks, 14 backward. A seek takes
 //! 130 ns over 2 K keys and 700 to 900 over 500 K.
 
+mod release;
 mod span;
 pub(in crate::file) mod stream;
 
@@ -28,6 +29,7 @@ use crate::file::bounds::Bounds;
 use crate::file::table_reader::TableReader;
 use crate::format::block::{Block, Walk};
 use crate::format::index::{BlockHandle, Index};
+use release::Released;
 use span::Span;
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -84,11 +86,19 @@ pub struct TableCursor {
     stream: Option<Box<Stream>>,
     /// The key at which a block was left; kept for its memory.
     left_key: Vec<u8>,
+    has_large_blocks: bool,
+    /// Set while `block` is a placeholder.
+    released: Option<Released>,
+    /// Offset of the block that was last released, and how often it was since the last seek.
+    releases: (u32, u8),
 }
 
 impl TableCursor {
     pub(crate) fn new(table: Arc<TableReader>, options: TableCursorOptions) -> TableCursor {
         TableCursor {
+            has_large_blocks: table.properties().has_large_blocks(),
+            released: None,
+            releases: (0, 0),
             table,
             options,
             bounds: None,
@@ -145,6 +155,7 @@ impl TableCursor {
     /// Those of loading a partition of the index.
     pub fn aim(&mut self, target: Target<'_>) -> Result<()> {
         (self.valid, self.aimed) = (false, false);
+        (self.released, self.releases) = (None, (0, 0));
         if self.is_denied {
             return Ok(());
         }
@@ -189,7 +200,8 @@ impl TableCursor {
         }
         self.span.note(false);
         self.block = self.table.cached(handle).map(|block| (handle, block));
-        self.block.is_none().then_some(handle)
+        // Blocks that may be large are left to `land`, so that a merge reads one at a time.
+        (self.block.is_none() && !self.has_large_blocks).then_some(handle)
     }
 
     /// Takes the block that `look_up` missed.
@@ -211,6 +223,7 @@ impl TableCursor {
     /// [`Error::Io`](crate::base::error::Error::Io) or [`Error::Corruption`](crate::base::error::Error::Corruption) of blocks that are still to be read.
     pub fn land(&mut self, target: Target<'_>) -> Result<()> {
         if !std::mem::take(&mut self.aimed) {
+            self.drop_large_block();
             return Ok(());
         }
         match target {
@@ -305,7 +318,14 @@ impl TableCursor {
         }
         let before = self.block.take();
         let block = match self.options.read_ahead {
-            ReadAhead::Off => self.table.block(handle, self.options.fill_cache)?,
+            _ if self.table.properties().is_large_block(handle.bytes as usize) => {
+                drop(before);
+                self.load_large(handle)?
+            }
+            ReadAhead::Off => {
+                drop(before);
+                self.table.block(handle, self.options.fill_cache)?
+            }
             ReadAhead::Auto => self.load_with_span(handle, before.map(|(handle, _)| handle))?,
             ReadAhead::Full { chunk_bytes } => {
                 self.load_from_stream(handle, before, chunk_bytes)?
@@ -422,6 +442,7 @@ impl TableCursor {
     /// Goes from the last entry of a block to the next one (`Greater`), or from the first to the one before (`Less`).
     #[cold]
     fn leave_block(&mut self, way: Ordering) -> Result<()> {
+        debug_assert!(self.released.is_none(), "a released cursor cannot step");
         let mut left = std::mem::take(&mut self.left_key);
         self.key().clone_into(&mut left);
         let crossed = self.cross(way, &left);
@@ -437,7 +458,10 @@ impl TableCursor {
         match way {
             Ordering::Greater if self.find_next_block()? => self.stand_first()?,
             Ordering::Less if self.find_previous_block()? => self.stand_last()?,
-            _ => return Ok(()),
+            _ => {
+                self.drop_large_block();
+                return Ok(());
+            }
         }
         if self.key().cmp(key) == way {
             return Ok(());
@@ -472,6 +496,7 @@ impl EntryCursor for TableCursor {
 
     #[inline]
     fn value(&self) -> &[u8] {
+        debug_assert!(self.released.is_none(), "the value is not loaded");
         self.walk.value(self.current())
     }
 
@@ -520,6 +545,24 @@ impl EntryCursor for TableCursor {
             return Ok(());
         }
         self.leave_block(Ordering::Less)
+    }
+
+    #[inline]
+    fn releasable_bytes(&self) -> usize {
+        if self.has_large_blocks { self.large_block_bytes() } else { 0 }
+    }
+
+    fn release_value(&mut self) {
+        self.release_block();
+    }
+
+    #[inline]
+    fn is_released(&self) -> bool {
+        self.released.is_some()
+    }
+
+    fn load_value(&mut self) -> Result<()> {
+        self.load_released()
     }
 }
 

@@ -14,6 +14,7 @@
 //!
 //! Not here: when a table is opened and closed, and in which order tables are asked.
 
+mod large;
 mod tail;
 mod verify;
 
@@ -462,6 +463,9 @@ impl TableReader {
     }
 
     fn read_block(&self, handle: BlockHandle) -> Result<Block> {
+        if self.properties.is_large_block(handle.bytes as usize) {
+            return self.read_large(handle);
+        }
         if self.properties.compression != Compression::None || self.file.direct() {
             return self.with_stored(handle, |stored| self.decode(handle, stored, Vec::new()));
         }
@@ -498,6 +502,9 @@ impl TableReader {
         stored: &[u8],
         mut memory: Vec<u8>,
     ) -> Result<Block> {
+        if self.properties.is_large_block(frame::declared_bytes(stored)) {
+            return self.decode_large(handle, stored);
+        }
         let decoded = frame::open(self.context, u64::from(handle.offset), stored).and_then(
             |(kind, payload)| {
                 if memory.capacity() == 0 {

@@ -18,6 +18,7 @@
 //!
 //! Not here: choosing where tables are cut, dropping versions.
 
+mod huge;
 pub(in crate::file) mod output;
 
 use crate::base::error::{Error, Result};
@@ -31,10 +32,13 @@ use crate::format::compression::{BLOCK_BYTES_MAX, Compressor};
 use crate::format::filter::{self, FILTER_ALIGN, Hashes};
 use crate::format::footer::{FOOTER_BYTES, Footer, TABLE_BYTES_MAX};
 use crate::format::index::{self, BuiltIndex, IndexBuilder, separator};
-use crate::format::properties::Properties;
+use crate::format::properties::{Properties, is_large_block};
 use crate::format::table_info::TableInfo;
 use crate::io::Disk;
+use crate::mem::budget::{Charge, MemoryBudget, Use};
 use crate::mem::cache::BlockCache;
+use crate::mem::large::{HUGE_VALUE_BYTES, Lease};
+use huge::StreamedBlock;
 use output::Output;
 use std::ops::Range;
 use std::path::Path;
@@ -92,6 +96,11 @@ pub struct TableWriter {
     flat_index_max: usize,
     /// Takes every finished block, where the table will be read soon.
     cache: Option<Arc<BlockCache>>,
+    streamed: Option<StreamedBlock>,
+    /// The open block holds a copy of a huge value.
+    has_huge_buffer: bool,
+    /// Covers the buffers of such a block.
+    charge: Option<Charge>,
 }
 
 impl TableWriter {
@@ -126,6 +135,9 @@ impl TableWriter {
             data_bytes: 0,
             flat_index_max: index::FLAT_BYTES_MAX,
             cache: None,
+            streamed: None,
+            has_huge_buffer: false,
+            charge: None,
             spec,
         })
     }
@@ -134,6 +146,11 @@ impl TableWriter {
     /// now: otherwise every flush and compaction would cost the readers one miss per block.
     pub fn keep_blocks_in(&mut self, cache: Arc<BlockCache>) {
         self.cache = Some(cache);
+    }
+
+    /// Charges the buffers of huge values to `budget`.
+    pub(crate) fn charge_to(&mut self, budget: &Arc<MemoryBudget>) {
+        self.charge = Some(budget.charge(Use::Jobs, 0));
     }
 
     /// Appends an entry: user keys ascend, tags of one user key descend.
@@ -158,7 +175,11 @@ impl TableWriter {
             return Err(versions_too_large());
         }
         self.last_tag = tag;
-        self.block.add(key, self.last_hash, tag, value);
+        if value.len() < HUGE_VALUE_BYTES {
+            self.block.add(key, self.last_hash, tag, value);
+        } else {
+            self.add_huge(key, tag, value)?;
+        }
 
         let info = &mut self.info;
         info.entry_count += 1;
@@ -224,27 +245,44 @@ impl TableWriter {
     }
 
     fn finish_block(&mut self) -> Result<()> {
-        let raw = self.block.finish(&self.block_first, &self.last_key);
-        self.largest_block = self.largest_block.max(raw.len());
-        self.data_bytes += raw.len() as u64;
+        let (offset, bytes) = match self.streamed.take() {
+            None => self.finish_buffered()?,
+            Some(block) => self.finish_streamed(block)?,
+        };
+        self.largest_block = self.largest_block.max(bytes);
+        self.data_bytes += bytes as u64;
         self.block_count += 1;
-        let (kind, payload) = self.compressor.compress(raw);
-        let offset = self.output.offset();
-        self.ratio = (payload.len() as u64 * 256 / raw.len() as u64 + self.ratio * 7) / 8;
-        append_frame(&mut self.output, self.spec.table_id, kind, payload)?;
-        if let Some(cache) = &self.cache {
-            let mut memory = cache.memory_for(raw.len());
-            raw.clone_into(&mut memory);
-            // A block of our own making parses; if not, reading it will say so.
-            if let Ok(block) = Block::parse(memory) {
-                cache.insert(self.spec.table_id, offset as u32, Arc::new(block));
-            }
-        }
         self.block.reset();
+        if self.has_huge_buffer {
+            self.free_huge_buffers();
+        }
         self.pending = Some(offset as u32);
         self.pending_last.clear();
         self.pending_last.extend_from_slice(&self.last_key);
         Ok(())
+    }
+
+    /// Compresses and writes the open block. Returns its offset and uncompressed size.
+    fn finish_buffered(&mut self) -> Result<(u64, usize)> {
+        let raw = self.block.finish(&self.block_first, &self.last_key);
+        let (kind, payload) = self.compressor.compress(raw);
+        let offset = self.output.offset();
+        self.ratio = (payload.len() as u64 * 256 / raw.len() as u64 + self.ratio * 7) / 8;
+        append_frame(&mut self.output, self.spec.table_id, kind, payload)?;
+        if let Some(cache) = &self.cache
+            && cache.budget().is_cacheable(raw.len())
+        {
+            let mut memory = cache.memory_for(raw.len());
+            raw.clone_into(&mut memory);
+            // A block of our own making parses; if not, reading it will say so.
+            if let Ok(mut block) = Block::parse(memory) {
+                if is_large_block(raw.len(), self.spec.block_bytes) {
+                    block = block.reclaimed_by(Lease::new(cache.budget().charge(Use::Jobs, 0)));
+                }
+                cache.insert(self.spec.table_id, offset as u32, Arc::new(block));
+            }
+        }
+        Ok((offset, raw.len()))
     }
 
     /// Bytes of the file so far, with an estimate for the open block; without index and filter.

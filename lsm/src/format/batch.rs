@@ -142,6 +142,11 @@ fn check_length(key: &[u8], max: usize) -> Result<()> {
     Ok(())
 }
 
+/// A value of this size is followed by spare capacity. Otherwise the next small operation would
+/// double the buffer and copy the value.
+const LARGE_VALUE_BYTES: usize = 1 << 20;
+const LARGE_VALUE_SLACK_BYTES: usize = 128 << 10;
+
 /// Collects operations.
 #[derive(Clone, Debug, Default)]
 pub struct BatchBuilder {
@@ -227,6 +232,9 @@ impl BatchBuilder {
         let length = self.bytes.len() + header.bytes().len() + key.len() + value.len();
         if length > BATCH_BYTES_MAX {
             return Err(Error::BatchTooLarge { length, max: BATCH_BYTES_MAX });
+        }
+        if value.len() >= LARGE_VALUE_BYTES {
+            self.bytes.reserve(length - self.bytes.len() + LARGE_VALUE_SLACK_BYTES);
         }
         self.bytes.extend_from_slice(header.bytes());
         self.bytes.extend_from_slice(key);

@@ -46,6 +46,7 @@ use crate::base::key::{Kind, SEQUENCE_MAX, SequenceNumber, Tag, head};
 use crate::base::limits::KEY_BYTES_MAX;
 use crate::base::prefetch::prefetch;
 use std::cmp::Ordering;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 
 /// Entries per restart group.
 pub const RESTART_INTERVAL: usize = 1 << RESTART_SHIFT;
@@ -72,8 +73,16 @@ pub fn fingerprint(hash: u64) -> u8 {
     (hash >> 32) as u8
 }
 
+/// Frees the buffer of a large block when the block is dropped.
+pub(crate) trait Reclaim:
+    std::fmt::Debug + Send + Sync + UnwindSafe + RefUnwindSafe
+{
+    fn reclaim(&self, bytes: Vec<u8>);
+}
+
 /// A parsed data block, immutable.
 #[derive(Debug)]
+#[repr(C)]
 pub struct Block {
     bytes: Vec<u8>,
     tag_min: u64,
@@ -87,6 +96,17 @@ pub struct Block {
     offset_width: u8,
     tag_width: u8,
     restart_shift: u8,
+    /// One word, and last, so that the fields above stay within the prefetched cache lines.
+    reclaim: Option<Box<Box<dyn Reclaim>>>,
+}
+
+impl Drop for Block {
+    #[inline]
+    fn drop(&mut self) {
+        if let Some(reclaim) = &self.reclaim {
+            reclaim.reclaim(std::mem::take(&mut self.bytes));
+        }
+    }
 }
 
 /// Where the parts of one entry lie in the block.
@@ -146,6 +166,7 @@ impl Block {
             tag_width,
             restart_shift,
             bytes,
+            reclaim: None,
         };
         block.place_entries()?;
         Ok(block)
@@ -297,9 +318,16 @@ impl Block {
         self.bytes.capacity()
     }
 
-    /// Gives the buffer back for another block.
-    pub fn into_bytes(self) -> Vec<u8> {
-        self.bytes
+    /// Returns the buffer for reuse. The buffer of a large block from a table is freed instead,
+    /// and the result is empty.
+    pub fn into_bytes(mut self) -> Vec<u8> {
+        if self.reclaim.is_some() { Vec::new() } else { std::mem::take(&mut self.bytes) }
+    }
+
+    /// Passes the buffer to `reclaim` when the block is dropped.
+    pub(crate) fn reclaimed_by(mut self, reclaim: impl Reclaim + 'static) -> Block {
+        self.reclaim = Some(Box::new(Box::new(reclaim)));
+        self
     }
 
     /// The newest version of `key` not newer than `sequence`, with its value. `hash` is the key's.

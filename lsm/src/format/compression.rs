@@ -16,11 +16,19 @@
 
 use crate::base::coding::take_u32;
 pub use crate::base::options::Compression;
+use crate::io::AlignedBuffer;
 #[cfg(feature = "zstd")]
 use std::cell::RefCell;
 
 /// Largest uncompressed block in bytes (1 GiB): what one user key with all its versions may take.
 pub const BLOCK_BYTES_MAX: usize = 1 << 30;
+
+/// From this size on, output goes to a mapping of its own, whose pages are resident only if used.
+const MAPPED_FROM_BYTES: usize = 512 << 10;
+
+/// Number and size of the samples by which the compressibility of a large value is estimated.
+const SAMPLE_COUNT: usize = 4;
+const SAMPLE_BYTES: usize = 128 << 10;
 
 /// Zstandard level of table blocks.
 #[cfg(feature = "zstd")]
@@ -42,6 +50,7 @@ pub struct Compressor {
     #[cfg(feature = "zstd")]
     zstd: Option<zstd::bulk::Compressor<'static>>,
     output: Vec<u8>,
+    large_output: Option<AlignedBuffer>,
 }
 
 impl Compressor {
@@ -55,7 +64,21 @@ impl Compressor {
                 _ => None,
             },
             output: Vec::new(),
+            large_output: None,
         }
+    }
+
+    /// Returns true if any of a few evenly spread samples of `value` is worth compressing.
+    pub(crate) fn is_compressible(&mut self, value: &[u8]) -> bool {
+        value.chunks(value.len().div_ceil(SAMPLE_COUNT).max(1)).any(|part| {
+            let sample = &part[part.len().saturating_sub(SAMPLE_BYTES) / 2..];
+            self.compress(&sample[..sample.len().min(SAMPLE_BYTES)]).0 != Compression::None
+        })
+    }
+
+    /// Frees the output buffer of a large block.
+    pub(crate) fn release_large_output(&mut self) {
+        self.large_output = None;
     }
 
     /// The payload to store for `raw` and how it is compressed. Borrows `raw` itself where compression does not pay.
@@ -64,11 +87,17 @@ impl Compressor {
         if self.kind == Compression::None || room < 16 || raw.len() > BLOCK_BYTES_MAX {
             return (Compression::None, raw);
         }
-        if self.output.len() < room {
-            self.output.resize(room, 0);
-        }
+        let output: &mut [u8] = if room >= MAPPED_FROM_BYTES {
+            self.large_output.take_if(|buffer| buffer.len() < room);
+            self.large_output.get_or_insert_with(|| AlignedBuffer::zeroed(room))
+        } else {
+            if self.output.len() < room {
+                self.output.resize(room, 0);
+            }
+            &mut self.output
+        };
         #[allow(unused_variables, reason = "a build without any compression writes nothing to it")]
-        let (length, target) = self.output[..room].split_at_mut(4);
+        let (length, target) = output[..room].split_at_mut(4);
         length.copy_from_slice(&(raw.len() as u32).to_le_bytes());
         // An error means that the result does not fit `target`: the block stays raw.
         let packed: Option<usize> = match self.kind {
@@ -81,7 +110,7 @@ impl Compressor {
             _ => None,
         };
         match packed {
-            Some(bytes) => (self.kind, &self.output[..4 + bytes]),
+            Some(bytes) => (self.kind, &output[..4 + bytes]),
             None => (Compression::None, raw),
         }
     }

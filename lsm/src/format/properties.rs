@@ -61,7 +61,29 @@ pub struct Properties {
     pub prefix_bytes: Option<u16>,
 }
 
+/// No block up to this size counts as large.
+const LARGE_BLOCK_BYTES_MIN: usize = 128 << 10;
+
+/// Returns true if a block of `bytes` is far above the table's block size, which happens when one
+/// key has a large value. Readers limit how many such blocks they hold at once.
+#[inline]
+pub(crate) fn is_large_block(bytes: usize, block_bytes: u32) -> bool {
+    bytes > LARGE_BLOCK_BYTES_MIN && bytes / 2 > block_bytes as usize
+}
+
 impl Properties {
+    /// Applies [`is_large_block`] to a block of this table.
+    #[inline]
+    pub(crate) fn is_large_block(&self, bytes: usize) -> bool {
+        is_large_block(bytes, self.block_bytes)
+    }
+
+    /// Returns true if any block of the table is large when uncompressed.
+    #[inline]
+    pub(crate) fn has_large_blocks(&self) -> bool {
+        self.is_large_block(self.largest_block as usize)
+    }
+
     /// Their bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();

@@ -128,6 +128,7 @@ impl<'a> Output<'a> {
         };
         self.made.push(path.clone());
         let mut writer = TableWriter::create(&self.context.disk, &path, spec)?;
+        writer.charge_to(self.context.cache.budget());
         if self.warm {
             writer.keep_blocks_in(Arc::clone(&self.context.cache));
         }

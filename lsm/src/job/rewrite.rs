@@ -10,12 +10,19 @@ use crate::job::filtering::Filtering;
 use crate::job::operands::Operands;
 use crate::job::output::{JobContext, Output};
 use crate::job::retain::{Retain, Verdict};
+use crate::mem::large::{BytePermit, HUGE_VALUE_BYTES};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Bytes of input between two pauses: about a millisecond.
 const PAUSE_EVERY_BYTES: usize = 1 << 20;
 /// An entry takes as long as so many bytes, beside its own.
 const ENTRY_BYTES: usize = 140;
+
+/// Copies of a huge value in a compaction: input block, output block and compressed output.
+const HUGE_VALUE_COPIES: u64 = 3;
+/// A compaction that waits for memory checks this often whether the database is closing.
+const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Where a rewrite calls its job.
 #[derive(Debug)]
@@ -55,9 +62,19 @@ pub fn rewrite(
     let Meaning { operator, filtering } = meaning;
     let mut operands = Operands::new(operator);
     let mut since_pause = 0;
+    let mut permit: Option<BytePermit<'_>> = None;
     cursor.seek_to_first()?;
     while cursor.valid() {
         let (key, tag, value) = (cursor.key(), cursor.tag(), cursor.value());
+        // A flush has no block to release, and never waits.
+        if value.len() >= HUGE_VALUE_BYTES && cursor.releasable_bytes() > 0 {
+            let bytes = HUGE_VALUE_COPIES * value.len() as u64;
+            if permit.as_ref().is_none_or(|permit| permit.bytes() < bytes) {
+                drop(permit.take());
+                permit = Some(wait_for_memory(context, cursor, bytes)?);
+                continue;
+            }
+        }
         let same_key = work.keys_in > 0 && key == &last_key[..];
         if !same_key {
             if !operands.is_empty() {
@@ -128,6 +145,9 @@ pub fn rewrite(
         since_pause += ENTRY_BYTES + key.len() + value.len();
         if since_pause >= PAUSE_EVERY_BYTES {
             since_pause = 0;
+            if value.len() < HUGE_VALUE_BYTES {
+                permit = None;
+            }
             context.check_open()?;
             (hooks.pause)();
             context.headroom.pause();
@@ -139,6 +159,27 @@ pub fn rewrite(
         end_operands(retain, output, work, &mut operands, filtering, &last_key, base)?;
     }
     Ok(())
+}
+
+/// Waits until other compactions leave room for `bytes`, without holding the current block.
+#[cold]
+fn wait_for_memory<'a>(
+    context: &'a JobContext,
+    cursor: &mut impl EntryCursor,
+    bytes: u64,
+) -> Result<BytePermit<'a>> {
+    let semaphore = context.cache.budget().huge_values();
+    if let Some(permit) = semaphore.acquire(bytes, Duration::ZERO) {
+        return Ok(permit);
+    }
+    cursor.release_value();
+    loop {
+        context.check_open()?;
+        if let Some(permit) = semaphore.acquire(bytes, CLOSE_CHECK_INTERVAL) {
+            cursor.load_value()?;
+            return Ok(permit);
+        }
+    }
 }
 
 /// Writes what becomes of operands: the value they make of `base` (`None`: that is not known; `Some(None)`: there is none), which is true, or

@@ -80,6 +80,10 @@ impl ArenaPool {
                 None => Region::map(self.arena_bytes)?,
             }
         } else {
+            // The arena replaces the spares: a run of large values would leave them unused.
+            for spare in std::mem::take(&mut *self.spares.lock()) {
+                self.resident.fetch_sub(spare.touched(), Ordering::Relaxed);
+            }
             Region::map(Region::round_up(bytes_min))?
         };
         Ok(Arc::new(Arena {
@@ -190,6 +194,11 @@ impl Arena {
     /// Bytes in all.
     pub fn capacity(&self) -> usize {
         self.region.bytes
+    }
+
+    /// Returns true if the arena is larger than the standard size of its pool.
+    pub(crate) fn is_oversized(&self) -> bool {
+        self.region.bytes > self.pool.arena_bytes
     }
 
     /// Becomes the one applier until the guard is dropped.
@@ -464,6 +473,15 @@ mod tests {
         drop(arena);
         assert_eq!(pool.resident_bytes(), 0);
         assert!(pool.take(usize::MAX).is_err());
+    }
+
+    #[test]
+    fn an_oversized_arena_unmaps_the_spares() {
+        let pool = ArenaPool::new(1 << 16, 2);
+        pool.prepare();
+        assert_eq!(pool.resident_bytes(), 1 << 16);
+        assert!(pool.take(1 << 17).unwrap().is_oversized());
+        assert_eq!(pool.resident_bytes(), 0);
     }
 
     #[test]

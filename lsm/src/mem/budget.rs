@@ -7,6 +7,7 @@
 //! Promise: after every change of a charge the cache's capacity follows, within one step (a 128th of the limit).
 
 use crate::base::sync::Mutex;
+use crate::mem::large::ByteSemaphore;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -17,7 +18,7 @@ pub enum Use {
     Memtables = 0,
     /// Filters and indexes of open tables.
     TableMetadata = 1,
-    /// Buffers of flushes and compactions.
+    /// Buffers of flushes and compactions, and blocks in use that are too large to cache.
     Jobs = 2,
 }
 
@@ -26,6 +27,10 @@ const USE_COUNT: usize = 3;
 const CACHE_SHARE_MIN: u64 = 16;
 /// The cache is told only of changes above this share of the limit: resizing takes all its locks.
 const STEP_SHARE: u64 = 128;
+/// Compactions of huge values run concurrently while their buffers fit this share of the limit.
+const HUGE_VALUE_SHARE: u64 = 4;
+/// Blocks up to this size are cached under any limit.
+const CACHEABLE_BYTES_MIN: u64 = 1 << 20;
 
 /// Told when the capacity left for the cache has changed.
 pub(crate) trait CapacityListener: Send + Sync {
@@ -39,6 +44,7 @@ pub struct MemoryBudget {
     /// The capacity that the listener was last told.
     told: AtomicU64,
     listener: Mutex<Option<Weak<dyn CapacityListener>>>,
+    huge_values: ByteSemaphore,
 }
 
 impl MemoryBudget {
@@ -49,6 +55,7 @@ impl MemoryBudget {
             used: [const { AtomicU64::new(0) }; USE_COUNT],
             told: AtomicU64::new(limit),
             listener: Mutex::new(None),
+            huge_values: ByteSemaphore::new(limit / HUGE_VALUE_SHARE),
         })
     }
 
@@ -73,6 +80,16 @@ impl MemoryBudget {
     pub fn cache_capacity(&self) -> u64 {
         let charged = self.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
         self.limit.saturating_sub(charged).max(self.limit / CACHE_SHARE_MIN)
+    }
+
+    /// Returns true if a block of `bytes` may be cached. A larger one would evict too many others.
+    pub(crate) fn is_cacheable(&self, bytes: usize) -> bool {
+        bytes as u64 <= (self.limit / CACHE_SHARE_MIN).max(CACHEABLE_BYTES_MIN)
+    }
+
+    /// Returns the semaphore that a compaction holds while it rewrites huge values.
+    pub(crate) fn huge_values(&self) -> &ByteSemaphore {
+        &self.huge_values
     }
 
     pub(crate) fn set_listener(&self, listener: Weak<dyn CapacityListener>) {

@@ -174,6 +174,11 @@ impl Generation {
         self.arena.capacity()
     }
 
+    /// Returns true if the generation was enlarged for a batch that no standard one could hold.
+    pub(crate) fn is_oversized(&self) -> bool {
+        self.arena.is_oversized()
+    }
+
     /// Heap bytes beside the arena: filter, index, and the towers of the memtables.
     pub fn index_bytes(&self) -> usize {
         let memtables = self.memtables.iter().map(|memtable| memtable.index_bytes());

@@ -7,6 +7,7 @@ mod entry;
 pub mod generation;
 mod key_filter;
 mod key_index;
+pub(crate) mod large;
 mod leaf;
 mod lookup;
 #[cfg(all(test, loom))]

@@ -254,6 +254,24 @@ impl EntryCursor for LevelCursor {
     }
 
     #[inline]
+    fn releasable_bytes(&self) -> usize {
+        self.current.as_ref().map_or(0, EntryCursor::releasable_bytes)
+    }
+
+    fn release_value(&mut self) {
+        self.current.iter_mut().for_each(EntryCursor::release_value);
+    }
+
+    #[inline]
+    fn is_released(&self) -> bool {
+        self.current.as_ref().is_some_and(EntryCursor::is_released)
+    }
+
+    fn load_value(&mut self) -> Result<()> {
+        self.current.as_mut().map_or(Ok(()), EntryCursor::load_value)
+    }
+
+    #[inline]
     fn next(&mut self) -> Result<()> {
         if let Some(cursor) = &mut self.current {
             cursor.next()?;

@@ -27,6 +27,8 @@
 //! 2. On a change of direction every other source is placed anew around the current entry, so that none is met twice or left out.
 //! 3. One source is passed through as it is.
 //! 4. After an error the cursor is not valid until the next seek.
+//! 5. Between moves, the sources other than the winner hold at most `IDLE_BYTES_MAX` in large
+//!    blocks. The others are released, and loaded again when they win.
 
 use crate::base::cursor::{EntryCursor, Target};
 use crate::base::error::Result;
@@ -39,6 +41,28 @@ const PREFIX_SLACK_BYTES: usize = 2;
 
 /// Moves after which leaving the prefix is answered with a new one.
 const MOVES_MIN: u32 = 64;
+
+/// Bytes of large blocks that the sources other than the winner may hold.
+const IDLE_BYTES_MAX: usize = 2 << 20;
+
+/// Counts the large blocks of sources against [`IDLE_BYTES_MAX`].
+#[derive(Debug, Default)]
+pub(super) struct Allowance {
+    held_bytes: usize,
+}
+
+impl Allowance {
+    /// Releases the large block of `source` unless it still fits.
+    #[inline]
+    pub(super) fn keep_or_release(&mut self, source: &mut impl EntryCursor) {
+        let bytes = source.releasable_bytes();
+        if self.held_bytes + bytes <= IDLE_BYTES_MAX {
+            self.held_bytes += bytes;
+        } else {
+            source.release_value();
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Direction {
@@ -66,6 +90,8 @@ pub struct MergeCursor<C> {
     /// Moves since the prefix was taken.
     moves: u32,
     valid: bool,
+    /// A source may be released, so each new winner must be checked.
+    has_released: bool,
 }
 
 impl<C: EntryCursor> MergeCursor<C> {
@@ -80,6 +106,7 @@ impl<C: EntryCursor> MergeCursor<C> {
             direction: Direction::Forward,
             moves: 0,
             valid: false,
+            has_released: false,
         }
     }
 
@@ -105,6 +132,36 @@ impl<C: EntryCursor> MergeCursor<C> {
         C::go_all(&mut self.sources, target)?;
         self.direction = direction;
         self.play_all();
+        self.settle_all()
+    }
+
+    /// Calls [`settle`](Self::settle) if needed, after all sources have moved.
+    #[inline]
+    fn settle_all(&mut self) -> Result<()> {
+        self.has_released = false;
+        let is_large = |source: &C| source.is_released() || source.releasable_bytes() > 0;
+        if self.sources.iter().any(is_large) { self.settle() } else { Ok(()) }
+    }
+
+    /// Releases surplus blocks and loads the winner. A released source may have stood on a bound
+    /// only, so it is played again after loading.
+    #[cold]
+    fn settle(&mut self) -> Result<()> {
+        self.has_released = true;
+        while self.valid {
+            let (winner, mut allowance) = (self.winner(), Allowance::default());
+            for (number, source) in self.sources.iter_mut().enumerate() {
+                if number != winner {
+                    allowance.keep_or_release(source);
+                }
+            }
+            if !self.sources[winner].is_released() {
+                break;
+            }
+            self.valid = false;
+            self.sources[winner].load_value()?;
+            self.replay();
+        }
         Ok(())
     }
 
@@ -211,8 +268,12 @@ impl<C: EntryCursor> MergeCursor<C> {
         step(&mut self.sources[winner])?;
         if self.sources.len() == 1 {
             self.valid = self.sources[0].valid();
-        } else {
-            self.replay();
+            return Ok(());
+        }
+        let is_large = self.sources[winner].releasable_bytes() > 0;
+        self.replay();
+        if is_large || self.has_released && self.sources[self.winner()].is_released() {
+            return self.settle();
         }
         Ok(())
     }
@@ -225,12 +286,14 @@ impl<C: EntryCursor> MergeCursor<C> {
         self.direction = direction;
         let winner = self.winner();
         let (key, tag) = (self.sources[winner].key().to_vec(), self.sources[winner].tag());
+        let mut allowance = Allowance::default();
         for (number, source) in self.sources.iter_mut().enumerate() {
             if number == winner {
                 match direction {
                     Direction::Forward => source.next()?,
                     Direction::Backward => source.prev()?,
                 }
+                allowance.keep_or_release(source);
                 continue;
             }
             source.seek(&key, tag)?;
@@ -244,9 +307,10 @@ impl<C: EntryCursor> MergeCursor<C> {
                 Direction::Backward if source.valid() => source.prev()?,
                 Direction::Backward => source.seek_to_last()?,
             }
+            allowance.keep_or_release(source);
         }
         self.play_all();
-        Ok(())
+        self.settle_all()
     }
 }
 
@@ -319,6 +383,25 @@ impl<C: EntryCursor> EntryCursor for MergeCursor<C> {
             return self.turn_and_advance(Direction::Backward);
         }
         self.advance(|source| source.prev_past(key, below))
+    }
+
+    fn releasable_bytes(&self) -> usize {
+        if self.valid { self.current().releasable_bytes() } else { 0 }
+    }
+
+    fn release_value(&mut self) {
+        if self.valid {
+            let winner = self.winner();
+            self.sources[winner].release_value();
+        }
+    }
+
+    fn is_released(&self) -> bool {
+        self.valid && self.current().is_released()
+    }
+
+    fn load_value(&mut self) -> Result<()> {
+        self.settle()
     }
 }
 

@@ -25,6 +25,7 @@ use crate::base::cursor::{EntryCursor, Target};
 use crate::base::error::{Error, Result};
 use crate::file::table_cursor::TableCursor;
 use crate::format::index::BlockHandle;
+use crate::version::merge::Allowance;
 use crate::version::source::Source;
 
 /// Block reads of one seek in flight.
@@ -33,7 +34,7 @@ const READ_DEPTH: usize = 64;
 /// A source, by its number, that waits for a block.
 type Missing = (usize, BlockHandle);
 
-/// Moves all sources to `target`.
+/// Moves all sources to `target`. Sources with large blocks may be left released.
 ///
 /// # Errors
 /// Those of opening tables and of reading and checking blocks. No source may be used then until its next seek.
@@ -74,11 +75,19 @@ pub(super) fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()>
             table.prefetch_block();
         }
     }
-    for source in sources {
+    let (mut allowance, count) = (Allowance::default(), sources.len());
+    for (number, source) in sources.iter_mut().enumerate() {
+        if table_of(source).is_some_and(|table| table.land_released(target)) {
+            continue;
+        }
         match source {
             Source::Memtable(_) => {}
             Source::Table(table) => table.land(target)?,
             Source::Level(level) => level.land(target)?,
+        }
+        // No read follows the last one, and its source may be the winner.
+        if number + 1 < count {
+            allowance.keep_or_release(source);
         }
     }
     Ok(())

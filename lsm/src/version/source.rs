@@ -103,6 +103,24 @@ impl EntryCursor for Source {
     }
 
     #[inline]
+    fn releasable_bytes(&self) -> usize {
+        each!(self, cursor => cursor.releasable_bytes())
+    }
+
+    fn release_value(&mut self) {
+        each!(self, cursor => cursor.release_value())
+    }
+
+    #[inline]
+    fn is_released(&self) -> bool {
+        each!(self, cursor => cursor.is_released())
+    }
+
+    fn load_value(&mut self) -> Result<()> {
+        each!(self, cursor => cursor.load_value())
+    }
+
+    #[inline]
     fn go_all(sources: &mut [Source], target: Target<'_>) -> Result<()> {
         seek::seek_all(sources, target)
     }

@@ -372,6 +372,8 @@ impl<C: EntryCursor> VisibleCursor<C> {
 
     /// Goes backward to the first visible entry from where the inner cursor stands, which is on the oldest version of a key.
     fn find_backward(&mut self) -> Result<bool> {
+        // The last value may pin a large block.
+        self.value = PinnedSlice::empty();
         (self.passed, self.tombstones) = (0, 0);
         while self.inner.valid() {
             if self.lower.as_ref().is_some_and(|lower| self.inner.key() < &lower[..]) {

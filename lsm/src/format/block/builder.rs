@@ -17,6 +17,8 @@ pub struct BlockBuilder {
     restarts: Vec<Range<usize>>,
     tag_min: u64,
     tag_max: u64,
+    /// Bytes of values that belong to the block but are not in the buffer.
+    omitted_bytes: usize,
 }
 
 impl BlockBuilder {
@@ -44,7 +46,11 @@ impl BlockBuilder {
     /// About the block's size, not below it by more than a byte or two per entry, if an entry of these lengths came next.
     #[inline]
     pub fn bytes_with(&self, key_length: usize, value_length: usize) -> usize {
-        let entries = self.block.len() + 3 * VARINT32_BYTES_MAX + key_length + value_length;
+        let entries = self.block.len()
+            + self.omitted_bytes
+            + 3 * VARINT32_BYTES_MAX
+            + key_length
+            + value_length;
         let count = self.count() + 1;
         let width = if entries <= 1 << 16 { 2 } else { 4 };
         let tag_width = byte_width(self.tag_max.wrapping_sub(self.tag_min));
@@ -62,6 +68,38 @@ impl BlockBuilder {
     /// Appends an entry. The caller has checked `fits` and keeps the order.
     #[inline]
     pub fn add(&mut self, key: &[u8], hash: u64, tag: Tag, value: &[u8]) {
+        self.block.reserve(3 * VARINT32_BYTES_MAX + key.len() + value.len());
+        self.add_key(key, hash, tag, value.len());
+        self.block.extend_from_slice(value);
+    }
+
+    /// Appends an entry without copying its value, and returns the buffer so far. The value belongs
+    /// directly after these bytes. [`finish`](Self::finish) also returns the block without it.
+    pub(crate) fn add_without_value(
+        &mut self,
+        key: &[u8],
+        hash: u64,
+        tag: Tag,
+        value_length: usize,
+    ) -> &[u8] {
+        self.add_key(key, hash, tag, value_length);
+        self.omitted_bytes += value_length;
+        &self.block
+    }
+
+    /// Makes room for `bytes` more, without the doubling that would copy a large buffer.
+    pub(crate) fn reserve_exact(&mut self, bytes: usize) {
+        self.block.reserve_exact(bytes);
+    }
+
+    /// Resets the builder and takes its buffer.
+    pub(crate) fn take_buffer(&mut self) -> Vec<u8> {
+        self.reset();
+        std::mem::take(&mut self.block)
+    }
+
+    #[inline(always)]
+    fn add_key(&mut self, key: &[u8], hash: u64, tag: Tag, value_length: usize) {
         let packed = tag.sequence() << KIND_BITS | u64::from(tag.kind_byte());
         let index = self.suffixes.len();
         if index == 0 {
@@ -84,14 +122,12 @@ impl BlockBuilder {
         self.fingerprints.push(fingerprint(hash));
 
         let suffix = &key[shared..];
-        self.block.reserve(3 * VARINT32_BYTES_MAX + suffix.len() + value.len());
         self.block.extend_from_slice(suffix);
-        if (shared | suffix.len() | value.len()) < 0x80 {
-            self.block.extend_from_slice(&[shared as u8, suffix.len() as u8, value.len() as u8]);
+        if (shared | suffix.len() | value_length) < 0x80 {
+            self.block.extend_from_slice(&[shared as u8, suffix.len() as u8, value_length as u8]);
         } else {
-            self.add_long_header(shared, suffix.len(), value.len());
+            self.add_long_header(shared, suffix.len(), value_length);
         }
-        self.block.extend_from_slice(value);
     }
 
     #[cold]
@@ -108,7 +144,7 @@ impl BlockBuilder {
     pub fn finish(&mut self, first: &[u8], last: &[u8]) -> &[u8] {
         debug_assert!(!self.is_empty());
         let prefix = common_prefix(first, last);
-        let entries_bytes = self.block.len();
+        let entries_bytes = self.block.len() + self.omitted_bytes;
         let offset_width = if entries_bytes <= 1 << 16 { 2 } else { 4 };
         let tag_width = byte_width(self.tag_max - self.tag_min);
 
@@ -141,7 +177,7 @@ impl BlockBuilder {
         self.restarts.clear();
         self.tags.clear();
         self.fingerprints.clear();
-        (self.tag_min, self.tag_max) = (0, 0);
+        (self.tag_min, self.tag_max, self.omitted_bytes) = (0, 0, 0);
     }
 }
 

@@ -25,11 +25,23 @@ pub fn trailer(
     payload: &[u8],
     kind: Compression,
 ) -> [u8; TRAILER_BYTES] {
+    trailer_from(extend(context_seed(table_id, offset), payload), kind)
+}
+
+/// Returns the trailer of a payload whose running checksum, context included, is `crc`.
+pub(crate) fn trailer_from(crc: u32, kind: Compression) -> [u8; TRAILER_BYTES] {
     let mut trailer = [0; TRAILER_BYTES];
     trailer[0] = kind as u8;
-    let crc = extend(extend(context_seed(table_id, offset), payload), &trailer[..4]);
+    let crc = extend(crc, &trailer[..4]);
     trailer[4..].copy_from_slice(&crc.to_le_bytes());
     trailer
+}
+
+/// Returns the uncompressed size that a stored block declares, without verifying its checksum.
+/// Returns 0 if the trailer is invalid.
+pub(crate) fn declared_bytes(stored: &[u8]) -> usize {
+    let Some((payload, trailer)) = stored.split_last_chunk::<TRAILER_BYTES>() else { return 0 };
+    compression::from_u8(trailer[0]).map_or(0, |kind| compression::stated_bytes(kind, payload))
 }
 
 /// Checks a stored block and splits off its trailer.

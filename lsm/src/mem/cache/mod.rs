@@ -12,10 +12,14 @@
 //!    waiters tries again.
 //! 3. Table ids are never used twice, so blocks of deleted tables are never found; they age out.
 //!
+//! Blocks above a sixteenth of the memory limit (and above 1 MiB) are not cached, only shared among
+//! their current readers (oversized.rs).
+//!
 //! Partitions of large indexes live in the same cache, under their own offsets. Tables with numbers from 2^32 on are not cached.
 
 mod depot;
 mod loads;
+mod oversized;
 mod sets;
 mod spares;
 
@@ -24,6 +28,7 @@ use crate::format::block::Block;
 use crate::format::index::Index;
 use depot::Depot;
 use loads::Loads;
+use oversized::Oversized;
 use sets::{PLACE_BYTES, Sets, Value};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -51,6 +56,8 @@ pub struct BlockCache {
     sets: Sets,
     loads: Loads,
     depot: Depot,
+    oversized: Oversized,
+    budget: Arc<MemoryBudget>,
     capacity: AtomicU64,
     stripes: [Stripe; COUNTER_STRIPES],
 }
@@ -68,6 +75,8 @@ impl BlockCache {
             sets: Sets::new(budget.limit() / BLOCK_BYTES_TYPICAL, weigh),
             loads: Loads::default(),
             depot: Depot::default(),
+            oversized: Oversized::default(),
+            budget: Arc::clone(&budget),
             capacity: AtomicU64::new(budget.cache_capacity()),
             stripes: Default::default(),
         });
@@ -105,9 +114,10 @@ impl BlockCache {
 
     #[inline]
     fn peek(&self, table_id: u64, offset: u32) -> Option<Arc<Block>> {
-        match self.sets.get(key_of(table_id, offset)?) {
+        let key = key_of(table_id, offset)?;
+        match self.sets.get(key) {
             Some(Value::Block(block)) => Some(block),
-            _ => None,
+            _ => self.oversized.get(key),
         }
     }
 
@@ -123,6 +133,11 @@ impl BlockCache {
 
     fn keep(&self, table_id: u64, offset: u32, value: Value) {
         if let Some(key) = key_of(table_id, offset) {
+            if let Value::Block(block) = &value
+                && !self.budget.is_cacheable(block.byte_length())
+            {
+                return self.oversized.insert(key, block);
+            }
             self.sets.insert(key, value, self.capacity());
             self.trim_depot();
         }
@@ -246,6 +261,11 @@ impl BlockCache {
         self.depot.bytes()
     }
 
+    /// Returns the budget that the cache follows.
+    pub(crate) fn budget(&self) -> &Arc<MemoryBudget> {
+        &self.budget
+    }
+
     /// Most bytes that it may keep now.
     pub fn capacity(&self) -> u64 {
         self.capacity.load(Ordering::Relaxed)
@@ -351,6 +371,18 @@ mod tests {
         bury(3);
         let _charge = budget.charge(Use::Memtables, 900 << 10);
         assert!((1..=cache.capacity()).contains(&cache.depot.bytes()));
+    }
+
+    #[test]
+    fn an_oversized_block_is_shared_while_in_use_and_evicts_nothing() {
+        let cache = BlockCache::new(MemoryBudget::new(4 << 20));
+        (0..500).for_each(|offset| cache.insert(1, offset, block(4000)));
+        let (used, large) = (cache.used_bytes(), block(2 << 20));
+        cache.insert(2, 0, Arc::clone(&large));
+        assert_eq!(cache.used_bytes(), used);
+        assert!(cache.get(2, 0).is_some_and(|found| Arc::ptr_eq(&found, &large)));
+        drop(large);
+        assert!(cache.get(2, 0).is_none());
     }
 
     #[test]

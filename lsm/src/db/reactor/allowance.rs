@@ -1,0 +1,51 @@
+//! Limits the bytes of medium-sized blocks that the reactor reads before their futures are polled.
+//!
+//! A get that finds the allowance used up does not wait for it. It is deferred like a large one.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Blocks up to this size are not counted.
+pub(super) const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
+
+#[derive(Debug)]
+pub(super) struct Allowance {
+    bytes_max: usize,
+    used_bytes: AtomicUsize,
+}
+
+impl Allowance {
+    pub(super) fn new(bytes_max: usize) -> Arc<Allowance> {
+        Arc::new(Allowance { bytes_max, used_bytes: AtomicUsize::new(0) })
+    }
+
+    /// Grows `share` to cover a block of `bytes`. Returns false if that would exceed the allowance.
+    /// Only the reactor thread calls this, so the check cannot race with another increase.
+    #[inline]
+    pub(super) fn cover(self: &Arc<Self>, share: &mut Option<Share>, bytes: usize) -> bool {
+        if bytes <= UNCOUNTED_BYTES_MAX {
+            return true;
+        }
+        let share = share.get_or_insert_with(|| Share { allowance: Arc::clone(self), bytes: 0 });
+        let more = bytes.saturating_sub(share.bytes);
+        if self.used_bytes.load(Ordering::Relaxed) + more > self.bytes_max {
+            return false;
+        }
+        self.used_bytes.fetch_add(more, Ordering::Relaxed);
+        share.bytes += more;
+        true
+    }
+}
+
+/// A part of the allowance, held until the future returns its result.
+#[derive(Debug)]
+pub(crate) struct Share {
+    allowance: Arc<Allowance>,
+    bytes: usize,
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.allowance.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,142 @@
+//! Lets a table cursor keep its position without holding a large block.
+//!
+//! A merge needs only the key and tag of each source, and the value of one. A released cursor
+//! therefore stands on a placeholder block with one empty entry, which leaves `key` and `tag`
+//! without an extra branch. The real block is read again when the source wins the merge.
+//!
+//! A seek to either end of a table reads nothing at first, because the table's properties give the
+//! key. A table that holds a single large value is thus read once, and only if it is reached.
+
+use super::{ReadAhead, Span, TableCursor};
+use crate::base::cursor::{EntryCursor, Target};
+use crate::base::error::Result;
+use crate::base::key::{Kind, SEQUENCE_MAX, Tag};
+use crate::format::block::{Block, BlockBuilder};
+use crate::format::index::BlockHandle;
+use std::sync::Arc;
+
+/// A block that was released this often stays loaded: its entries interleave with other sources,
+/// and each of them would cost another read.
+const RELEASES_MAX: u8 = 3;
+
+/// Neither equals nor adjoins the handle of a real block.
+const PLACEHOLDER: BlockHandle = BlockHandle { offset: u32::MAX, bytes: 0 };
+
+/// The entry of the block at the cursor's position that a placeholder stands for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Released {
+    At(u32),
+    Last,
+}
+
+impl TableCursor {
+    /// Replaces [`land`](Self::land) if the target is an end of a table with large blocks. Returns
+    /// true if it did; the cursor is then valid and released.
+    #[inline]
+    pub(crate) fn land_released(&mut self, target: Target<'_>) -> bool {
+        self.has_large_blocks && self.aimed && self.land_on_bound(target)
+    }
+
+    #[cold]
+    fn land_on_bound(&mut self, target: Target<'_>) -> bool {
+        let handle = self.index().handle(self.at_block);
+        let table = Arc::clone(&self.table);
+        let info = &table.properties().info;
+        let is_loaded = matches!(&self.block, Some((current, _)) if *current == handle);
+        if is_loaded || info.sequence_max >= SEQUENCE_MAX {
+            return false;
+        }
+        let first = (&info.smallest, Tag::new(info.sequence_max + 1, Kind::Put), Released::At(0));
+        let last = (&info.largest, Tag::new(0, Kind::Delete), Released::Last);
+        let (key, tag, entry) = match target {
+            Target::First => first,
+            Target::At(key, _) if key < &info.smallest[..] => first,
+            Target::At(key, tag) if key == info.smallest && tag >= Tag::seek(info.sequence_max) => {
+                first
+            }
+            Target::Last => last,
+            Target::Before(key) if key > &info.largest[..] => last,
+            Target::At(..) | Target::Before(_) => return false,
+        };
+        self.aimed = !self.stand_on_placeholder(key, tag, entry);
+        !self.aimed
+    }
+
+    /// Returns false, and changes nothing, if corrupt properties have supplied an invalid key.
+    fn stand_on_placeholder(&mut self, key: &[u8], tag: Tag, entry: Released) -> bool {
+        let mut builder = BlockBuilder::new();
+        builder.add(key, 0, tag, &[]);
+        let Ok(block) = Block::parse(builder.finish(key, key).to_vec()) else { return false };
+        self.walk.set(&block, 0);
+        self.block = Some((PLACEHOLDER, Arc::new(block)));
+        (self.released, self.valid) = (Some(entry), true);
+        true
+    }
+
+    /// See [`EntryCursor::releasable_bytes`].
+    #[cold]
+    pub(super) fn large_block_bytes(&self) -> usize {
+        let Some((handle, block)) = &self.block else { return 0 };
+        let is_large = self.table.properties().is_large_block(block.byte_length());
+        let is_releasable = self.valid && self.release_count(*handle) < RELEASES_MAX;
+        if is_large && is_releasable { block.byte_length() } else { 0 }
+    }
+
+    /// Drops the block of a cursor that has run off the table, if it is large.
+    #[inline]
+    pub(super) fn drop_large_block(&mut self) {
+        if self.has_large_blocks {
+            let properties = self.table.properties();
+            self.block.take_if(|(_, block)| properties.is_large_block(block.byte_length()));
+        }
+    }
+
+    fn release_count(&self, handle: BlockHandle) -> u8 {
+        if self.releases.0 == handle.offset { self.releases.1 } else { 0 }
+    }
+
+    /// See [`EntryCursor::release_value`].
+    pub(super) fn release_block(&mut self) {
+        if self.releasable_bytes() == 0 {
+            return;
+        }
+        let handle = self.index().handle(self.at_block);
+        self.releases = (handle.offset, self.release_count(handle) + 1);
+        self.span = Span::default();
+        let key = self.key().to_vec();
+        self.stand_on_placeholder(&key, self.tag(), Released::At(self.walk.index()));
+    }
+
+    /// See [`EntryCursor::load_value`].
+    pub(super) fn load_released(&mut self) -> Result<()> {
+        let Some(entry) = self.released.take() else { return Ok(()) };
+        let key = self.key().to_vec();
+        (self.valid, self.block) = (false, None);
+        self.load()?;
+        let Some((handle, block)) = &self.block else { return Ok(()) };
+        let last = block.count() as u32 - 1;
+        let index = match entry {
+            Released::At(index) => index.min(last),
+            Released::Last => last,
+        };
+        self.walk.set(block, index);
+        if self.walk.key(block) != key {
+            let detail = "the keys of this block do not match the key range of the table";
+            return Err(self.table.damaged(*handle, detail.to_owned()));
+        }
+        self.valid = true;
+        Ok(())
+    }
+
+    /// Reads a block whose stored size is large. It bypasses the read-ahead buffers, which would
+    /// hold a second copy and keep its size.
+    #[cold]
+    pub(super) fn load_large(&mut self, handle: BlockHandle) -> Result<Arc<Block>> {
+        if matches!(self.options.read_ahead, ReadAhead::Full { .. }) {
+            self.table.streamed_to(u64::from(handle.offset));
+            return self.table.fetch(handle, false);
+        }
+        self.span.note(false);
+        self.table.block(handle, self.options.fill_cache)
+    }
+}

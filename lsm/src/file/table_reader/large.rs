@@ -1,0 +1,100 @@
+//! Reads large blocks with as few copies as possible.
+//!
+//! An uncompressed block is parsed in the buffer that it was read into. A block that is too large
+//! to cache is charged to the memory budget while it lives, so that the cache yields to it.
+
+use super::{BlockHandle, TableReader};
+use crate::base::error::Result;
+use crate::base::options::Compression;
+use crate::format::block::{Block, frame};
+use crate::format::compression::{decompress, stated_bytes};
+use crate::io::{AlignedBuffer, read_full};
+use crate::mem::budget::{Charge, Use};
+use crate::mem::large::{Lease, free};
+
+/// Direct reads pass through an aligned buffer of this size, a multiple of any read unit.
+const DIRECT_READ_BYTES: usize = 512 << 10;
+
+impl TableReader {
+    /// Reads a block whose stored size is large.
+    #[cold]
+    pub(super) fn read_large(&self, handle: BlockHandle) -> Result<Block> {
+        let charge = self.charge_block(handle.bytes as usize);
+        let mut stored = self.read_stored(handle)?;
+        let (kind, payload) = self.open_frame(handle, &stored)?;
+        if kind == Compression::None {
+            stored.truncate(payload.len());
+            return self.parse_large(handle, stored, charge);
+        }
+        let block = self.copy_out(handle, kind, payload);
+        free(stored);
+        block
+    }
+
+    /// Decodes a block that has been read and whose uncompressed size is large.
+    #[cold]
+    pub(super) fn decode_large(&self, handle: BlockHandle, stored: &[u8]) -> Result<Block> {
+        let (kind, payload) = self.open_frame(handle, stored)?;
+        self.copy_out(handle, kind, payload)
+    }
+
+    fn read_stored(&self, handle: BlockHandle) -> Result<Vec<u8>> {
+        let read = |offset, buffer: &mut [u8]| {
+            read_full(&**self.file(), offset, buffer).map_err(|error| self.io_error("read", error))
+        };
+        let length = handle.bytes as usize;
+        let mut stored;
+        if self.read_unit() == 1 {
+            stored = vec![0; length];
+            let count = read(u64::from(handle.offset), &mut stored)?;
+            stored.truncate(count);
+        } else {
+            stored = Vec::with_capacity(length);
+            let (start, span_bytes) = self.span(handle);
+            let mut buffer = AlignedBuffer::zeroed(DIRECT_READ_BYTES.min(span_bytes));
+            for at in (0..span_bytes).step_by(DIRECT_READ_BYTES) {
+                let wanted = DIRECT_READ_BYTES.min(span_bytes - at);
+                let count = read(start + at as u64, &mut buffer[..wanted])?;
+                let skew = if at == 0 { self.skew(handle).min(count) } else { 0 };
+                stored.extend_from_slice(&buffer[skew..count.min(skew + length - stored.len())]);
+                if count < wanted {
+                    break;
+                }
+            }
+        }
+        if stored.len() < length { Err(self.ends_early(handle)) } else { Ok(stored) }
+    }
+
+    fn open_frame<'a>(
+        &self,
+        handle: BlockHandle,
+        stored: &'a [u8],
+    ) -> Result<(Compression, &'a [u8])> {
+        frame::open(self.context, u64::from(handle.offset), stored)
+            .map_err(|detail| self.damaged(handle, detail))
+    }
+
+    /// Decompresses or copies a verified payload into a block of its own.
+    fn copy_out(&self, handle: BlockHandle, kind: Compression, payload: &[u8]) -> Result<Block> {
+        let bytes_max = self.properties.largest_block as usize;
+        let charge = self.charge_block(stated_bytes(kind, payload).min(bytes_max));
+        let mut bytes = Vec::new();
+        match kind {
+            Compression::None => bytes.extend_from_slice(payload),
+            _ => decompress(kind, payload, bytes_max, &mut bytes)
+                .map_err(|detail| self.damaged(handle, detail))?,
+        }
+        self.parse_large(handle, bytes, charge)
+    }
+
+    fn parse_large(&self, handle: BlockHandle, bytes: Vec<u8>, charge: Charge) -> Result<Block> {
+        let block = self.parse(bytes).map_err(|detail| self.damaged(handle, detail))?;
+        Ok(block.reclaimed_by(Lease::new(charge)))
+    }
+
+    /// Charges a block that is about to be allocated, unless the cache can account for it.
+    fn charge_block(&self, bytes: usize) -> Charge {
+        let budget = self.cache.budget();
+        budget.charge(Use::Jobs, if budget.is_cacheable(bytes) { 0 } else { bytes as u64 })
+    }
+}

@@ -1,0 +1,112 @@
+//! Memory of large values: returning it to the kernel, and limiting how many compactions hold it.
+//!
+//! Allocators keep freed memory per thread. With buffers of several MiB in each reader, flush and
+//! compaction thread, that alone would exceed the memory limit.
+
+use crate::base::sync::{Condvar, Mutex};
+use crate::format::block::Reclaim;
+use crate::mem::budget::Charge;
+use std::panic::AssertUnwindSafe;
+use std::time::Duration;
+
+/// Flushes and compactions handle values from this size on without their reusable buffers.
+pub(crate) const HUGE_VALUE_BYTES: usize = 1 << 20;
+
+/// The pages of a buffer from this size on are returned to the kernel when it is freed.
+const RELEASED_FROM_BYTES: usize = 256 << 10;
+
+/// Frees a buffer. The pages of a large one leave the resident set at once.
+pub(crate) fn free(mut buffer: Vec<u8>) {
+    if buffer.capacity() < RELEASED_FROM_BYTES || cfg!(miri) {
+        return;
+    }
+    // SAFETY: sysconf has no preconditions.
+    let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+    let start = buffer.as_mut_ptr();
+    let lead = start.addr().next_multiple_of(page) - start.addr();
+    let length = buffer.capacity().saturating_sub(lead) / page * page;
+    // SAFETY: the range consists of whole pages inside the buffer, which this function owns and
+    // never reads again. If the call fails, the pages merely stay resident.
+    unsafe { libc::madvise(start.wrapping_add(lead).cast(), length, libc::MADV_DONTNEED) };
+}
+
+/// Frees the buffer of a large block with [`free`], and then ends its charge.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    _charge: AssertUnwindSafe<Charge>,
+}
+
+impl Lease {
+    pub(crate) fn new(charge: Charge) -> Lease {
+        Lease { _charge: AssertUnwindSafe(charge) }
+    }
+}
+
+impl Reclaim for Lease {
+    fn reclaim(&self, bytes: Vec<u8>) {
+        free(bytes);
+    }
+}
+
+/// A semaphore that counts bytes. A request above the capacity is admitted when it is alone.
+#[derive(Debug)]
+pub(crate) struct ByteSemaphore {
+    capacity: u64,
+    used: Mutex<u64>,
+    released: Condvar,
+}
+
+impl ByteSemaphore {
+    pub(crate) fn new(capacity: u64) -> ByteSemaphore {
+        ByteSemaphore { capacity, used: Mutex::new(0), released: Condvar::default() }
+    }
+
+    /// Acquires `bytes`. If they are not free, waits for one release or `timeout` and tries again.
+    pub(crate) fn acquire(&self, bytes: u64, timeout: Duration) -> Option<BytePermit<'_>> {
+        let fits = |used: u64| used == 0 || used + bytes <= self.capacity;
+        let mut used = self.used.lock();
+        if !fits(*used) && !timeout.is_zero() {
+            self.released.wait_for(&mut used, timeout);
+        }
+        fits(*used).then(|| {
+            *used += bytes;
+            BytePermit { semaphore: self, bytes }
+        })
+    }
+}
+
+/// Bytes acquired from a [`ByteSemaphore`]. Dropping the permit releases them.
+#[derive(Debug)]
+pub(crate) struct BytePermit<'a> {
+    semaphore: &'a ByteSemaphore,
+    bytes: u64,
+}
+
+impl BytePermit<'_> {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+}
+
+impl Drop for BytePermit<'_> {
+    fn drop(&mut self) {
+        *self.semaphore.used.lock() -= self.bytes;
+        self.semaphore.released.notify_all();
+    }
+}
+
+#[cfg(all(test, not(any(loom, shuttle))))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_above_the_capacity_is_admitted_only_alone() {
+        let semaphore = ByteSemaphore::new(100);
+        let acquire = |bytes| semaphore.acquire(bytes, Duration::ZERO);
+        let small = [acquire(60).unwrap(), acquire(40).unwrap()];
+        assert!(acquire(1).is_none() && acquire(500).is_none());
+        drop(small);
+        let _large = acquire(500).unwrap();
+        assert!(acquire(1).is_none());
+    }
+}

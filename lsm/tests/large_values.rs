@@ -1,0 +1,328 @@
+//! The engine keeps to `Options::memory_limit` when values are large.
+//!
+//! Each memory test runs in a child process and reads its peak resident set size from the kernel.
+//! The default sizes are a quarter of the server's smallest configuration. To run at full size:
+//!
+//! ```text
+//! LIMIT_MIB=128 VALUE_KIB=16384 cargo test -p treering-lsm --test large_values -- --nocapture
+//! ```
+
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+
+use std::future::Future;
+use std::pin::Pin;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Sender, channel};
+use std::task::{Context, Poll, Wake, Waker};
+use treering_lsm::base::random::Random;
+use treering_lsm::{
+    Counter, Db, Error, Keyspace, KeyspaceOptions, Options, ReadOptions, WriteBatch, WriteOptions,
+};
+
+const CHILD: &str = "LARGE_VALUES_CHILD";
+
+/// Code, thread stacks and I/O buffers, which do not shrink with the scaled-down limit.
+const FIXED_BYTES: usize = 6 << 20;
+
+fn setting(name: &str, default: usize) -> usize {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap())
+}
+
+fn limit_bytes() -> usize {
+    setting("LIMIT_MIB", 32) << 20
+}
+
+fn value_bytes() -> usize {
+    setting("VALUE_KIB", 4096) << 10
+}
+
+/// Number of values that take four times the memory limit.
+fn value_count() -> usize {
+    4 * limit_bytes() / value_bytes()
+}
+
+fn status_bytes(field: &str) -> usize {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
+    line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() << 10
+}
+
+/// Runs the calling test again in a child process, where `body` must keep to the limit plus two
+/// values. `caller_values` is the number of values in buffers that the test itself allocates.
+fn within_limit(caller_values: usize, body: impl FnOnce()) {
+    let name = std::thread::current().name().unwrap().to_owned();
+    if std::env::var_os(CHILD).is_none() {
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child.args([&name, "--exact", "--nocapture"]).env(CHILD, "1").output();
+        let output = output.unwrap();
+        let report = String::from_utf8_lossy(&output.stderr);
+        eprint!("{report}");
+        assert!(output.status.success() && report.contains("peak"), "the child process failed");
+        return;
+    }
+    let before = status_bytes("VmRSS:") + caller_values * value_bytes();
+    body();
+    let peak = status_bytes("VmHWM:").saturating_sub(before);
+    let allowed = limit_bytes() + 2 * value_bytes() + FIXED_BYTES;
+    eprintln!("{name}: peak {} MiB, allowed {} MiB", peak >> 20, allowed >> 20);
+    assert!(peak <= allowed);
+}
+
+fn key(number: usize) -> Vec<u8> {
+    format!("key{number:06}").into_bytes()
+}
+
+/// A database that is written as the server writes: each put comes with a merge operand.
+struct Store {
+    db: Db,
+    records: Keyspace,
+    sums: Keyspace,
+    value: Vec<u8>,
+    batch: WriteBatch,
+    _directory: tempfile::TempDir,
+}
+
+impl Store {
+    /// `random_percent` of each 4 KiB of a value are random bytes, and the rest are zeros.
+    fn open(value_bytes: usize, random_percent: usize, records: KeyspaceOptions) -> Store {
+        let directory = tempfile::tempdir().unwrap();
+        let mut options = Options::default();
+        options.memory_limit = limit_bytes() as u64;
+        options.background_jobs = Some(4);
+        let db = Db::open(directory.path(), options).unwrap();
+        let records = db.create_keyspace("records", records).unwrap();
+        let mut sums = KeyspaceOptions::default();
+        sums.merge_operator = Some(Counter::NAME.to_owned());
+        let sums = db.create_keyspace("sums", sums).unwrap();
+        let mut random = Random::new(1);
+        let mut value = vec![1; value_bytes];
+        for page in value.chunks_mut(4096) {
+            let random_bytes = page.len() * random_percent / 100;
+            page.fill(0);
+            page[..random_bytes].fill_with(|| random.next_u64() as u8);
+        }
+        Store { db, records, sums, value, batch: WriteBatch::new(), _directory: directory }
+    }
+
+    /// Writes a large value that begins with the number of its key.
+    fn put(&mut self, number: usize) {
+        self.value[..8].copy_from_slice(&number.to_le_bytes());
+        self.batch.clear();
+        self.batch.put(&self.records, &key(number), &self.value).unwrap();
+        self.batch.merge(&self.sums, b"sum", &Counter::add(1)).unwrap();
+        self.db.write(&self.batch, &WriteOptions::default()).unwrap();
+    }
+
+    /// Writes and flushes `count` distinct large values, out of key order.
+    fn fill(&mut self, count: usize) {
+        (0..count).for_each(|index| self.put(index * 7919 % count));
+        self.db.flush().unwrap();
+    }
+
+    fn check(&self, number: usize, value: &[u8]) {
+        assert_eq!(value[..8], number.to_le_bytes());
+        assert!(value[8..] == self.value[8..], "value {number} differs");
+    }
+}
+
+fn without_compactions() -> KeyspaceOptions {
+    let mut options = KeyspaceOptions::default();
+    options.level0_tables = 64;
+    options.level_base_bytes = 1 << 40;
+    options
+}
+
+fn write_and_compact(random_percent: usize, key_count: usize, small_per_large: usize) {
+    let mut store = Store::open(value_bytes(), random_percent, KeyspaceOptions::default());
+    let mut random = Random::new(2);
+    for index in 0..value_count() {
+        store.put(index * 7919 % key_count);
+        for _ in 0..small_per_large {
+            let small = format!("key{:06}/{}", random.below(key_count as u64), random.below(999));
+            store.records.put(small.as_bytes(), &store.value[..200]).unwrap();
+        }
+    }
+    store.db.flush().unwrap();
+    store.db.compact().unwrap();
+    for number in 0..key_count {
+        store.check(number, &store.records.get(&key(number)).unwrap().unwrap());
+    }
+}
+
+#[test]
+fn compaction_of_random_values_keeps_to_the_limit() {
+    within_limit(2, || write_and_compact(100, value_count(), 0));
+}
+
+#[test]
+fn compaction_of_compressible_values_keeps_to_the_limit() {
+    within_limit(2, || write_and_compact(0, value_count(), 0));
+}
+
+#[test]
+fn compaction_of_overwritten_values_among_small_ones_keeps_to_the_limit() {
+    within_limit(2, || write_and_compact(70, 3, 300));
+}
+
+#[test]
+fn scans_over_many_level0_tables_keep_to_the_limit() {
+    within_limit(2, || {
+        let mut store = Store::open(value_bytes(), 100, without_compactions());
+        for index in 0..value_count() {
+            store.put(index * 7919 % value_count());
+            // Every second table begins and ends with a small block.
+            if index % 2 == 0 {
+                store.records.put(b"a", b"").unwrap();
+                store.records.put(b"z", b"").unwrap();
+            }
+        }
+        store.db.flush().unwrap();
+        let range = || store.records.prefix(b"key", &ReadOptions::default()).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let checked = range().enumerate().map(|(at, it)| store.check(at, &it.unwrap().1));
+                assert_eq!(checked.count(), value_count());
+            });
+            let backward = range().rev().zip((0..value_count()).rev());
+            let checked = backward.map(|(entry, at)| store.check(at, &entry.unwrap().1));
+            assert_eq!(checked.count(), value_count());
+        });
+    });
+}
+
+#[test]
+fn short_scans_during_writes_keep_to_the_limit() {
+    within_limit(2, || {
+        let mut store = Store::open(value_bytes(), 100, KeyspaceOptions::default());
+        let (records, is_done) = (store.records.clone(), AtomicBool::new(false));
+        store.put(0);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let mut random = Random::new(3);
+                while !is_done.load(Ordering::Relaxed) {
+                    let mut cursor = records.cursor(&ReadOptions::default()).unwrap();
+                    if cursor.seek(&key(random.below(value_count() as u64) as usize)).unwrap() {
+                        assert_eq!(cursor.value().len(), value_bytes());
+                        cursor.next().unwrap();
+                    }
+                }
+            });
+            store.fill(value_count());
+            store.db.wait_for_compactions().unwrap();
+            is_done.store(true, Ordering::Relaxed);
+        });
+    });
+}
+
+/// Sends the number of its task when woken.
+struct Task(usize, Sender<usize>);
+
+impl Wake for Task {
+    fn wake(self: Arc<Self>) {
+        // The executor has already returned if the send fails.
+        let _ = self.1.send(self.0);
+    }
+}
+
+/// Runs each future as its own task, which is polled once at first and then only when woken.
+fn run_all<F: Future + Unpin>(futures: Vec<F>, mut finish: impl FnMut(usize, F::Output)) {
+    let (sender, woken) = channel();
+    let mut left = futures.len();
+    (0..left).for_each(|number| sender.send(number).unwrap());
+    let mut futures: Vec<Option<F>> = futures.into_iter().map(Some).collect();
+    while left > 0 {
+        let number = woken.recv().unwrap();
+        let Some(future) = &mut futures[number] else { continue };
+        let waker = Waker::from(Arc::new(Task(number, sender.clone())));
+        if let Poll::Ready(output) = Pin::new(future).poll(&mut Context::from_waker(&waker)) {
+            futures[number] = None;
+            left -= 1;
+            finish(number, output);
+        }
+    }
+}
+
+fn block_on<F: Future + Unpin>(future: F) -> F::Output {
+    let mut result = None;
+    run_all(vec![future], |_, output| result = Some(output));
+    result.unwrap()
+}
+
+/// Polls a future once, as a caller does that then turns to other work.
+fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
+    Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))
+}
+
+#[test]
+fn concurrent_async_gets_keep_to_the_limit() {
+    within_limit(2, || {
+        let mut store = Store::open(value_bytes(), 100, KeyspaceOptions::default());
+        let count = setting("GETS", value_count());
+        store.fill(count);
+        let get = |number| store.records.get_async(&key(number), &ReadOptions::default());
+        let futures = (0..count).map(get).collect();
+        run_all(futures, |number, found| store.check(number, &found.unwrap().unwrap()));
+    });
+}
+
+#[test]
+fn async_gets_awaited_in_any_order_finish_within_the_limit() {
+    within_limit(2, || {
+        // Their stored size is small, so only the read shows that the blocks are large.
+        let mut store = Store::open(value_bytes(), 0, without_compactions());
+        store.fill(value_count());
+        store.records.put(b"small", b"1").unwrap();
+        store.db.flush().unwrap();
+        let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
+        let get = |key: &[u8]| store.records.get_async(key, &cold);
+        let mut futures: Vec<_> = (0..value_count()).map(|at| (at, get(&key(at)))).collect();
+        // The reactor has seen the gets above when this one returns.
+        assert_eq!(block_on(get(b"small")).unwrap().unwrap(), b"1");
+        futures.retain_mut(|(_, future)| poll_once(future).is_pending());
+        assert!(futures.len() > value_count() / 2);
+        assert_eq!(block_on(get(b"small")).unwrap().unwrap(), b"1");
+        for (number, future) in futures.into_iter().rev() {
+            store.check(number, &block_on(future).unwrap().unwrap());
+        }
+    });
+}
+
+#[test]
+fn multi_gets_of_large_values_and_their_neighbours_keep_to_the_limit() {
+    within_limit(2, || {
+        // Without a filter, each miss reads the large block next to its key.
+        let mut options = KeyspaceOptions::default();
+        options.filter = treering_lsm::FilterPolicy::None;
+        let mut store = Store::open(value_bytes(), 100, options);
+        store.fill(value_count());
+        store.db.compact().unwrap();
+        let misses: Vec<_> = (0..value_count()).map(|at| [&key(at)[..], b"!"].concat()).collect();
+        let misses: Vec<&[u8]> = misses.iter().map(Vec::as_slice).collect();
+        let options = ReadOptions::default();
+        let found = store.records.multi_get(&misses, &options);
+        assert!(found.iter().all(|found| matches!(found, Ok(None))));
+        let get = |at| store.records.multi_get_async(&[misses[at], &key(at), &key(at)], &options);
+        run_all((0..value_count()).map(get).collect(), |number, found| {
+            assert!(matches!(found[0], Ok(None)));
+            found[1..]
+                .iter()
+                .for_each(|it| store.check(number, it.clone().unwrap().unwrap().as_ref()));
+        });
+    });
+}
+
+#[test]
+fn closing_the_database_ends_pending_large_gets() {
+    let mut store = Store::open(1 << 20, 100, without_compactions());
+    store.fill(12);
+    let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
+    let mut futures: Vec<_> = (0..12).map(|at| store.records.get_async(&key(at), &cold)).collect();
+    assert!(matches!(block_on(futures.remove(11)), Ok(Some(_))));
+    let never_polled = futures.remove(10);
+    futures.retain_mut(|future| poll_once(future).is_pending());
+    store.db.close().unwrap();
+    run_all(futures, |_, found| assert!(matches!(found, Ok(Some(_)) | Err(Error::Closed))));
+    assert!(matches!(block_on(never_polled), Err(Error::Closed)));
+}
