@@ -138,6 +138,9 @@ fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
     for node in [&third, &first.1] {
         until("writes resume with one full replica", || put_once(node, "", "yew").is_ok());
     }
+    // A full leader stalls on the first change that it cannot log, and another node takes over.
+    let weigh = ["node", "weigh", "3", "101"];
+    until("the metadata group accepts changes", || third.ask(&weigh).status.success());
     let fourth = Node::start(&["--join", &third.peer]);
     until("the drain is accepted", || third.ask(&["node", "drain", "1"]).status.success());
     third.status_at_rest();
