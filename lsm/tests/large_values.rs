@@ -9,6 +9,7 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::process::Command;
@@ -325,4 +326,77 @@ fn closing_the_database_ends_pending_large_gets() {
     store.db.close().unwrap();
     run_all(futures, |_, found| assert!(matches!(found, Ok(Some(_)) | Err(Error::Closed))));
     assert!(matches!(block_on(never_polled), Err(Error::Closed)));
+}
+
+/// Covers released cursors, streamed blocks with several versions, and direct reads of them.
+#[test]
+fn cursors_and_gets_agree_with_a_model_when_sizes_are_mixed() {
+    for direct_io in [false, true] {
+        let directory = tempfile::tempdir().unwrap();
+        let mut options = Options::default();
+        options.memory_limit = 16 << 20;
+        options.write_buffer_bytes = Some(4 << 20);
+        options.direct_io = direct_io;
+        options.default_keyspace = without_compactions();
+        let db = Db::open(directory.path(), options).unwrap();
+        let keyspace = db.default_keyspace();
+        let mut random = Random::new(u64::from(direct_io));
+        let noise: Vec<u8> = (0..2 << 20).map(|_| random.next_u64() as u8).collect();
+        let (mut model, mut states) = (BTreeMap::new(), Vec::new());
+        for round in 0..60 {
+            let key = key(random.below(12) as usize);
+            let bytes = [10, 40_000, 300_000, 1_100_000, 1_300_000][random.below(5) as usize];
+            if random.one_in(8) {
+                db.delete(&key).unwrap();
+                model.remove(&key);
+            } else {
+                let is_random = random.one_in(2);
+                let value = if is_random {
+                    noise[round..][..bytes].to_vec()
+                } else {
+                    vec![round as u8; bytes]
+                };
+                db.put(&key, &value).unwrap();
+                model.insert(key, Arc::new(value));
+            }
+            if random.one_in(3) {
+                db.flush().unwrap();
+            }
+            if round % 20 == 19 {
+                states.push((db.snapshot(), model.clone()));
+            }
+        }
+        for is_compacted in [false, true] {
+            if is_compacted {
+                db.compact().unwrap();
+            }
+            db.verify().unwrap();
+            for (snapshot, model) in &states {
+                let snapshot = Some(snapshot.clone());
+                let options = ReadOptions { snapshot, fill_cache: false, ..ReadOptions::default() };
+                let mut cursor = keyspace.cursor(&options).unwrap();
+                for _ in 0..25 {
+                    let target = key(random.below(13) as usize);
+                    let found = block_on(keyspace.get_async(&target, &options)).unwrap();
+                    assert!(found.as_deref() == model.get(&target).map(|value| &value[..]));
+                    let here = cursor.valid().then(|| cursor.key().to_vec());
+                    let (moved, expected) = match (random.below(10), here) {
+                        (0, _) => (cursor.seek_to_first(), model.iter().next()),
+                        (1, _) => (cursor.seek_to_last(), model.iter().next_back()),
+                        (2, _) => {
+                            (cursor.seek_for_prev(&target), model.range(..=target).next_back())
+                        }
+                        (3, _) | (_, None) => (cursor.seek(&target), model.range(target..).next()),
+                        (4..7, Some(here)) => (cursor.next(), model.range(here..).nth(1)),
+                        (_, Some(here)) => (cursor.prev(), model.range(..here).next_back()),
+                    };
+                    assert_eq!(moved.unwrap(), expected.is_some());
+                    if let Some((key, value)) = expected {
+                        assert_eq!(cursor.key(), key);
+                        assert!(cursor.value() == &value[..]);
+                    }
+                }
+            }
+        }
+    }
 }
