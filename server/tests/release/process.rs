@@ -26,7 +26,7 @@ pub(crate) fn is_built(name: &str) -> bool {
     let reason = format!("{name} is not built; run `cargo build --workspace --bins` first");
     assert!(std::env::var_os("CI").is_none() && recording_from().is_none(), "{reason}");
     // The test harness would hide the output of `eprintln!`.
-    writeln!(std::io::stderr(), "skipped: {reason}").unwrap();
+    std::io::stderr().write_all(format!("skipped: {reason}\n").as_bytes()).unwrap();
     false
 }
 

@@ -1,0 +1,156 @@
+#!/usr/bin/env python3
+"""Upgrades a loaded three-node cluster from the last release to the working tree, node by node.
+
+After each node's upgrade, keyspaces are created and a fourth node joins, drains and leaves. This
+happens once under a released leader and once under an upgraded leader while versions are mixed.
+The check fails if a request fails after retries or if an acknowledged write is lost.
+"""
+
+import argparse
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from cluster import CheckError, Cluster, Node, wait_until
+from history import RELEASE_COMMIT, REPOSITORY, build_server, export_release
+from workload import Client, Workload
+
+START = time.monotonic()
+
+
+def report(message: str) -> None:
+    print(f"[{time.monotonic() - START:4.0f} s] {message}", flush=True)
+
+
+def restart(cluster: Cluster, load: Workload, node: Node, binary: Path) -> None:
+    """Restarts `node` on `binary`, after it has missed writes and any election has ended."""
+    node.stop()
+    load.advance()
+    other = next(it for it in cluster.nodes if it is not node)
+    wait_until("another node leads", lambda: cluster.status(other)["leader"] not in (0, node.id))
+    node.binary = binary
+    node.start()
+    cluster.settle()
+    load.advance()
+
+
+def reconfigure(cluster: Cluster, load: Workload, joiner_binary: Path) -> None:
+    """Creates a keyspace through every node, then rebalances onto a fourth node and back."""
+    for node in cluster.nodes:
+        name = f"keyspace{len(load.keyspaces)}"
+        cluster.change(node, "keyspace", "create", name, "--tablets", "16")
+        cluster.settle()
+        load.keyspaces.append(name)
+    load.advance()
+    joiner = cluster.add(joiner_binary)
+    moved = cluster.replica_count(joiner)
+    if not moved:
+        raise CheckError(f"no tablet moved to node {joiner.id}")
+    load.advance()
+    cluster.change(cluster.nodes[1], "node", "drain", str(joiner.id))
+    wait_until(f"node {joiner.id} is drained", lambda: not cluster.replica_count(joiner))
+    cluster.remove(joiner)
+    cluster.settle()
+    load.advance()
+    report(f"  created 3 keyspaces, moved {moved} replicas to node {joiner.id} and back")
+
+
+def upgrade(cluster: Cluster, load: Workload, old: Path, new: Path) -> None:
+    load.advance()
+    leader = cluster.leader()
+    first, last = (node for node in cluster.nodes if node is not leader)
+    # The version of the joining node is the opposite of the leader's while versions are mixed.
+    for node, leader_binary, joiner in ((first, old, new), (leader, new, old), (last, new, new)):
+        report(f"upgrading node {node.id}")
+        restart(cluster, load, node, new)
+        for _ in range(20):
+            current = cluster.leader()
+            if current.binary == leader_binary:
+                break
+            restart(cluster, load, current, current.binary)
+        else:
+            raise CheckError(f"no node that runs {leader_binary} became the leader")
+        report(f"  the leader is node {current.id} ({'old' if current.binary == old else 'new'})")
+        reconfigure(cluster, load, joiner)
+
+
+def verify(cluster: Cluster, load: Workload) -> None:
+    """Reads every key from each replica alone, which repairs nothing, and then at ALL."""
+    first = cluster.nodes[0]
+    wait_until("all replicas are equal", lambda: not cluster.run(first, "compare").returncode)
+    for level, node in (("ONE", 0), ("ONE", 1), ("ONE", 2), ("ALL", None)):
+        if mismatches := list(load.verify(level, node).values()):
+            raise CheckError(f"{len(mismatches)} keys are wrong:\n" + "\n".join(mismatches[:10]))
+
+
+def check_the_checker(load: Workload) -> None:
+    """Loses a put, corrupts a value and undoes a delete. `verify` must report exactly those."""
+    lost, corrupted, *_ = (key for key, value in load.expected.items() if value is not None)
+    revived = next(key for key, value in load.expected.items() if value is None)
+    load.client.write(lost, None)
+    load.client.write(corrupted, b"corrupted")
+    load.client.write(revived, b"revived")
+    if (found := set(load.verify("ALL"))) != {lost, corrupted, revived}:
+        raise CheckError(f"the checker reported {found} after 3 injected faults")
+
+
+def run(cluster: Cluster, old: Path, new: Path) -> None:
+    report("starting three released nodes")
+    for _ in range(3):
+        cluster.add(old)
+    cluster.settle()
+    client = Client([node.client for node in cluster.nodes])
+    load = Workload(client)
+    try:
+        upgrade(cluster, load, old, new)
+    finally:
+        load.stop()
+    report(
+        f"{load.write_counts.total()} writes acknowledged ({load.delete_count} deletes), "
+        f"0 requests failed, retries {dict(client.retries)}, slowest {client.slowest_s:.1f} s"
+    )
+    report("killing and restarting all nodes")
+    cluster.kill()
+    for node in cluster.nodes:
+        node.start()
+    cluster.settle()
+    verify(cluster, load)
+    report(f"all {len(load.expected)} keys are correct on every replica")
+    check_the_checker(load)
+    report("the checker found 3 of 3 injected faults")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--old", type=Path, help=f"released binary (default: {RELEASE_COMMIT})")
+    parser.add_argument("--new", type=Path, help="upgraded binary (default: the working tree)")
+    parser.add_argument("--keep", action="store_true", help="keep data and logs after a success")
+    arguments = parser.parse_args()
+    sources = {
+        "old": arguments.old or build_server(export_release()),
+        "new": arguments.new or build_server(REPOSITORY),
+    }
+    root = Path(tempfile.mkdtemp(prefix="treering-upgrade-"))
+    # Copies, so that a concurrent build cannot replace a binary during the run.
+    old, new = (Path(shutil.copy(path, root / f"treering-{it}")) for it, path in sources.items())
+    cluster = Cluster(root, old)
+    try:
+        run(cluster, old, new)
+    except (CheckError, subprocess.TimeoutExpired) as error:
+        print(f"FAILED: {error}\nData and logs are in {root}", file=sys.stderr)
+        return 1
+    finally:
+        cluster.kill()
+    if arguments.keep:
+        report(f"data and logs are in {root}")
+    else:
+        shutil.rmtree(root)
+    report("passed")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
