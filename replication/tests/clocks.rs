@@ -140,6 +140,20 @@ fn two_disagreeing_nodes_keep_the_cluster_time_across_restarts() {
 }
 
 #[test]
+fn unconfirmed_time_covers_the_later_clock() {
+    let (mut mini, _) = cluster_with_ttls(3, 3);
+    (1..=3).for_each(|node| mini.stop(NodeId(node), false, 0));
+    mini.clock_offsets_ms.insert(NodeId(3), -HOUR_MS);
+    (2..=3).for_each(|node| mini.start(NodeId(node)));
+    mini.pass_time(5 * SECOND_US);
+    for node in [2, 3].map(NodeId) {
+        let uncertainty_ms = mini.nodes[&node].0.peers().time_uncertainty_ms();
+        let latest_ms = mini.cluster_time_ms(node).unwrap() + uncertainty_ms;
+        assert!(latest_ms.abs_diff(mini.wall_ms(NodeId(2))) < 1000, "{node:?}: {latest_ms}");
+    }
+}
+
+#[test]
 fn only_replica_with_a_clock_ahead_purges_only_expired_values() {
     for is_isolated in [false, true] {
         let (mut mini, keyspace) = cluster_with_ttls(3, 1);

@@ -58,3 +58,27 @@ fn saved_cluster_state_is_restored_from_deltas() {
     }
     assert!(delta_count > 0, "only checkpoints were written");
 }
+
+/// A store with a full disk keeps the incarnation number outside its tables, and returns it only
+/// to a point read. A node that missed it could reuse the number, and its writes would be lost.
+#[test]
+fn incarnation_follows_the_number_that_a_point_read_returns() {
+    use treering_replication::engine::{Action, Now};
+    use treering_replication::node::{Event, Node};
+    use treering_replication::store::Change;
+    let (mut node, stored) = (Node::new(NodeId(1), 0, make_engine), 1_u64 << 30);
+    let mut event = Event::Time;
+    let written = loop {
+        let actions = node.step(Now { steady_us: 1, wall_us: 0 }, event);
+        let [Action::Store { ticket, call }] = &actions[..] else { panic!("{actions:?}") };
+        let reply = match call {
+            Call::Read(..) => Reply::Values(vec![Some(stored.to_le_bytes().to_vec().into())]),
+            Call::Scan(..) => Reply::Page { entries: Vec::new(), is_last: true },
+            Call::Write { changes, .. } => break changes.clone(),
+            other => panic!("{other:?}"),
+        };
+        event = Event::Stored { ticket: *ticket, reply: Ok(reply) };
+    };
+    let next = (stored + 1).to_le_bytes().to_vec().into();
+    assert_eq!(written, [Change::Put(Table::System, "birth".into(), next)]);
+}

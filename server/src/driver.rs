@@ -404,7 +404,8 @@ impl Driver {
             running.epoch = epoch;
             *self.direct_reads.write() = running.node.direct_reads();
         }
-        self.cluster_time.store(running.node.peers().cluster_time());
+        let peers = running.node.peers();
+        self.cluster_time.store(peers.cluster_time(), peers.time_uncertainty_ms());
         self.alarm.set(running.node.next_us());
         std::mem::forget(guard);
     }

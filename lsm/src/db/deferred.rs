@@ -96,7 +96,8 @@ impl Engine {
         replayed * copies + self.options.write_buffer_bytes()
     }
 
-    /// Runs the deferred recovery, if another thread has not. Reads continue meanwhile.
+    /// Runs the deferred recovery, if another thread has not. Gets and cursors continue meanwhile;
+    /// calls that list keyspaces or report statistics wait.
     ///
     /// # Errors
     /// After [`Error::NoSpace`] it can be tried again. Any other error poisons the database.

@@ -139,6 +139,11 @@ impl Charge {
 
     /// Grows or shrinks the charge to `bytes`.
     pub fn set(&mut self, bytes: u64) {
+        // Cached blocks hold empty charges and are dropped under the cache's locks, which `tell`
+        // would take again.
+        if bytes == self.bytes {
+            return;
+        }
         let used = &self.budget.used[self.used_for as usize];
         if bytes >= self.bytes {
             used.fetch_add(bytes - self.bytes, Ordering::Relaxed);

@@ -97,21 +97,32 @@ impl Budgets {
         }
     }
 
-    /// Estimates how long the bytes in flight delay a response.
+    /// Estimates how long the writes in flight delay a response.
     ///
     /// Retransmission timers add this. Otherwise a loaded node would send everything in its queues
     /// again, and the extra load would lengthen the queues further.
-    pub(crate) fn queueing_delay_us(&self) -> u64 {
-        /// Fewer bytes cause no noticeable delay.
-        const FREE_BYTES: usize = 256 << 10;
-        /// A pessimistic rate: 2 MB/s.
-        const BYTES_PER_US: usize = 2;
-        /// Leaves time for retransmissions within the default request timeout of 5 s.
-        const DELAY_US_MAX: u64 = 1_500_000;
-        let budgets = [&self.writes, &self.forwards, &self.stragglers, &self.records];
-        let used: usize = budgets.into_iter().map(|budget| budget.used()).sum();
-        ((used.saturating_sub(FREE_BYTES) / BYTES_PER_US) as u64).min(DELAY_US_MAX)
+    pub(crate) fn write_delay_us(&self) -> u64 {
+        delay_us(self.writes.used() + self.forwards.used())
     }
+
+    /// The same for a replica that lags behind.
+    pub(crate) fn straggler_delay_us(&self) -> u64 {
+        delay_us(self.writes.used() + self.stragglers.used())
+    }
+
+    /// The same for reads. Writes do not count, so that reads still avoid a slow replica quickly.
+    pub(crate) fn read_delay_us(&self) -> u64 {
+        delay_us(self.records.used())
+    }
+}
+
+fn delay_us(queued_bytes: usize) -> u64 {
+    /// Fewer bytes cause no noticeable delay.
+    const FREE_BYTES: usize = 256 << 10;
+    /// A pessimistic rate: 2 MB/s.
+    const BYTES_PER_US: usize = 2;
+    const DELAY_US_MAX: u64 = 1_500_000;
+    ((queued_bytes.saturating_sub(FREE_BYTES) / BYTES_PER_US) as u64).min(DELAY_US_MAX)
 }
 
 impl Default for Budgets {

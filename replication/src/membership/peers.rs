@@ -59,6 +59,8 @@ pub struct Peers {
     /// The number of other nodes in the cluster, or `None` before the cluster is known.
     member_count: Option<usize>,
     estimate: Estimate,
+    /// How far the latest reachable clock is ahead of a provisional estimate.
+    uncertainty_ms: u64,
 }
 
 impl Peers {
@@ -181,6 +183,12 @@ impl Peers {
         self.cluster_time().wall_us(steady_us, wall_us).unwrap_or(wall_us)
     }
 
+    /// Returns by how much the cluster time may be too early while no majority has confirmed it.
+    /// New expiries add this, so that a slow clock cannot make a value expire before its time.
+    pub fn time_uncertainty_ms(&self) -> u64 {
+        self.uncertainty_ms
+    }
+
     /// Returns the current estimate of the cluster time.
     pub fn cluster_time(&self) -> ClusterTime {
         match self.estimate {
@@ -241,7 +249,12 @@ impl Peers {
     pub fn check_clock(&mut self, steady_us: u64, wall_ms: u64) {
         if let Some(member_count) = self.member_count {
             let samples = self.clock_samples(steady_us, wall_ms, member_count);
+            let latest = samples.clocks.iter().copied().max();
             self.estimate = self.estimate.next(samples);
+            self.uncertainty_ms = match (self.estimate, latest) {
+                (Estimate::Provisional(offset), Some(latest)) => latest.abs_diff(offset),
+                _ => 0,
+            };
         }
         let heard = self.seen.values().filter(|peer| self.phi(peer, steady_us) < PHI_MAX);
         let own = (wall_ms as i64).wrapping_sub((steady_us / 1000) as i64);

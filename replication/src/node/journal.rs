@@ -9,7 +9,6 @@
 //! A new checkpoint replaces the deltas once they outgrow the old one, so the bytes written stay
 //! proportional to the changes.
 
-use super::BIRTH_KEY;
 use crate::cluster::Cluster;
 use crate::store::{Call, Change, Span, Table};
 use bytes::Bytes;
@@ -32,9 +31,9 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Returns the call that reads the incarnation number, the checkpoint and all deltas.
+    /// Returns the call that reads the checkpoint and all deltas.
     pub(super) fn load_call() -> Call {
-        let span = Span { start: Bytes::from_static(BIRTH_KEY), ..Span::prefix(DELTA_PREFIX) };
+        let span = Span { start: Bytes::from_static(CHECKPOINT_KEY), ..Span::prefix(DELTA_PREFIX) };
         Call::Scan(Table::System, span, usize::MAX)
     }
 

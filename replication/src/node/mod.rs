@@ -524,10 +524,12 @@ impl Node {
         actions: &mut Vec<Action>,
     ) {
         match (token, reply) {
-            (LOAD, Ok(Reply::Page { entries, .. })) => {
+            (LOAD, Ok(Reply::Values(values))) => {
                 let word = |value: &Bytes| Some(u64::from_le_bytes(value[..].try_into().ok()?));
-                let birth = entries.iter().find(|(key, _)| key == BIRTH_KEY);
-                self.birth = birth.and_then(|(_, value)| word(value)).unwrap_or(0);
+                self.birth = values.iter().flatten().find_map(word).unwrap_or(0);
+                self.ask_store(LOAD, Journal::load_call(), actions);
+            }
+            (LOAD, Ok(Reply::Page { entries, .. })) => {
                 self.is_loaded = true;
                 self.early[0] = self.journal.load(&entries);
                 self.be_born(now, actions);
@@ -590,7 +592,11 @@ impl Node {
 
     fn wake(&mut self, now: Now, token: u64, actions: &mut Vec<Action>) {
         match token {
-            LOAD => self.ask_store(LOAD, Journal::load_call(), actions),
+            // A point read, because a store may keep the number elsewhere while its disk is full.
+            LOAD => {
+                let keys = [Bytes::from_static(BIRTH_KEY)].into_iter().collect();
+                self.ask_store(LOAD, Call::Read(Table::System, keys), actions);
+            }
             BORN => self.write_birth(actions),
             BEAT => self.beat(now, actions),
             SAVED if self.is_unsaved => self.save(actions),

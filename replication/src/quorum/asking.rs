@@ -4,7 +4,7 @@
 
 use super::exchange::Step;
 use super::message::{Joined, Message, Records};
-use super::{Quorum, RESEND_US, resend_at_us};
+use super::{Quorum, RESEND_US};
 use crate::base::ids::NodeId;
 use crate::engine::Scope;
 use crate::version::{Dot, Floor};
@@ -68,7 +68,7 @@ impl Quorum {
         let id = self.next_id();
         let message = message(id).encode();
         scope.send(to, &message);
-        let resend_us = resend_at_us(scope, timeout_us(&message));
+        let resend_us = scope.now.steady_us + timeout_us(&message) + scope.budgets.write_delay_us();
         let give_up_us = scope.now.steady_us + GIVE_UP_US;
         let question = Question { to, message, topic, resend_us, give_up_us };
         self.questions.open.insert(id, question);
@@ -91,7 +91,9 @@ impl Quorum {
             if question.give_up_us <= now {
                 given_up.push(*id);
             } else if question.resend_us <= now {
-                question.resend_us = resend_at_us(scope, timeout_us(&question.message));
+                question.resend_us = scope.now.steady_us
+                    + timeout_us(&question.message)
+                    + scope.budgets.write_delay_us();
                 scope.send(question.to, &question.message);
             }
         }

@@ -4,7 +4,7 @@
 
 use super::message::Message;
 use super::writing::{age_ms, clock_refusal, memory_bytes};
-use super::{OVER_BUDGET, Origin, Purpose, Quorum, RESEND_US, resend_at_us, saved};
+use super::{OVER_BUDGET, Origin, Purpose, Quorum, RESEND_US, saved, within_timeout};
 use crate::base::budget::Charge;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
@@ -139,7 +139,9 @@ impl Quorum {
             let left_ms = forwarding.answer_us.saturating_sub(now) / 1000;
             write.timeout_ms = u32::try_from(left_ms).unwrap_or(u32::MAX);
             forwarding.tried.push(node);
-            forwarding.next_us = resend_at_us(scope, NEXT_US);
+            forwarding.next_us = now
+                + NEXT_US
+                + within_timeout(scope.budgets.write_delay_us(), forwarding.write.timeout_ms);
             forwarding.numbers.push(number);
             self.forwards.by_number.insert(number, id);
             let birth = scope.identity.process();
@@ -214,6 +216,16 @@ impl Quorum {
                 if forwarding.answer_us > scope.now.steady_us =>
             {
                 forwarding.is_unknown = true;
+            }
+            // Another member would take it for a retry, only look for it, and leave it unknown.
+            Answer::Refused(refusal @ Refusal::Overloaded { .. })
+                if forwarding.write.level == Level::Linearizable
+                    && !forwarding.is_unknown
+                    && forwarding.tried == [from] =>
+            {
+                if let Some(forwarding) = self.forwards.remove(id) {
+                    self.reply(scope, forwarding.origin, Answer::Refused(refusal));
+                }
             }
             // It has done nothing, and others may.
             Answer::Refused(

@@ -70,9 +70,9 @@ const SWEEP: u64 = 0;
 /// The response to a request that does not fit the node's memory budget.
 const OVER_BUDGET: Refusal = Refusal::Overloaded { retry_after_ms: 50 };
 
-/// Returns when to retransmit a message that is sent now: after `timeout_us`, or later under load.
-fn resend_at_us(scope: &Scope<'_>, timeout_us: u64) -> u64 {
-    scope.now.steady_us + timeout_us + scope.budgets.queueing_delay_us()
+/// Limits the queueing delay that a request waits for, so that it has time to retransmit.
+fn within_timeout(delay_us: u64, timeout_ms: u32) -> u64 {
+    delay_us.min(u64::from(timeout_ms) * 1000 / 3)
 }
 
 /// Returns the total size of encoded records and their keys.

@@ -11,7 +11,7 @@ use super::message::{Joined, Message, Records};
 use super::replica::Keyed;
 use super::work::{Concern, Work};
 use super::writing::{encode, reached};
-use super::{OVER_BUDGET, Origin, Purpose, Quorum, RESEND_US, resend_at_us, size_of_records};
+use super::{OVER_BUDGET, Origin, Purpose, Quorum, RESEND_US, size_of_records, within_timeout};
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -103,6 +103,11 @@ pub(super) fn page_of(keys: &[Bytes], reply: Result<Reply, StoreError>) -> Optio
     }
 }
 
+/// Returns how much longer than usual a read waits before it asks again.
+fn delay_us(scope: &Scope<'_>, read: &Read) -> u64 {
+    within_timeout(scope.budgets.read_delay_us(), read.timeout_ms)
+}
+
 /// The tablet that a read looks at, if it is one.
 fn tablet_of(scope: &Scope<'_>, what: &What) -> Option<TabletId> {
     let tablet = |token| scope.keyspace().tablet_of(token);
@@ -147,7 +152,7 @@ impl Quorum {
             joined: None,
             holders: Vec::new(),
             awaits_time: false,
-            resend_us: resend_at_us(scope, HEDGE_US),
+            resend_us: now + HEDGE_US + delay_us(scope, &read),
             charge: scope.budgets.records.empty_charge(),
             answer_us: now + u64::from(read.timeout_ms) * 1000,
             read,
@@ -315,7 +320,7 @@ impl Quorum {
         reading.holders =
             reading.heard.iter().map(|holding| holding.node).filter(up_to_date).collect();
         reading.joined = Some((joined, until));
-        reading.resend_us = resend_at_us(scope, RESEND_US);
+        reading.resend_us = scope.now.steady_us + RESEND_US + delay_us(scope, &reading.read);
         let is_one = reading.read.level == Level::ONE;
         let is_nothing = reading.joined.as_ref().is_some_and(|(joined, _)| joined.is_empty());
         if behind.is_empty() && (is_one || is_nothing || is_learning || is_held(scope, reading)) {
@@ -443,7 +448,7 @@ impl Quorum {
                 self.end_read(scope, origin, Err(Refusal::TimedOut { heard }));
                 continue;
             }
-            reading.resend_us = resend_at_us(scope, RESEND_US);
+            reading.resend_us = scope.now.steady_us + RESEND_US + delay_us(scope, &reading.read);
             if reading.awaits_time {
                 continue;
             }

@@ -18,7 +18,7 @@ pub(super) use full_disks::FullDisks;
 use super::level::{self, is_reached};
 use super::message::{Joined, Message, Records, Steps};
 use super::work::{Concern, Done, Named, Work};
-use super::{OVER_BUDGET, Origin, Quorum, RESEND_US, resend_at_us, size_of_records};
+use super::{OVER_BUDGET, Origin, Quorum, RESEND_US, size_of_records, within_timeout};
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -173,7 +173,7 @@ impl Quorum {
             beside: Records::new(),
             ignorant: SmallVec::new(),
             answer_us: now + u64::from(timeout_ms) * 1000,
-            resend_us: resend_at_us(scope, RESEND_US),
+            resend_us: now + RESEND_US + within_timeout(scope.budgets.write_delay_us(), timeout_ms),
             missed_us: now + MISSED_US,
             write: Arc::clone(&write),
             charge,
@@ -389,7 +389,11 @@ impl Quorum {
             }
             _ => {}
         }
-        writing.resend_us = resend_at_us(scope, RESEND_US);
+        let delay_us = match writing.origin {
+            Some(_) => within_timeout(scope.budgets.write_delay_us(), writing.write.timeout_ms),
+            None => scope.budgets.straggler_delay_us(),
+        };
+        writing.resend_us = scope.now.steady_us + RESEND_US + delay_us;
     }
 
     /// True if this answer came from a node that knew the members as they are now: one that knew others may have left since, dropped the tablet, and come back.

@@ -5,7 +5,6 @@ use crate::base::gate::{Gate, Permit};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -13,16 +12,16 @@ use tonic::transport::server::Connected;
 
 /// Unsent responses that every connection may have, however much memory others hold.
 const ALLOWANCE_BYTES: usize = 32 << 10;
-/// While response memory is scarce, a connection that receives no response for this long is closed.
+/// While response memory is scarce, a connection that holds some of it must receive
+/// [`PROGRESS_BYTES`] within this time, or it is closed.
 const STALL_MAX: Duration = Duration::from_secs(10);
+const PROGRESS_BYTES: usize = 256 << 10;
 
 /// The unsent responses of one connection.
 #[derive(Debug)]
 pub(crate) struct Responses {
     node: Arc<Gate>,
     connection: Arc<Gate>,
-    /// A response was sent since the flag was last cleared.
-    has_progressed: AtomicBool,
 }
 
 /// Memory for responses, returned on drop.
@@ -32,19 +31,10 @@ pub(crate) struct Reservation {
     connection: Permit,
 }
 
-/// Marks the connection as making progress once a response has been written to its socket.
-pub(crate) struct Delivery(Arc<Responses>);
-
-impl Drop for Delivery {
-    fn drop(&mut self) {
-        self.0.has_progressed.store(true, Relaxed);
-    }
-}
-
 impl Responses {
     pub(super) fn new(node: &Arc<Gate>) -> Arc<Responses> {
         let (node, connection) = (Arc::clone(node), Gate::new(usize::MAX));
-        Arc::new(Responses { node, connection, has_progressed: AtomicBool::new(false) })
+        Arc::new(Responses { node, connection })
     }
 
     /// Reserves memory for the result of a read, which can be rejected without harm.
@@ -56,6 +46,14 @@ impl Responses {
         Some(Reservation { node, connection: self.connection.force(bytes) })
     }
 
+    /// Like [`Responses::try_reserve`], for a stream. A client may leave streams unread while it
+    /// uses the connection for other calls, so they get less than would make memory scarce.
+    pub(crate) fn try_reserve_for_stream(&self, bytes: usize) -> Option<Reservation> {
+        let has_room =
+            bytes <= ALLOWANCE_BYTES / 8 || self.connection.used() <= self.node.limit() / 3;
+        if has_room { self.try_reserve(bytes) } else { None }
+    }
+
     /// Reserves memory for a response that must be sent, such as the receipt of a write.
     pub(crate) fn reserve(&self, bytes: usize) -> Reservation {
         Reservation { node: self.node.force(bytes), connection: self.connection.force(bytes) }
@@ -64,11 +62,6 @@ impl Responses {
     /// Returns true if more than half of the node's response memory is in use.
     pub(crate) fn is_scarce(&self) -> bool {
         self.node.used() > self.node.limit() / 2
-    }
-
-    /// Returns a guard to attach to the bytes of a response.
-    pub(crate) fn delivery(self: &Arc<Responses>) -> Delivery {
-        Delivery(Arc::clone(self))
     }
 }
 
@@ -91,6 +84,10 @@ pub(crate) struct Metered<C> {
     responses: Arc<Responses>,
     /// Bytes read since the connection's task last yielded.
     read_bytes: usize,
+    /// Bytes written since `stalled_since`.
+    written_bytes: usize,
+    /// Returns false once the client's certificate is no longer trusted.
+    is_trusted: Box<dyn FnMut() -> bool + Send>,
     /// When the connection was first seen to hold scarce memory without progress.
     stalled_since: Option<Duration>,
     _slot: Permit,
@@ -98,13 +95,19 @@ pub(crate) struct Metered<C> {
 
 impl<C> Metered<C> {
     /// Returns `None`, which closes the connection, if the node has too many.
-    pub(crate) fn new(inner: C, admission: &Arc<Admission>) -> Option<Metered<C>> {
+    pub(crate) fn new(
+        inner: C,
+        admission: &Arc<Admission>,
+        is_trusted: impl FnMut() -> bool + Send + 'static,
+    ) -> Option<Metered<C>> {
         Some(Metered {
             _slot: admission.open_connection()?,
             inner,
             admission: Arc::clone(admission),
             responses: admission.new_responses(),
             read_bytes: 0,
+            written_bytes: 0,
+            is_trusted: Box::new(is_trusted),
             stalled_since: None,
         })
     }
@@ -113,12 +116,12 @@ impl<C> Metered<C> {
     /// closing the connection frees what HTTP/2 has queued. Keep-alive pings ensure that this
     /// check also runs on a silent connection.
     fn check_stall(&mut self) -> io::Result<()> {
-        let Responses { connection, has_progressed, .. } = &*self.responses;
+        let connection = &self.responses.connection;
         if connection.used() <= ALLOWANCE_BYTES
             || !self.responses.is_scarce()
-            || has_progressed.swap(false, Relaxed)
+            || self.written_bytes >= PROGRESS_BYTES
         {
-            self.stalled_since = None;
+            (self.stalled_since, self.written_bytes) = (None, 0);
             return Ok(());
         }
         let now = self.admission.clock.elapsed();
@@ -148,6 +151,9 @@ impl<C: AsyncRead + Unpin> AsyncRead for Metered<C> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        if !(this.is_trusted)() {
+            return Poll::Ready(Err(io::ErrorKind::PermissionDenied.into()));
+        }
         this.check_stall()?;
         // HTTP/2 would otherwise buffer a full window for every stream before any call could run
         // and be admitted or rejected.
@@ -169,7 +175,10 @@ impl<C: AsyncWrite + Unpin> AsyncWrite for Metered<C> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().inner).poll_write(context, bytes)
+        let this = self.get_mut();
+        let length = ready!(Pin::new(&mut this.inner).poll_write(context, bytes))?;
+        this.written_bytes += length;
+        Poll::Ready(Ok(length))
     }
 
     fn poll_write_vectored(
@@ -177,7 +186,10 @@ impl<C: AsyncWrite + Unpin> AsyncWrite for Metered<C> {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().inner).poll_write_vectored(context, parts)
+        let this = self.get_mut();
+        let length = ready!(Pin::new(&mut this.inner).poll_write_vectored(context, parts))?;
+        this.written_bytes += length;
+        Poll::Ready(Ok(length))
     }
 
     fn is_write_vectored(&self) -> bool {

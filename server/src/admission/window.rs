@@ -7,6 +7,7 @@
 //!
 //! Work is measured in bytes: the payload, plus [`OPERATION_BYTES`] for each operation.
 
+use super::MEDIUM_BYTES_MAX;
 use crate::base::clock::Clock;
 use crate::base::gate::{Gate, Permit};
 use parking_lot::Mutex;
@@ -26,8 +27,8 @@ const WINDOW_BYTES_MIN: usize = 2 << 20;
 /// The expected cost of an operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Cost {
-    /// A read of one key. Its size is estimated from recent results.
-    Get,
+    /// A read of one key of this many bytes. Its result is estimated from recent ones.
+    Get(usize),
     /// A page of a scan, estimated likewise.
     Scan,
     /// A write of this many bytes.
@@ -38,6 +39,8 @@ pub(crate) enum Cost {
 #[derive(Debug)]
 pub(crate) struct Window {
     gate: Arc<Gate>,
+    /// Large operations queue separately, under the same limit, so that small ones pass them.
+    large: Arc<Gate>,
     bytes_max: usize,
     clock: Clock,
     /// Work completed since `interval_start`.
@@ -52,6 +55,7 @@ impl Window {
     pub(super) fn new(bytes_max: usize, clock: Clock) -> Window {
         Window {
             gate: Gate::new(WINDOW_BYTES_MIN),
+            large: Gate::new(WINDOW_BYTES_MIN),
             bytes_max,
             clock,
             completed_bytes: AtomicUsize::new(0),
@@ -63,14 +67,14 @@ impl Window {
 
     /// Returns the bytes in flight and their current limit.
     pub(crate) fn usage(&self) -> (usize, usize) {
-        (self.gate.used(), self.gate.limit())
+        (self.gate.used() + self.large.used(), self.gate.limit())
     }
 
     /// Returns the share of the window that an operation takes.
     pub(crate) fn bytes_of(&self, cost: Cost) -> usize {
         OPERATION_BYTES
             + match cost {
-                Cost::Get => self.get_bytes.load(Relaxed),
+                Cost::Get(key_bytes) => key_bytes + self.get_bytes.load(Relaxed),
                 Cost::Scan => self.scan_bytes.load(Relaxed),
                 Cost::Write(bytes) => bytes,
             }
@@ -78,23 +82,24 @@ impl Window {
 
     /// Admits `bytes` of work if that is possible without waiting.
     pub(crate) fn try_admit(&self, bytes: usize) -> Option<Permit> {
-        self.gate.try_acquire(bytes)
+        self.gate_for(bytes).try_acquire(bytes)
     }
 
     /// Waits until `bytes()` of work fit. Cancel safe.
     pub(crate) async fn admit(&self, bytes: impl Fn() -> usize) -> Permit {
         self.resize(self.clock.elapsed());
-        self.gate.acquire_with(bytes).await
+        self.gate_for(bytes()).acquire_with(bytes).await
     }
 
     /// Ends an operation.
     pub(crate) fn complete(&self, cost: Cost, permit: Permit, answer: &Answer) {
         // A rejection is fast but is no throughput.
         if !matches!(answer, Answer::Refused(_)) {
-            self.completed_bytes.fetch_add(permit.bytes(), Relaxed);
+            self.completed_bytes.fetch_add(self.bytes_of(cost), Relaxed);
         }
+        drop(permit);
         let estimate = match cost {
-            Cost::Get => &self.get_bytes,
+            Cost::Get(_) => &self.get_bytes,
             Cost::Scan => &self.scan_bytes,
             Cost::Write(_) => return,
         };
@@ -112,6 +117,10 @@ impl Window {
         estimate.store(new, Relaxed);
     }
 
+    fn gate_for(&self, bytes: usize) -> &Arc<Gate> {
+        if bytes <= MEDIUM_BYTES_MAX { &self.gate } else { &self.large }
+    }
+
     fn resize(&self, now: Duration) {
         let mut start = self.interval_start.lock();
         let elapsed = now.saturating_sub(*start);
@@ -121,8 +130,9 @@ impl Window {
         *start = now;
         let completed = self.completed_bytes.swap(0, Relaxed) as f64;
         let ideal = (completed * TARGET_LATENCY.div_duration_f64(elapsed)) as usize;
-        let limit = self.gate.limit().midpoint(ideal);
-        self.gate.set_limit(limit.clamp(WINDOW_BYTES_MIN, self.bytes_max));
+        let limit = self.gate.limit().midpoint(ideal).clamp(WINDOW_BYTES_MIN, self.bytes_max);
+        self.gate.set_limit(limit);
+        self.large.set_limit(limit);
     }
 }
 
@@ -145,7 +155,8 @@ mod tests {
         let mut now = Duration::from_secs(1);
         let mut limit_after = |bytes_per_second: usize, answer: Answer| {
             for _ in 0..30 {
-                window.complete(Cost::Write(0), window.gate.force(bytes_per_second / 10), &answer);
+                let cost = Cost::Write(bytes_per_second / 10 - OPERATION_BYTES);
+                window.complete(cost, window.gate.force(0), &answer);
                 now += INTERVAL;
                 window.resize(now);
             }

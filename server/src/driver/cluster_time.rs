@@ -2,7 +2,7 @@
 
 use super::Driver;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 use treering_replication::base::ids::NodeId;
 use treering_replication::engine::Now;
@@ -14,18 +14,21 @@ const LOCAL: i64 = i64::MIN + 1;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A [`ClusterTime`] that can be read without a lock.
+/// A [`ClusterTime`] and its uncertainty in milliseconds, which can be read without a lock.
 #[derive(Debug)]
-pub(super) struct AtomicClusterTime(AtomicI64);
+pub(super) struct AtomicClusterTime(AtomicI64, AtomicU64);
 
 impl Default for AtomicClusterTime {
     fn default() -> AtomicClusterTime {
-        AtomicClusterTime(AtomicI64::new(UNKNOWN))
+        AtomicClusterTime(AtomicI64::new(UNKNOWN), AtomicU64::new(0))
     }
 }
 
 impl AtomicClusterTime {
-    pub(super) fn store(&self, time: ClusterTime) {
+    pub(super) fn store(&self, time: ClusterTime, uncertainty_ms: u64) {
+        if self.1.load(Ordering::Relaxed) != uncertainty_ms {
+            self.1.store(uncertainty_ms, Ordering::Relaxed);
+        }
         let word = match time {
             ClusterTime::Unknown => UNKNOWN,
             ClusterTime::Local => LOCAL,
@@ -53,6 +56,11 @@ impl Driver {
     pub fn cluster_time_ms(&self) -> Option<u64> {
         let Now { steady_us, wall_us } = self.clock.now();
         Some(self.cluster_time.load().wall_us(steady_us, wall_us)? / 1000)
+    }
+
+    /// Returns the time from which a new TTL counts: the latest that the cluster time may be.
+    pub(crate) fn ttl_start_ms(&self) -> Option<u64> {
+        Some(self.cluster_time_ms()?.saturating_add(self.cluster_time.1.load(Ordering::Relaxed)))
     }
 
     /// Waits until [`Driver::cluster_time_ms`] has a value, for at most 5 s.

@@ -114,7 +114,9 @@ fn check_replicas(cluster: &Cluster, settings: &Settings, added: u32) -> Result<
 fn check_new_node(cluster: &Cluster) -> Result<(), String> {
     let count = cluster.nodes().count() as u64 + 1;
     check_count("nodes", count, NODE_COUNT_MAX as u64, "remove a node first")?;
-    cluster.keyspaces().try_for_each(|(_, keyspace)| check_pairs(keyspace.settings(), count))
+    // A keyspace that an earlier release let past the limit must not stop the cluster from growing.
+    let all = cluster.keyspaces().map(|(_, keyspace)| keyspace.settings());
+    all.filter(|it| check_pairs(it, count - 1).is_ok()).try_for_each(|it| check_pairs(it, count))
 }
 
 fn check_pairs(settings: &Settings, node_count: u64) -> Result<(), String> {

@@ -78,6 +78,8 @@ enum Payload {
 const KEYSPACE: &str = "meta";
 /// Times that a change is passed on from one who takes another for the leader.
 const HOPS_MAX: u32 = 3;
+/// A node with a full disk sends its proposals through the same peer for this long.
+const FORWARDER_TURN_S: u64 = 2;
 /// How long a change may take.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Pause between two attempts to reach a leader.
@@ -333,9 +335,23 @@ impl Meta {
         self.raft.metrics().borrow().current_leader.map(NodeId)
     }
 
+    /// Returns the node that takes this node's proposals: the leader.
+    ///
+    /// On a full disk the local log stalls and learns of no elections. The other nodes then take
+    /// turns to forward the proposals, so that this node can still report its drain.
+    fn proposal_target(&self) -> Option<NodeId> {
+        if !self.room.is_awaited() {
+            return self.current_leader();
+        }
+        let others: Vec<NodeId> =
+            self.addresses.all().into_keys().filter(|it| *it != self.node).collect();
+        let turn = self.clock.elapsed().as_secs() / FORWARDER_TURN_S;
+        others.get(turn.checked_rem(others.len() as u64)? as usize).copied()
+    }
+
     /// Returns the protocol version of the leader, or 0 if it is unknown.
     fn leader_protocol(&self) -> u32 {
-        match self.current_leader() {
+        match self.proposal_target() {
             Some(leader) if leader == self.node => PROTOCOL,
             Some(leader) => self.peers.contact(leader).protocol,
             None => 0,
@@ -356,10 +372,7 @@ impl Meta {
     }
 
     async fn propose_once(&self, payload: Payload, hops: u32) -> Committed {
-        if self.room.is_awaited() {
-            return Err(MetaError::NoLeader);
-        }
-        let leader = self.current_leader().ok_or(MetaError::NoLeader)?;
+        let leader = self.proposal_target().ok_or(MetaError::NoLeader)?;
         if leader == self.node {
             let is_full = async {
                 while !self.room.is_awaited() {
@@ -436,10 +449,14 @@ impl Meta {
         Some(ProposeResponse { outcome: Bytes::from(encode(&outcome)), index })
     }
 
+    /// Returns true if this node is the target of `request` and can store what it receives.
+    pub(crate) fn accepts(&self, request: &RaftRequest) -> bool {
+        request.target == self.node.0 && request.cluster == self.cluster && !self.room.is_awaited()
+    }
+
     /// A message of Raft from another node, and the result that it wants back. `None` for one that is meant for another node, or cannot be read.
     pub async fn take_raft(&self, request: RaftRequest) -> Option<Bytes> {
-        let is_for_this = request.target == self.node.0 && request.cluster == self.cluster;
-        if !is_for_this || self.room.is_awaited() {
+        if !self.accepts(&request) {
             return None;
         }
         let result = match request.request? {

@@ -93,6 +93,30 @@ pub fn take(certificates: Option<Arc<Certificates>>) -> (Deal, Connections) {
     (deal, connections)
 }
 
+impl Connection {
+    /// Returns a check that fails once reloaded `certificates` no longer trust this client.
+    pub(crate) fn trust_check(
+        &self,
+        certificates: Option<Arc<Certificates>>,
+    ) -> impl FnMut() -> bool + Send + use<> {
+        let chain = match self {
+            Connection::Tls(stream) => stream.get_ref().1.peer_certificates().map(<[_]>::to_vec),
+            Connection::Plain(_) => None,
+        };
+        // Starts at 0, because the certificates may have been reloaded during the handshake.
+        let mut verified_version = 0;
+        move || {
+            let (Some(certificates), Some(chain)) = (&certificates, &chain) else { return true };
+            let version = certificates.version();
+            if version != verified_version && !certificates.trusts(chain) {
+                return false;
+            }
+            verified_version = version;
+            true
+        }
+    }
+}
+
 impl Connected for Connection {
     type ConnectInfo = TcpConnectInfo;
 

@@ -9,6 +9,7 @@ use crate::net::dial::read;
 use parking_lot::RwLock;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
 use tokio_rustls::rustls::client::verify_server_name;
@@ -31,13 +32,18 @@ pub struct Callers {
     pub name: Option<String>,
 }
 
+/// The contents of the files, and the acceptor and client verifier made from them.
+type Loaded = (Vec<u8>, TlsAcceptor, Option<Arc<dyn ClientCertVerifier>>);
+
 /// Takes connections under TLS.
 pub struct Certificates {
     certificate: PathBuf,
     key: PathBuf,
     /// Who must show a certificate; `None` if nobody needs one.
     callers: Option<Callers>,
-    current: RwLock<(Vec<u8>, TlsAcceptor)>,
+    current: RwLock<Loaded>,
+    /// How often the files have changed.
+    version: AtomicU64,
 }
 
 impl Certificates {
@@ -49,6 +55,7 @@ impl Certificates {
             key: key.to_owned(),
             callers,
             current: RwLock::new(current),
+            version: AtomicU64::new(0),
         })
     }
 
@@ -57,12 +64,25 @@ impl Certificates {
         self.current.read().1.clone()
     }
 
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Returns true if a handshake with this client certificate chain would succeed now.
+    pub(crate) fn trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let Some(verifier) = self.current.read().2.clone() else { return true };
+        chain.split_first().is_some_and(|(certificate, intermediates)| {
+            verifier.verify_client_cert(certificate, intermediates, UnixTime::now()).is_ok()
+        })
+    }
+
     /// Reads the files again; true if they have changed.
     pub fn reload(&self) -> Result<bool> {
         let new = make(&self.certificate, &self.key, self.callers.as_ref())?;
         let is_new = self.current.read().0 != new.0;
         if is_new {
             *self.current.write() = new;
+            self.version.fetch_add(1, Ordering::Release);
         }
         Ok(is_new)
     }
@@ -77,11 +97,7 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(tokio_rustls::rustls::crypto::ring::default_provider())
 }
 
-fn make(
-    certificate: &Path,
-    key: &Path,
-    callers: Option<&Callers>,
-) -> Result<(Vec<u8>, TlsAcceptor)> {
+fn make(certificate: &Path, key: &Path, callers: Option<&Callers>) -> Result<Loaded> {
     let refuse = |path: &Path, detail: String| Error::setting(path.display().to_string(), detail);
     let mut files = read(certificate)?;
     let chain = certificates(certificate, &files)?;
@@ -92,17 +108,18 @@ fn make(
     let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| refuse(certificate, error.to_string()))?;
-    let builder = match callers {
+    if let Some(callers) = callers {
+        files.extend(read(&callers.authorities)?);
+    }
+    let verifier = callers.map(Callers::verifier).transpose()?;
+    let builder = match verifier.clone() {
         None => builder.with_no_client_auth(),
-        Some(callers) => {
-            files.extend(read(&callers.authorities)?);
-            builder.with_client_cert_verifier(callers.verifier()?)
-        }
+        Some(verifier) => builder.with_client_cert_verifier(verifier),
     };
     let config = builder.with_single_cert(chain, private);
     let mut config = config.map_err(|error| refuse(certificate, error.to_string()))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok((files, TlsAcceptor::from(Arc::new(config))))
+    Ok((files, TlsAcceptor::from(Arc::new(config)), verifier))
 }
 
 impl Callers {

@@ -39,23 +39,30 @@ impl Follower {
         let Follower { node, meta, driver, links, names } = self;
         let mut states = meta.watch();
         let (mut was_member, mut is_news, mut interval) = (false, true, BUSY_INTERVAL);
+        let clock = driver.admission().clock;
+        let mut ready_at = clock.elapsed();
         meta.report_served(Epoch(0));
         loop {
             let state = match is_news {
                 true => states.borrow_and_update().clone(),
                 false => states.borrow().clone(),
             };
-            // A node may have moved without the log's knowing it yet.
-            let mut addresses = meta.addresses();
-            addresses.retain(|node, _| state.addresses.contains_key(node));
-            links.set(addresses.into_iter().map(|(node, address)| (node, address.peer)));
             if is_news {
                 driver.tell(Event::Cluster(state.cluster.clone()));
             }
             // The replication layer may be ahead of the log: peers send it newer states directly.
             let (cluster, is_ready) = driver.look(|node| (node.cluster().clone(), node.is_ready()));
+            // A node may have moved, or joined, without this node's log knowing it yet.
+            let mut addresses = meta.addresses();
+            addresses
+                .retain(|id, _| state.addresses.contains_key(id) || cluster.node(*id).is_some());
+            links.set(addresses.into_iter().map(|(node, address)| (node, address.peer)));
             names.set_cluster(&cluster);
             if is_ready {
+                ready_at = clock.elapsed();
+            }
+            // An engine that cannot start must not delay every later keyspace change.
+            if is_ready || clock.elapsed() - ready_at > ENGINE_START_TIMEOUT {
                 meta.report_served(cluster.epoch());
             }
             let is_member = cluster.node(node).is_some();

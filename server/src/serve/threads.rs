@@ -4,7 +4,7 @@ use super::Pair;
 use crate::admission::{Admission, Metered};
 use crate::base::error::{Error, Result};
 use crate::base::wire::{CALL_COUNT_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX};
-use crate::net::accept::{self, Deal};
+use crate::net::accept::{self, Connection, Deal};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -56,17 +56,24 @@ impl Threads {
                         return;
                     };
                     let [client_certificates, peer_certificates] = certificates;
-                    let (clients, client_connections) = accept::take(client_certificates);
+                    let (clients, client_connections) = accept::take(client_certificates.clone());
                     let (peers, peer_connections) = accept::take(peer_certificates);
                     let _ = send_deals.send((clients, peers));
                     let [client_routes, peer_routes] = services;
                     let plan = admission.plan;
                     let for_clients = server()
+                        // Streams that wait must not use up the window of their connection.
+                        .initial_connection_window_size(
+                            CONNECTION_WINDOW_BYTES + plan.waiting_bytes as u32,
+                        )
                         .initial_stream_window_size(plan.stream_window_bytes as u32)
                         .max_frame_size(plan.frame_bytes as u32);
-                    let admit = move |it: std::io::Result<_>| {
-                        it.map(|it| Metered::new(it, &admission)).transpose()
+                    let admit = move |connection: Connection| {
+                        let is_trusted = connection.trust_check(client_certificates.clone());
+                        Metered::new(connection, &admission, is_trusted)
                     };
+                    let admit =
+                        move |accepted: std::io::Result<_>| accepted.map(&admit).transpose();
                     let clients = ReceiverStream::new(client_connections).filter_map(admit);
                     let peers = ReceiverStream::new(peer_connections);
                     tokio::join!(

@@ -176,7 +176,7 @@ fn respond<U: Message>(
 ) -> http::Response<Body> {
     let mut encoded = Vec::new();
     framing::put(&mut encoded, response.get_ref());
-    let guard = (state.take_reservation(encoded.len()), state.responses.delivery(), slot);
+    let guard = (state.take_reservation(encoded.len()), slot);
     let body = UnaryBody { message: Some(attach(encoded, guard)), is_done: false };
     framing::response(Body::new(body))
 }

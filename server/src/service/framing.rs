@@ -24,8 +24,9 @@ pub(super) const PREFIX_BYTES: usize = 5;
 pub(super) const BURST_COUNT_MAX: usize = 256;
 /// With so many bytes there, no more are fetched, unless the first message needs them.
 const BURST_BYTES: usize = 64 << 10;
-/// A sender that holds reserved memory must send [`BURST_BYTES`] within this time.
+/// A sender that holds reserved memory must send [`PROGRESS_BYTES`] within this time.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+const PROGRESS_BYTES: usize = 1 << 20;
 /// [`Bursts::skip_large`] returns this much of a message: enough for a tag and a varint.
 const HEAD_BYTES: usize = 11;
 
@@ -151,7 +152,7 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> Bursts<B> {
         let mut remaining = length;
         let mut data = std::mem::take(&mut self.bytes).freeze();
         while remaining > 0 {
-            let goal = remaining.saturating_sub(BURST_BYTES);
+            let goal = remaining.saturating_sub(PROGRESS_BYTES);
             let step = poll_fn(|context| {
                 while remaining > goal {
                     if data.is_empty() {
@@ -208,7 +209,7 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> Bursts<B> {
 fn too_slow() -> Status {
     Status::deadline_exceeded(format!(
         "the request arrived too slowly: the minimum is {} KiB in {} s",
-        BURST_BYTES >> 10,
+        PROGRESS_BYTES >> 10,
         PROGRESS_TIMEOUT.as_secs()
     ))
 }

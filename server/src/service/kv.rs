@@ -333,7 +333,8 @@ impl Kv for KvService {
                 continue;
             }
             let patience = call.patience(timeout_ms).saturating_sub(waited);
-            let admitted = turns.wait(self.admit(Cost::Get, patience)).await;
+            let cost = Cost::Get(key.key.len() + key.sort.len());
+            let admitted = turns.wait(self.admit(cost, patience)).await;
             waited += admitted.as_ref().map_or(patience, |(_, waited)| *waited);
             let get = GetRequest { keyspace: String::new(), key: key.key, sort: key.sort, options };
             let timing = call.timing(timeout_ms, waited);
@@ -341,7 +342,7 @@ impl Kv for KvService {
                 Ok((permit, request)) => {
                     let keep = self.keeper(&call, FOUND_BYTES_MAX);
                     let react = move |answer| drop(sender.send(keep(answer)));
-                    turns.is_owed |= self.submit(keyspace, request, (Cost::Get, permit), react);
+                    turns.is_owed |= self.submit(keyspace, request, (cost, permit), react);
                 }
                 Err(error) => drop(sender.send(Err(error))),
             }

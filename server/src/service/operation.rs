@@ -170,7 +170,7 @@ impl KvService {
     pub(super) fn cost(&self, operation: &Operation) -> Result<Cost, Error> {
         let context = |it: &Option<Bytes>| it.as_ref().map_or(0, Bytes::len) * CONTEXT_EXPANSION;
         let bytes = match operation {
-            Operation::Get(_) => return Ok(Cost::Get),
+            Operation::Get(it) => return Ok(Cost::Get(it.key.len() + it.sort.len())),
             Operation::Put(it) => {
                 it.key.len() + it.sort.len() + it.value.len() + context(&it.context)
             }

@@ -51,7 +51,7 @@ impl Outbox {
     ) -> (Outbox, http::Response<Body>) {
         let (items, receiver) = mpsc::unbounded_channel();
         let status = Some(Status::internal("the node did not finish this stream"));
-        let body = OutboxBody { receiver, status, responses: Arc::clone(&responses), _slot: slot };
+        let body = OutboxBody { receiver, status, _slot: slot };
         let outbox = Outbox { items, unsent: Gate::new(0), unsent_bytes_max, responses };
         (outbox, framing::response(Body::new(body)))
     }
@@ -106,7 +106,6 @@ struct OutboxBody {
     receiver: mpsc::UnboundedReceiver<Item>,
     /// `None` once the trailers were sent.
     status: Option<Status>,
-    responses: Arc<Responses>,
     _slot: Permit,
 }
 
@@ -153,6 +152,6 @@ impl http_body::Body for OutboxBody {
                 None => total = Some(unsent),
             }
         }
-        Poll::Ready(Some(Ok(Frame::data(attach(chunk, (total, self.responses.delivery()))))))
+        Poll::Ready(Some(Ok(Frame::data(attach(chunk, total)))))
     }
 }

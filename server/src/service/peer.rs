@@ -60,6 +60,10 @@ fn unreadable() -> Status {
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn raft(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
+        // The leader takes INVALID_ARGUMENT for a sign of an older version.
+        if !self.meta.accepts(request.get_ref()) {
+            return Err(Status::unavailable("this node is not the target, or its disk is full"));
+        }
         let result = self.meta.take_raft(request.into_inner()).await.ok_or_else(unreadable)?;
         Ok(Response::new(RaftResponse { result, protocol: PROTOCOL }))
     }

@@ -46,6 +46,8 @@ const UNSENT_BYTES_MAX: usize = 32 << 20;
 /// A stream takes up to this much of the in-flight window at once, so that its operations stay
 /// batched when several streams take turns.
 const CREDIT_BYTES_MAX: usize = 256 << 10;
+/// A large message waits this long for memory, which slow senders may hold, before it is rejected.
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(20);
 /// Memory of a task that waits for an unknown keyspace, without its operation.
 const TASK_BYTES: usize = 2 << 10;
 /// Hardly any read takes fewer bytes on the wire.
@@ -153,7 +155,8 @@ impl Pending {
                 // It would break the stream, and so all that is on it.
                 response = respond(Outcome::Error(answer::too_many_siblings(bytes)));
             } else {
-                reservation = outbox.responses.try_reserve(RESPONSE_OVERHEAD_BYTES + bytes);
+                reservation =
+                    outbox.responses.try_reserve_for_stream(RESPONSE_OVERHEAD_BYTES + bytes);
                 if reservation.is_none() {
                     let error = overloaded(service.admission(), "unsent responses");
                     response = respond(Outcome::Error(error));
@@ -267,7 +270,8 @@ impl Reader<'_> {
         }
         let began = self.stream.service.metrics.begin();
         for (message, _) in framing::messages(&burst).zip(is_left).filter(|it| it.1) {
-            self.execute(burst.slice_ref(message), None, began, left_count).await?;
+            // Copied, because a slice would keep the whole burst in memory.
+            self.execute(Bytes::copy_from_slice(message), None, began, left_count).await?;
             left_count -= 1;
         }
         Ok(())
@@ -281,7 +285,10 @@ impl Reader<'_> {
             operation::too_large(bytes, admission.plan.request_bytes_max)
         } else {
             let permit = match pool.try_acquire(bytes) {
-                None => self.pause(pool.acquire(bytes)).await,
+                None => {
+                    let waiting = tokio::time::timeout(MEMORY_WAIT_MAX, pool.acquire(bytes));
+                    self.pause(waiting).await.and_then(Result::ok)
+                }
                 permit => permit,
             };
             if permit.is_some() {
@@ -290,9 +297,8 @@ impl Reader<'_> {
             }
             overloaded(admission, "request memory")
         };
-        // Encoders write the id first. Without it, only the whole stream can be rejected.
         let head = self.turn.wait(bursts.skip_large(bytes)).await?;
-        match head.strip_prefix(&[ID_TAG]).and_then(|mut rest| take_varint(&mut rest)) {
+        match id_of(&head, bytes) {
             Some(id) => self.pending(id, false, began, None).answer(Err(rejection)),
             None => return Err(status(rejection)),
         }
@@ -326,7 +332,7 @@ impl Reader<'_> {
                 continue;
             }
             let bytes = bytes.finish();
-            match outbox.responses.try_reserve(bytes.capacity()) {
+            match outbox.responses.try_reserve_for_stream(bytes.capacity()) {
                 Some(reservation) => {
                     service.metrics.count_direct_reads(count);
                     outbox.send_encoded(bytes, reservation);
@@ -396,6 +402,15 @@ impl Reader<'_> {
         }
         Some(self.credit.as_mut()?.split(window.bytes_of(cost)))
     }
+}
+
+/// Returns the id of a `PipeRequest` of `bytes` from its first bytes. Encoders write the id first,
+/// and omit it if it is 0. For any other layout, only the whole stream can be rejected.
+fn id_of(head: &[u8], bytes: usize) -> Option<u64> {
+    let (tag, mut rest) = head.split_first()?;
+    let number = take_varint(&mut rest)?;
+    let is_only_field = number == (bytes - (head.len() - rest.len())) as u64;
+    if *tag == ID_TAG { Some(number) } else { is_only_field.then_some(0) }
 }
 
 fn unknown_operation() -> Error {

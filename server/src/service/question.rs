@@ -33,7 +33,7 @@ fn invalid(message: impl Into<String>) -> Error {
 pub(super) fn deadline(headers: &MetadataMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let count: u64 = digits.parse().ok()?;
+    let count = u64::from(digits.parse::<u32>().ok().filter(|_| digits.len() <= 8)?);
     Some(match unit {
         "H" => Duration::from_secs(count.saturating_mul(3600)),
         "M" => Duration::from_secs(count.saturating_mul(60)),
@@ -99,7 +99,7 @@ fn expires(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
     if ttl_ms == 0 {
         return Ok(None);
     }
-    let now_ms = driver.cluster_time_ms().ok_or_else(|| {
+    let now_ms = driver.ttl_start_ms().ok_or_else(|| {
         let message = "the node is starting and does not know the cluster time yet: retry";
         let starting = error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
         Error { retry_after_ms: 100, ..starting }
@@ -224,7 +224,7 @@ mod tests {
         };
         assert_eq!(read("2S"), Some(Duration::from_secs(2)));
         assert_eq!(read("1500m"), Some(Duration::from_millis(1500)));
-        for nonsense in ["", "S", "5", "xS", "5s", "99999999999999999999S"] {
+        for nonsense in ["", "S", "5", "xS", "5s", "123456789S", "99999999999999999999S"] {
             assert_eq!(read(nonsense), None, "{nonsense:?}");
         }
         assert_eq!(timeout_ms(0, None), 5000);

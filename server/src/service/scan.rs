@@ -82,7 +82,9 @@ impl KvService {
             remaining_count: if request.limit == 0 { u64::MAX } else { request.limit },
             responses: Arc::clone(&call.responses),
         };
-        let deadline = call.timeout.map(|it| self.clock.elapsed() + it.saturating_sub(call.waited));
+        let deadline = call
+            .timeout
+            .map(|it| self.clock.elapsed().saturating_add(it.saturating_sub(call.waited)));
         Ok((
             scanner,
             Expiry { service: self.clone(), headers, keyspace: request.keyspace, deadline },
@@ -166,7 +168,7 @@ impl Scanner {
         let react = move |answer: Answer| {
             let reserved = answer::page(answer).and_then(|page| {
                 let bytes = page_bytes(&page) + (page.entries.len() + 1) * ENTRY_BYTES;
-                let reservation = responses.try_reserve(bytes);
+                let reservation = responses.try_reserve_for_stream(bytes);
                 Ok((page, reservation.ok_or_else(|| overloaded(&admission, "unsent responses"))?))
             });
             // Fails only if the client has gone.

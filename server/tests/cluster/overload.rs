@@ -178,14 +178,14 @@ fn requests_that_expand_when_decoded_are_rejected_before_they_cost_memory() {
             assert!(status.message().contains(cause), "{status}");
 
             // On a stream, only this operation fails.
-            let requests = [piped(7, Operation::Write(request)), piped(8, Operation::Get(get(1)))];
+            let requests = [piped(0, Operation::Write(request)), piped(8, Operation::Get(get(1)))];
             let mut responses =
                 client.pipe(tokio_stream::iter(requests)).await.unwrap().into_inner();
             let first = responses.message().await.unwrap().unwrap();
             assert!(
                 matches!(first.outcome, Some(Outcome::Error(it)) if it.message.contains(cause))
             );
-            assert_eq!((first.id, responses.message().await.unwrap().unwrap().id), (7, 8));
+            assert_eq!((first.id, responses.message().await.unwrap().unwrap().id), (0, 8));
         }
         let keys = vec![KeyRef::default(); 1_000_000];
         let status = client.multi_get(MultiGetRequest { keys, ..Default::default() }).await;

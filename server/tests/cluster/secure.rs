@@ -226,3 +226,24 @@ fn new_certificates_count_without_a_restart() {
         run(&[&["put", "oak", "600 years"], &all[..]].concat()).status.success()
     });
 }
+
+#[tokio::test]
+async fn streams_end_when_the_client_authority_is_replaced() {
+    use treering_server::base::wire::v1::{PipeRequest, kv_client::KvClient};
+    let directory = tempfile::tempdir().unwrap();
+    let (node, _, shown, secret) = guarded(&directory);
+    let dialer = treering_server::net::dial::Dialer {
+        authorities: Some(shown[1].clone().into()),
+        identity: Some((shown[3].clone().into(), shown[5].clone().into())),
+    };
+    let mut request = tonic::Request::new(tokio_stream::pending::<PipeRequest>());
+    request.metadata_mut().insert("authorization", format!("Bearer {secret}").parse().unwrap());
+    request.set_timeout(std::time::Duration::from_secs(60));
+    let mut client = KvClient::new(dialer.dial(&node.client).unwrap());
+    let mut responses = client.pipe(request).await.unwrap().into_inner();
+
+    Authority::new().write(directory.path(), "ca.crt");
+    let process = node.process_id().to_string();
+    assert!(Command::new("kill").args(["-HUP", &process]).status().unwrap().success());
+    assert_ne!(responses.message().await.unwrap_err().code(), tonic::Code::DeadlineExceeded);
+}

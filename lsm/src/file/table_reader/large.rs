@@ -87,8 +87,17 @@ impl TableReader {
         self.parse_large(handle, bytes, charge)
     }
 
-    fn parse_large(&self, handle: BlockHandle, bytes: Vec<u8>, charge: Charge) -> Result<Block> {
+    fn parse_large(
+        &self,
+        handle: BlockHandle,
+        bytes: Vec<u8>,
+        mut charge: Charge,
+    ) -> Result<Block> {
         let block = self.parse(bytes).map_err(|detail| self.damaged(handle, detail))?;
+        if self.cache.budget().is_cacheable(block.byte_length()) {
+            // The charge was estimated from the stored size, which can be slightly larger.
+            charge.set(0);
+        }
         Ok(block.reclaimed_by(Lease::new(charge)))
     }
 
