@@ -98,7 +98,7 @@ fn new_directories_are_private_and_existing_ones_keep_their_mode() {
     node.begin_with(after_shell("umask 022", &node));
     node.say(&["checkpoint", "monday"]);
     node.say(&["backup", node.data().join("backup").to_str().unwrap()]);
-    for name in ["checkpoints", "checkpoints/monday", "backup"] {
+    for name in ["checkpoints", "checkpoints/monday", "backup", ""] {
         assert_eq!(mode(&node.data().join(name)), 0o700, "{name:?}");
     }
     node.kill();
