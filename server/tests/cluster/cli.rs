@@ -105,7 +105,9 @@ fn binary_keys_and_values_round_trip() {
 #[test]
 fn user_text_is_escaped_in_all_output() {
     let node = Node::start(&[]);
-    node.say(&["keyspace", "create", HOSTILE, "--tablets", "4"]);
+    // New keyspace names must not contain control characters.
+    let name = r#"a"b\c"#;
+    node.say(&["keyspace", "create", name, "--tablets", "4"]);
     node.say(&["put", "oak = elm", HOSTILE]);
     let escaped = r#"a"b\nyew = fake\x1b[2J\xc2\x9b"#;
     assert_eq!(node.say(&["scan"]), format!("oak \\x3d elm = {escaped}\n"));
@@ -114,7 +116,7 @@ fn user_text_is_escaped_in_all_output() {
         &["scan", "--json"][..],
         &["get", "oak = elm", "--json"],
         &["compare"],
-        &["ring", "-k", HOSTILE],
+        &["ring", "-k", name],
         &["keyspace", "list"],
         &["status", "--json"],
     ] {
