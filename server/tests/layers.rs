@@ -17,6 +17,7 @@ fn no_file_imports_from_a_higher_floor() {
         "service",
         "serve",
         "command",
+        "allocator",
     ]);
     floors.check(env!("CARGO_MANIFEST_DIR"));
 }

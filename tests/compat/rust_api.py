@@ -27,7 +27,7 @@ HEADER = [
 
 def compiler_flags(sources: Path, command: list[str]) -> list[str]:
     """Builds the server in `sources`, and returns flags that link all of its libraries."""
-    command = ["cargo", *command, "-p", "treering-server", "--locked"]
+    command = ["cargo", *command, "--locked"]
     command.append("--message-format=json-render-diagnostics")
     libraries: dict[str, Path] = {}
     for it in map(json.loads, subprocess.check_output(command, cwd=sources).splitlines()):
@@ -68,7 +68,8 @@ def regenerate() -> None:
         for path, item in sorted(crate.exports(UNSTABLE_MODULES), key=lambda it: it[0]):
             probes.update(dict.fromkeys(crate.probes(path, item)))
     lines = HEADER + [f"const _: () = {{ {it} }};" for it in probes]
-    flags = compiler_flags(sources, ["check", "--lib", "--target-dir", "target"])
+    check = ["check", "-p", "treering-server", "--lib", "--target-dir", "target"]
+    flags = compiler_flags(sources, check)
     # A probe that the release itself rejects shows a limit of the generator. It stays visible.
     while True:
         PROBES.write_text("\n".join(lines) + "\n")
@@ -86,7 +87,7 @@ def main() -> int:
         regenerate()
         return 0
     # These are the libraries that the tests use, so they are usually built already.
-    errors = compile_errors(compiler_flags(REPOSITORY, ["test", "--test", "release", "--no-run"]))
+    errors = compile_errors(compiler_flags(REPOSITORY, ["test", "--workspace", "--no-run"]))
     lines = PROBES.read_text().splitlines()
     for index, message in sorted(errors.items()):
         print(f"{PROBES.name}:{index + 1}: {message}\n    {lines[index][:300]}")
