@@ -77,7 +77,7 @@ struct Node {
 
 impl Node {
     fn start(arguments: &Arguments, seed: Option<&Node>) -> Result<Node> {
-        let free = || Ok::<_, std::io::Error>(TcpListener::bind("127.0.0.1:0")?.local_addr()?);
+        let free = || TcpListener::bind("127.0.0.1:0")?.local_addr();
         let (client, peer) = (free()?.to_string(), free()?.to_string());
         let directory = tempfile::tempdir()?;
         let mut command = Command::new(&arguments.program);

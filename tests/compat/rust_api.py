@@ -32,7 +32,8 @@ def compiler_flags(sources: Path, command: list[str]) -> list[str]:
     libraries: dict[str, Path] = {}
     for it in map(json.loads, subprocess.check_output(command, cwd=sources).splitlines()):
         # A library can be listed twice. The unoptimized one serves the build scripts.
-        if it["reason"] == "compiler-artifact" and "lib" in it["target"]["kind"]:
+        is_library = it["reason"] == "compiler-artifact" and "lib" in it["target"]["kind"]
+        if is_library and not it["profile"]["test"]:
             name = it["target"]["name"]
             is_build_dependency = it["profile"]["opt_level"] == "0"
             if name not in libraries or not is_build_dependency:

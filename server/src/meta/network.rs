@@ -172,7 +172,10 @@ impl Target {
     /// Waits for the append in flight. If the wait is cancelled, the append stays in flight.
     async fn finish(&mut self) -> Option<(Range, Appended)> {
         let (range, task) = self.in_flight.as_mut()?;
-        let appended = task.await.unwrap_or_else(|error| Err(Unreachable::new(&error).into()));
+        let appended = match task.await {
+            Ok(appended) => appended,
+            Err(error) => Err(Unreachable::new(&error).into()),
+        };
         let range = *range;
         self.in_flight = None;
         Some((range, appended))
