@@ -5,9 +5,10 @@
 //! target/release/examples/overload target/release/treering
 //! ```
 //!
-//! The phases are: the peak, with a bounded number of puts in flight; 3 and 10 times that rate,
-//! each followed by a quiet phase; and streams with no limit at all. Puts that back-pressure keeps
-//! the client from sending on time are counted as held back.
+//! The phases are: the peak, with a bounded number of puts in flight; 3 and 10 times that rate; and
+//! no limit at all. Each starts on a new cluster, because compaction costs more as the data grows,
+//! and is followed by 3 s at a fifth of the peak. Puts that back-pressure keeps the client from
+//! sending are counted as held back.
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 
@@ -254,12 +255,11 @@ async fn run(
     Ok(goodput)
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+/// Runs a phase on a new cluster, then a quiet phase on the same one. Returns the goodput.
+async fn measure(arguments: &Arguments, name: &str, pace: Pace, peak: Option<f64>) -> Result<f64> {
     let mut nodes = Vec::new();
     for _ in 0..arguments.nodes {
-        nodes.push(Node::start(&arguments, nodes.first())?);
+        nodes.push(Node::start(arguments, nodes.first())?);
     }
     let first = nodes.first().ok_or("at least one node is required")?;
     Command::new(&arguments.program)
@@ -268,21 +268,25 @@ async fn main() -> Result<()> {
     if arguments.node_down {
         nodes.pop();
     }
+    let goodput = run(arguments, &nodes, name, pace, arguments.seconds).await?;
+    let quiet = Pace::PerSecond(peak.unwrap_or(goodput) / 5.0);
+    run(arguments, &nodes, "  after", quiet, 3).await?;
+    Ok(goodput)
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let arguments = Arguments::parse();
     let phases = async {
-        let (seconds, bounded) = (arguments.seconds, Pace::InFlight(arguments.depth));
-        let peak = run(&arguments, &nodes, "peak", bounded, seconds).await?;
-        let quiet = Pace::PerSecond(peak / 5.0);
-        run(&arguments, &nodes, "quiet", quiet, 3).await?;
+        let peak = measure(&arguments, "peak", Pace::InFlight(arguments.depth), None).await?;
         for (name, pace) in [
             ("3x", Pace::PerSecond(3.0 * peak)),
             ("10x", Pace::PerSecond(10.0 * peak)),
             ("unlimited", Pace::Unlimited),
         ] {
-            run(&arguments, &nodes, name, pace, seconds).await?;
-            run(&arguments, &nodes, "quiet", quiet, 3).await?;
+            measure(&arguments, name, pace, Some(peak)).await?;
         }
-        // Compaction costs more as the data grows, so the peak is measured on both sides.
-        run(&arguments, &nodes, "peak", bounded, seconds).await.map(drop)
+        Ok(())
     };
     tokio::task::LocalSet::new().run_until(phases).await
 }
