@@ -100,7 +100,7 @@ pub(super) enum Call {
         common: Common,
         /// Key whose entries are wanted; all of the keyspace if it is left out
         key: Option<OsString>,
-        /// At most so many entries
+        /// Maximum number of entries; 0 means no limit
         #[arg(long, short = 'n', default_value_t = 0, hide_default_value = true)]
         limit: u64,
         /// Do not escape keys and values; an entry may then span several lines

@@ -243,7 +243,7 @@ async fn ask_to_join(
             _ => tries.push(format!("{seed}: an answer that cannot be read")),
         }
     }
-    Err(Error::Refused(format!("no node could be joined\n  {}", tries.join("\n  "))))
+    Err(Error::Refused(format!("no node could be joined: {}", tries.join("; "))))
 }
 
 #[cfg(test)]
