@@ -47,7 +47,7 @@ impl Budget {
 }
 
 impl Charge {
-    /// Grows the charge to `bytes` in total. Returns false, and changes nothing, if they do not fit.
+    /// Grows the charge to `bytes` in total. Returns false if they do not fit.
     pub(crate) fn try_grow_to(&mut self, bytes: usize) -> bool {
         let extra = self.budget.capped(bytes).saturating_sub(self.bytes);
         let fits = extra == 0 || self.budget.used().saturating_add(extra) <= self.budget.limit;
@@ -76,8 +76,8 @@ impl Drop for Charge {
 pub(crate) struct Budgets {
     /// Writes that this node coordinates, until they are answered and stored locally.
     pub(crate) writes: Arc<Budget>,
-    /// Writes forwarded to another coordinator. They have a budget of their own, so that nodes which
-    /// forward to each other still have room to coordinate.
+    /// Writes forwarded to another coordinator. They have a budget of their own, so that nodes
+    /// that forward to each other still have room to coordinate.
     pub(crate) forwards: Arc<Budget>,
     /// Answered writes that a slow replica has not acknowledged yet.
     pub(crate) stragglers: Arc<Budget>,
