@@ -285,7 +285,7 @@ pub(super) fn adopted_epoch(
 ) -> Epoch {
     match nodes.contains_key(&node) {
         true => adopted.get(&node).copied().unwrap_or_default(),
-        // Gone for good, it answers nobody any more.
+        // The node has been removed and no longer responds.
         false => Epoch(u64::MAX),
     }
 }

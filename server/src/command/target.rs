@@ -65,7 +65,8 @@ pub(super) struct Target {
         global = true
     )]
     token: Option<String>,
-    /// Print what there is to say as JSON, one document a line; bytes that are no text in hexadecimal digits, as in `value_hex`
+    /// Print JSON, one document per line; bytes that are not UTF-8 appear in hexadecimal, under
+    /// keys such as `value_hex`
     #[arg(long, global = true)]
     pub(super) json: bool,
 }

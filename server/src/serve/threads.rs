@@ -25,7 +25,7 @@ struct Work {
     send_deals: std::sync::mpsc::Sender<(Deal, Deal)>,
 }
 
-/// The threads that serve, each with a runtime of its own. They run before there is anything to serve.
+/// The serving threads, each with its own runtime. They start before the routes exist.
 pub(super) struct Threads {
     pub(super) runtimes: Vec<Handle>,
     waiting: Vec<oneshot::Sender<Work>>,
