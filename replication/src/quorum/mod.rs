@@ -29,6 +29,7 @@ mod hinting;
 mod joining;
 pub(crate) mod level;
 mod message;
+pub mod metrics;
 mod reading;
 mod recovery;
 mod replay;
@@ -549,24 +550,24 @@ impl Engine for Quorum {
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         vec![
-            ("requests in work", self.request_count() as u64),
-            ("records in work", self.replica.job_count() as u64),
-            ("oldest tablet not verified, ms", self.rounds.oldest_ms()),
+            (metrics::REQUESTS_IN_FLIGHT, self.request_count() as u64),
+            (metrics::RECORDS_IN_FLIGHT, self.replica.job_count() as u64),
+            (metrics::OLDEST_UNVERIFIED_MS, self.rounds.oldest_ms()),
         ]
     }
 
     fn counters(&self) -> Vec<(&'static str, u64)> {
         let counts = &self.counts;
         vec![
-            ("read repairs", counts.read_repairs),
-            ("hints noted", counts.hints_noted),
-            ("hints delivered", counts.hints_delivered),
-            ("exchanges", counts.exchanges),
-            ("entries exchanged", counts.entries_exchanged),
-            ("rounds completed", counts.rounds),
-            ("keys forgotten", counts.keys_forgotten),
-            ("tablets copied", counts.tablets_copied),
-            ("tablets begun anew after damage", counts.recoveries),
+            (metrics::READ_REPAIRS, counts.read_repairs),
+            (metrics::HINTS_STORED, counts.hints_noted),
+            (metrics::HINTS_DELIVERED, counts.hints_delivered),
+            (metrics::EXCHANGES, counts.exchanges),
+            (metrics::ENTRIES_EXCHANGED, counts.entries_exchanged),
+            (metrics::ROUNDS_COMPLETED, counts.rounds),
+            (metrics::TOMBSTONES_PURGED, counts.keys_forgotten),
+            (metrics::TABLETS_COPIED, counts.tablets_copied),
+            (metrics::TABLETS_REBUILT, counts.recoveries),
         ]
     }
 }

@@ -1,0 +1,31 @@
+//! Labels of the values that the quorum engine returns from `gauges` and `counters`.
+//!
+//! The labels are stable identifiers, not prose. The server derives Prometheus metric names from
+//! them and includes them in its status responses, so their values must not change.
+
+/// Gauge: reads, writes and forwarded writes that this node is coordinating.
+pub const REQUESTS_IN_FLIGHT: &str = "requests in work";
+/// Gauge: record updates that the local replica has started and not finished.
+pub const RECORDS_IN_FLIGHT: &str = "records in work";
+/// Gauge: the longest time, in milliseconds, since a repair round found a tablet equal on all
+/// replicas, among the tablets whose rounds this node leads.
+pub const OLDEST_UNVERIFIED_MS: &str = "oldest tablet not verified, ms";
+
+/// Counter: reads that wrote their merged result back to replicas.
+pub const READ_REPAIRS: &str = "read repairs";
+/// Counter: hints stored for replicas that missed a write.
+pub const HINTS_STORED: &str = "hints noted";
+/// Counter: hints whose records the target replica has acknowledged.
+pub const HINTS_DELIVERED: &str = "hints delivered";
+/// Counter: Merkle tree exchanges (pairwise anti-entropy sessions) that this node started.
+pub const EXCHANGES: &str = "exchanges";
+/// Counter: records that those exchanges found to differ.
+pub const ENTRIES_EXCHANGED: &str = "entries exchanged";
+/// Counter: repair rounds led by this node that succeeded on all replicas of a tablet.
+pub const ROUNDS_COMPLETED: &str = "rounds completed";
+/// Counter: deleted or expired keys that were purged from the local store.
+pub const TOMBSTONES_PURGED: &str = "keys forgotten";
+/// Counter: tablets copied to this node from other replicas.
+pub const TABLETS_COPIED: &str = "tablets copied";
+/// Counter: rebuilds of a local tablet that were started because it was corrupt.
+pub const TABLETS_REBUILT: &str = "tablets begun anew after damage";
