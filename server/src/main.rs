@@ -1,4 +1,4 @@
-//! `treering`: a node, its client, and its operator's tool.
+//! The `treering` binary: server, client and administration tool. See `treering_server::command`.
 
 mod allocator;
 

@@ -1,4 +1,5 @@
-//! Floor 9: a whole node: opens the data, finds out who it is, starts everything, and ends it in order.
+//! Runs a node: opens the database, establishes the node's identity, starts the metadata group, the
+//! replication layer and the gRPC services, and shuts them down in order.
 
 mod control;
 mod follower;
@@ -42,28 +43,30 @@ use treering_replication::node::{Node, make_engine};
 use treering_replication::quorum::Quorum;
 use treering_replication::store::LsmStore;
 
-/// Requests in work have so long to end when the node goes down.
+/// How long in-flight requests may take to finish during shutdown.
 const DRAIN: Duration = Duration::from_secs(10);
-/// How often certificates are looked at.
+/// The interval between reloads of the TLS certificates and the token file.
 const RELOAD: Duration = Duration::from_secs(10);
 
-/// A node waits so long for others before it says that it does.
+/// A joining node logs a warning if it has not received the cluster metadata after this long.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Runs a node until `stop` is ready, then lets requests end and closes the data. `started` is called once it serves.
+/// Runs a node until `stop` resolves, then drains in-flight requests and closes the database. Calls
+/// `started` once the node is ready to serve clients.
 ///
 /// # Errors
-/// Everything that keeps it from serving; nothing half-made is left.
+/// Fails if the node cannot start, is removed from the cluster, or its metadata log fails. A failed
+/// start can safely be retried.
 pub async fn serve(
     settings: Settings,
     stop: impl Future<Output = ()>,
     started: impl FnOnce(&Settings, Identity),
 ) -> Result<()> {
     let clock = Clock::start();
-    // From now on it does not end the process.
+    // Install the handler first, because SIGHUP terminates the process by default.
     let hangup = signal(SignalKind::hangup())
-        .map_err(|error| Error::Refused(format!("no signals can be heard: {error}")))?;
-    // Whoever gets no port changes nothing on the disk.
+        .map_err(|error| Error::Refused(format!("cannot install the SIGHUP handler: {error}")))?;
+    // Bind the ports before opening the database, so that a port conflict changes nothing on disk.
     let clients = accept::listen(settings.listen).await?;
     let peers = accept::listen(settings.peer_listen).await?;
     let certificates = load_certificates(&settings)?;
@@ -86,7 +89,8 @@ pub async fn serve(
     let node = identity.node;
     let neighbours = Neighbours { meta: meta.clone(), dialer: dialer.clone(), seeds, own, node };
     let mut threads = Threads::start(settings.threads)?;
-    // On a thread that serves: what is said to other nodes mostly follows from what has come in there, and needs no other thread to be woken.
+    // Run the peer links on a serving thread. Most outgoing messages result from a request that
+    // arrived there, so sending them does not have to wake another thread.
     let runtime = threads.runtimes[0].clone();
     let admission = Admission::new(MemoryPlan::new(settings.memory), clock);
     let links = Links::new(identity.node, identity.cluster, dialer.clone(), runtime);
@@ -98,7 +102,7 @@ pub async fn serve(
     });
     let store = Arc::new(LsmStore::new(db.clone(), KeyspaceOptions::default()));
     let (driver, proposed) = Driver::start_with(node, store, Arc::clone(&links), admission)
-        .map_err(|error| Error::Refused(format!("no thread could be started: {error}")))?;
+        .map_err(|error| Error::Refused(format!("cannot spawn a thread: {error}")))?;
     let names = Arc::new(Names::closed(meta.watch()));
     let (fate, mut fated) = watch::channel(Fate::Serves);
     let removal = fate.clone();
@@ -163,7 +167,7 @@ pub async fn serve(
     };
     let mut failure = None;
     tokio::select! {
-        () = stop => tracing::info!("going down: no new requests, those in work have {} s", DRAIN.as_secs()),
+        () = stop => tracing::info!("shutting down: rejecting new requests and waiting up to {} s for those in flight", DRAIN.as_secs()),
         _ = fated.wait_for(|fate| *fate != Fate::Serves) => {}
         Err(error) = getting_ready => failure = Some(error),
         () = reload(hangup, certificates, tokens) => {}
@@ -180,19 +184,19 @@ pub async fn serve(
         Fate::Serves => failure.map_or(Ok(()), Err),
         Fate::Removed => Err(Fate::removed()),
         Fate::Failed => Err(Error::Refused(
-            "the log of the cluster has failed on this node, as the lines above say: start it again".to_owned(),
+            "the metadata log failed on this node; check the errors above and restart the node".to_owned(),
         )),
     }
 }
 
-/// Says whether clients are served, to those who ask for the service as to those who ask for the whole node.
+/// Sets the gRPC health status of the `Kv` service and of the whole server (the empty name).
 async fn say_health(health: &HealthReporter, status: ServingStatus) {
     for service in ["", KvServer::<KvService>::NAME] {
         health.set_service_status(service, status).await;
     }
 }
 
-/// What becomes of the node without anybody's asking here.
+/// Whether the node can keep serving. Any state but `Serving` shuts it down.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Fate {
     Serves,
@@ -203,7 +207,7 @@ enum Fate {
 impl Fate {
     fn removed() -> Error {
         Error::Refused(
-            "this node was removed from the cluster: its data directory is of no more use; with an empty one and --join it can come back as a new node".to_owned(),
+            "this node was removed from the cluster and its data directory cannot be reused; to add it as a new node, start it with an empty data directory and --join".to_owned(),
         )
     }
 }
@@ -217,7 +221,7 @@ fn open(settings: &Settings) -> Result<Db> {
         .map_err(|source| Error::Database { path: settings.data.clone(), source })
 }
 
-/// For clients and for nodes.
+/// The TLS certificates of the client port and of the peer port, in that order.
 type Pair = [Option<Arc<Certificates>>; 2];
 
 fn load_certificates(settings: &Settings) -> Result<Pair> {
@@ -229,24 +233,25 @@ fn load_certificates(settings: &Settings) -> Result<Pair> {
     Ok([Some(load(clients)?), Some(load(Some(nodes))?)])
 }
 
-/// Looks for new certificates and tokens for ever, and at once when the process gets a SIGHUP.
+/// Reloads the certificates and tokens periodically and on SIGHUP. Never returns.
 async fn reload(mut hangup: Signal, certificates: Pair, tokens: Option<Arc<Tokens>>) {
     loop {
         let _ = tokio::time::timeout(RELOAD, hangup.recv()).await;
         if let Some(Err(error)) = tokens.as_ref().map(|tokens| tokens.reload()) {
-            tracing::error!(%error, "the old tokens stay");
+            tracing::error!(%error, "cannot reload the token file; keeping the previous tokens");
         }
         for certificates in certificates.iter().flatten() {
             match certificates.reload() {
-                Ok(true) => tracing::info!("new certificates count from now on"),
+                Ok(true) => tracing::info!("reloaded the TLS certificates"),
                 Ok(false) => {}
-                Err(error) => tracing::error!(%error, "the old certificates stay"),
+                Err(error) => tracing::error!(%error, "cannot reload the TLS certificates; keeping the previous ones"),
             }
         }
     }
 }
 
-/// Begins the cluster, or says where this node is now.
+/// Bootstraps the cluster if this is its first node. Otherwise waits until the metadata includes
+/// this node, and publishes the node's address if it has changed.
 async fn begin(
     meta: &Meta,
     identity: Identity,
@@ -256,9 +261,9 @@ async fn begin(
     let refuse = |error: crate::meta::MetaError| Error::Refused(error.to_string());
     let state = meta.state();
     if identity.is_founder && state.addresses.is_empty() {
-        // All of it may have been done by an earlier try that was cut off.
+        // An interrupted earlier start may have completed any of these steps.
         if let Err(why) = meta.found(address).await {
-            tracing::debug!(why, "the cluster has begun already");
+            tracing::debug!(why, "the metadata group is already initialized");
         }
         let name = settings.cluster.clone();
         meta.propose(Change::Found { id: identity.cluster, name }).await.map_err(refuse)?;
@@ -268,26 +273,26 @@ async fn begin(
     }
     let mut states = meta.watch();
     let is_told = |state: &Arc<MetaState>| state.addresses.contains_key(&identity.node);
-    // The leader tells a new node soon.
+    // The leader normally replicates the log to a new node quickly.
     if tokio::time::timeout(PATIENCE, states.wait_for(is_told)).await.is_err() {
         tracing::warn!(
-            "this node has not heard of the cluster yet: it serves once a leader reaches it"
+            "this node has not received the cluster metadata yet; it will start serving once the leader reaches it"
         );
     }
     let state = match states.wait_for(is_told).await {
         Ok(state) => Arc::clone(&state),
-        // The log has failed, and the node is about to end.
+        // The metadata log has failed, and the node is about to shut down.
         Err(_) => return Ok(()),
     };
     say_differences(&state, identity, settings);
     if state.addresses.get(&identity.node) != Some(address) {
         let (meta, node, address) = (meta.clone(), identity.node, address.clone());
-        // The others may be about to start, too.
+        // Retry in the background, because the other nodes may still be starting.
         tokio::spawn(async move {
             while let Err(error) =
                 meta.propose(Change::Readdress { node, address: address.clone() }).await
             {
-                tracing::warn!(%error, "the others do not know this node's new address yet");
+                tracing::warn!(%error, "cannot publish this node's new address; retrying");
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         });
@@ -295,7 +300,7 @@ async fn begin(
     Ok(())
 }
 
-/// What a node says when it joins counts from then on; whoever changes it in the settings later should know.
+/// Warns about settings that are ignored because they apply only when a node first joins.
 fn say_differences(state: &MetaState, identity: Identity, settings: &Settings) {
     let id = identity.node;
     if let Some(node) = state.cluster.node(id) {
@@ -303,7 +308,7 @@ fn say_differences(state: &MetaState, identity: Identity, settings: &Settings) {
         let (datacenter, rack) = (&settings.datacenter, &settings.rack);
         if agreed != (datacenter, rack) {
             tracing::warn!(
-                "the cluster has this node in {}/{}, the settings say {datacenter}/{rack}: `treering node place {} --datacenter {datacenter} --rack {rack}` changes that",
+                "this node is registered in {}/{}, but its settings specify {datacenter}/{rack}; to move it, run `treering node set-location {} --datacenter {datacenter} --rack {rack}`",
                 agreed.0,
                 agreed.1,
                 id.0
@@ -315,12 +320,12 @@ fn say_differences(state: &MetaState, identity: Identity, settings: &Settings) {
         && state.cluster.node(NodeId(other)).is_some()
     {
         tracing::warn!(
-            "node {other} was not replaced, for this node was in the cluster before: if it is gone for good, `treering node remove {other} --dead`"
+            "node {other} was not replaced, because this node is already a member of the cluster; if node {other} is permanently dead, run `treering node remove {other} --dead`"
         );
     }
 }
 
-/// Notes after each change of the cluster how many moves are left.
+/// Records the number of pending tablet moves after each metadata change.
 async fn count_moves(mut states: watch::Receiver<Arc<MetaState>>, moves: Arc<Moves>, clock: Clock) {
     states.mark_changed();
     while states.changed().await.is_ok() {

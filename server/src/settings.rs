@@ -1,4 +1,8 @@
-//! Floor 4: what a node is started with: flags, the environment, a file, and defaults that need no thought, in this order.
+//! The settings of a node: parsing, validation and defaults.
+//!
+//! Flags take precedence over environment variables, which take precedence over the configuration
+//! file. [`PartialSettings`] holds the values that were specified, and
+//! [`PartialSettings::complete`] turns them into validated [`Settings`].
 
 mod log_filter;
 mod memory;
@@ -15,149 +19,159 @@ use treering_replication::placement::WEIGHT_MAX;
 
 pub(crate) use memory::available_memory_bytes;
 
-/// Settings as they are given; what is not is derived.
+/// Settings from flags, environment variables or a file, before validation and defaults.
 #[derive(Args, Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Given {
     /// Data directory; created with mode 0700 if it does not exist [default: treering-data]
     #[arg(long, env = "TREERING_DATA", value_name = "DIRECTORY")]
     pub data: Option<PathBuf>,
-    /// Where clients reach the node [default: 127.0.0.1:4200]
+    /// Address to listen on for clients, metrics and health checks [default: 127.0.0.1:4200]
     #[arg(long, env = "TREERING_LISTEN", value_name = "IP:PORT")]
     pub listen: Option<SocketAddr>,
-    /// Where other nodes reach it [default: the next port after --listen]
+    /// Address to listen on for other nodes [default: the --listen address, with the next port]
     #[arg(long, env = "TREERING_PEER_LISTEN", value_name = "IP:PORT")]
     pub peer_listen: Option<SocketAddr>,
-    /// The host name or address that the others know this machine by [default: the address of --listen]
+    /// Host name or IP address, without a port, that other nodes and clients use to reach this
+    /// node. Required if --listen is a wildcard address [default: the IP address of --listen]
     #[arg(long, env = "TREERING_ADVERTISE", value_name = "HOST")]
     pub advertise: Option<String>,
-    /// Become part of the cluster that one of these nodes is in: their addresses for nodes, comma-separated
+    /// Peer addresses of nodes in the cluster to join, comma-separated. Without it, a node with an
+    /// empty data directory starts a new cluster
     #[arg(long, env = "TREERING_JOIN", value_name = "HOST:PORT", value_delimiter = ',')]
     pub join: Option<Vec<String>>,
-    /// Take the place of this node, whose data are gone for good
+    /// ID of a permanently dead node to replace. Requires --join and an empty data directory
     #[arg(long, value_name = "NODE")]
     pub replace: Option<u64>,
-    /// Name of a new cluster, for people [default: treering]
+    /// Cluster name; used only when starting a new cluster [default: treering]
     #[arg(long, env = "TREERING_CLUSTER", value_name = "NAME")]
     pub cluster: Option<String>,
-    /// Replicas are spread over datacenters and racks [default: dc1]
+    /// Datacenter of this node, for replica placement. Used only when the node first joins; change
+    /// it later with `treering node set-location` [default: dc1]
     #[arg(long, env = "TREERING_DATACENTER", value_name = "NAME")]
     pub datacenter: Option<String>,
-    /// Where in the datacenter the node stands [default: rack1]
+    /// Rack of this node; the replicas of a tablet are spread across racks. Used only when the node
+    /// first joins; change it later with `treering node set-location` [default: rack1]
     #[arg(long, env = "TREERING_RACK", value_name = "NAME")]
     pub rack: Option<String>,
-    /// How much of the data a new node should hold, beside the weights of the others [default: 100]
+    /// This node's share of the data relative to the other nodes, from 0 to 1000000. Used only when
+    /// the node first joins; change it later with `treering node set-weight` [default: 100]
     #[arg(long, env = "TREERING_WEIGHT", value_name = "NUMBER")]
     pub weight: Option<u32>,
-    /// Memory budget of the process, such as 2GiB: caches, memtables and request buffers. From
-    /// 256MiB up, peak RSS stays within 1.5 times this value [default: a quarter of physical memory
-    /// or of the cgroup limit, whichever is lower]
+    /// Memory budget of the process, for caches, memtables and request buffers: a whole number of
+    /// B, KiB, MiB, GiB or TiB, such as 2GiB, and at least 4MiB. From 256MiB up, peak RSS stays
+    /// within 1.5 times this value [default: 25% of physical memory or of the cgroup limit,
+    /// whichever is lower]
     #[arg(long, env = "TREERING_MEMORY", value_name = "SIZE")]
     pub memory: Option<String>,
-    /// Threads that serve connections [default: one for each core]
+    /// Number of threads that serve connections [default: one per CPU core]
     #[arg(long, env = "TREERING_THREADS", value_name = "NUMBER")]
     pub threads: Option<usize>,
-    /// Certificate of this node in PEM; with it all connections are under TLS
+    /// Certificate of this node (PEM); enables TLS on the client and peer ports. Requires --tls-key
+    /// and --tls-peer-ca
     #[arg(long, env = "TREERING_TLS_CERTIFICATE", value_name = "FILE")]
     pub tls_certificate: Option<PathBuf>,
-    /// Its key in PEM
+    /// Private key (PEM) of --tls-certificate
     #[arg(long, env = "TREERING_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
-    /// Certificates that sign those of the nodes: each must show one to the others
+    /// CA certificates (PEM) for verifying other nodes, which authenticate with mutual TLS
     #[arg(long, env = "TREERING_TLS_PEER_CA", value_name = "FILE")]
     pub tls_peer_ca: Option<PathBuf>,
-    /// A name that the certificates of all nodes have and those of clients do not, beside that of the machine: needed beside --tls-client-ca
+    /// Additional certificate name that identifies cluster nodes. Every node certificate must
+    /// include it, and no client certificate may. Required with --tls-client-ca
     #[arg(long, env = "TREERING_TLS_PEER_NAME", value_name = "NAME")]
     pub tls_peer_name: Option<String>,
-    /// Certificates that sign those of clients: each must show one
+    /// CA certificates (PEM) for verifying clients. If set, every client must present a certificate
     #[arg(long, env = "TREERING_TLS_CLIENT_CA", value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
-    /// Tokens of clients and what each may do; without the file every client may do everything
+    /// File of access tokens and their permissions, generated with `treering token`. Without it,
+    /// every client has full access
     #[arg(long, env = "TREERING_TOKENS", value_name = "FILE")]
     pub tokens: Option<PathBuf>,
-    /// Listen on other addresses than loopback although anybody there could read and write
+    /// Allow listening on a non-loopback address without TLS and client authentication. Any host
+    /// that can connect may then read and write all data [default: false]
     #[arg(long, env = "TREERING_INSECURE", num_args = 0..=1, default_missing_value = "true")]
     pub insecure: Option<bool>,
     /// Log filter: a level (off, error, warn, info, debug, trace) and MODULE=LEVEL overrides,
     /// comma-separated [default: info,openraft=error]
     #[arg(long, env = "TREERING_LOG", value_name = "FILTER")]
     pub log: Option<String>,
-    /// Log lines as JSON
+    /// Write the log as JSON, one object per line [default: false]
     #[arg(long, env = "TREERING_LOG_JSON", num_args = 0..=1, default_missing_value = "true")]
     pub log_json: Option<bool>,
 }
 
-/// Everything that a node needs to know.
+/// The validated settings of a node, with defaults filled in.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Settings {
-    /// Directory of the data.
+    /// The data directory.
     pub data: PathBuf,
-    /// Where clients reach the node.
+    /// The address to listen on for clients.
     pub listen: SocketAddr,
-    /// Where other nodes reach it.
+    /// The address to listen on for other nodes.
     pub peer_listen: SocketAddr,
-    /// The host that the others know this machine by.
+    /// The host name or IP address that other nodes and clients use to reach this node.
     pub advertise: String,
-    /// Nodes of the cluster to join.
+    /// The peer addresses of the seed nodes.
     pub join: Vec<String>,
-    /// The node whose place it takes.
+    /// The ID of the dead node that this node replaces when it joins.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replace: Option<u64>,
-    /// Name of a new cluster.
+    /// The cluster name, used only when starting a new cluster.
     pub cluster: String,
-    /// Where the node stands.
+    /// The datacenter that the node joins with.
     pub datacenter: String,
-    /// Where in the datacenter.
+    /// The rack that the node joins with.
     pub rack: String,
-    /// Its share.
+    /// The weight that the node joins with: its share of the data relative to other nodes.
     pub weight: u32,
-    /// Memory budget of the process, in bytes.
+    /// The memory budget of the process, in bytes.
     #[serde(serialize_with = "with_unit")]
     pub memory: u64,
-    /// Threads that serve connections.
+    /// The number of threads that serve connections.
     pub threads: usize,
-    /// TLS, if there is any.
+    /// The TLS settings, or `None` for plaintext connections.
     #[serde(flatten)]
     pub tls: Option<Tls>,
-    /// The file of tokens.
+    /// The file of access tokens, or `None` if clients need no token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tokens: Option<PathBuf>,
-    /// Others than this machine may come without a certificate or token.
+    /// Whether the node may listen on non-loopback addresses without TLS and client authentication.
     pub insecure: bool,
-    /// What is logged.
+    /// The log filter, in the syntax of `tracing_subscriber::filter::Targets`.
     pub log: String,
-    /// Log lines as JSON.
+    /// Whether the log is written as JSON.
     pub log_json: bool,
 }
 
-/// Files of the certificates.
+/// The TLS settings of a node. All files are in PEM format.
 #[derive(Clone, Debug, Serialize)]
 pub struct Tls {
-    /// The node's own.
+    /// The node's certificate.
     #[serde(rename = "tls-certificate")]
     pub certificate: PathBuf,
-    /// Its key.
+    /// The private key of the node's certificate.
     #[serde(rename = "tls-key")]
     pub key: PathBuf,
-    /// Who signs those of nodes.
+    /// The CA certificates for verifying other nodes.
     #[serde(rename = "tls-peer-ca")]
     pub peer_ca: PathBuf,
-    /// The name that all those of nodes have.
+    /// A name that every node certificate must include, to distinguish nodes from clients.
     #[serde(rename = "tls-peer-name", skip_serializing_if = "Option::is_none")]
     pub peer_name: Option<String>,
-    /// Who signs those of clients.
+    /// The CA certificates for verifying clients, or `None` if clients need no certificate.
     #[serde(rename = "tls-client-ca", skip_serializing_if = "Option::is_none")]
     pub client_ca: Option<PathBuf>,
 }
 
 impl Given {
-    /// The settings of a file.
+    /// Reads settings from a TOML file.
     pub fn read(path: &Path) -> Result<Given> {
         crate::base::toml_file::parse(path, &crate::net::dial::read(path)?)
     }
 
-    /// These, and where one is not given the other's.
+    /// Merges two sets of settings. Values in `self` take precedence over those in `other`.
     pub fn or(self, other: Given) -> Given {
         Given {
             data: self.data.or(other.data),
@@ -193,30 +207,30 @@ impl Given {
         let peer_listen = self.peer_listen.map_or_else(|| default_peer_listen(listen), Ok)?;
         if listen == peer_listen {
             let detail =
-                format!("{listen} is where clients come in: nodes need a port of their own");
+                format!("{listen} is also the client address; choose a different port for peers");
             return Err(Error::setting("peer-listen", detail));
         }
         let advertise = match self.advertise {
             Some(host) => check_advertise(&host)?,
             None if listen.ip().is_unspecified() => {
-                let detail = "needed beside an address that stands for all of this machine: the host name or address by which the others find it";
+                let detail = "required when listening on a wildcard address; set it to the host name or IP address that other nodes use to reach this node";
                 return Err(Error::setting("advertise", detail));
             }
             None => host(listen),
         };
         let weight = self.weight.unwrap_or(100);
         if weight > WEIGHT_MAX {
-            let detail = format!("{weight} given; 0 to {WEIGHT_MAX} is possible");
+            let detail = format!("{weight} is out of range; use 0 to {WEIGHT_MAX}");
             return Err(Error::setting("weight", detail));
         }
         let tls = match (self.tls_certificate, self.tls_key) {
             (Some(certificate), Some(key)) => {
-                let needed = "needed beside tls-certificate: nodes believe each other by it";
+                let needed = "required with tls-certificate, to verify the certificates of other nodes";
                 let peer_ca =
                     self.tls_peer_ca.ok_or_else(|| Error::setting("tls-peer-ca", needed))?;
                 let (peer_name, client_ca) = (self.tls_peer_name, self.tls_client_ca);
                 if client_ca.is_some() && peer_name.is_none() {
-                    let detail = "needed beside tls-client-ca, or a client could speak as a node: give the certificates of all nodes a name that no client's has, and say it with --tls-peer-name";
+                    let detail = "required with tls-client-ca, so that a client cannot impersonate a node; add a name to all node certificates that no client certificate has, and pass it as --tls-peer-name";
                     return Err(Error::setting("tls-peer-name", detail));
                 }
                 Some(Tls { certificate, key, peer_ca, peer_name, client_ca })
@@ -228,14 +242,13 @@ impl Given {
                     ("tls-client-ca", self.tls_client_ca.is_some()),
                 ];
                 if let Some((setting, _)) = dependents.into_iter().find(|(_, is_set)| *is_set) {
-                    let detail = "requires tls-certificate and tls-key: set both to enable TLS, \
-                                  or remove this setting";
+                    let detail = "requires tls-certificate and tls-key; set both to enable TLS, or remove this setting";
                     return Err(Error::setting(setting, detail));
                 }
                 None
             }
             _ => {
-                let detail = "a certificate and its key belong together: give both or none";
+                let detail = "must be set together; set both to enable TLS, or neither";
                 return Err(Error::setting("tls-certificate, tls-key", detail));
             }
         };
@@ -245,14 +258,14 @@ impl Given {
             tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()) || self.tokens.is_some();
         if is_open && !insecure && (tls.is_none() || !clients_show_something) {
             let detail = format!(
-                "{listen} and {peer_listen} can be reached by others: set up TLS and either tokens or certificates of clients, or say --insecure if the network is yours alone"
+                "listening on {listen} and {peer_listen} exposes the node to the network; configure TLS with tokens or client certificates, or pass --insecure if the network is trusted"
             );
             return Err(Error::setting("listen", detail));
         }
         let memory = match self.memory {
             Some(text) => parse_bytes(&text).ok_or_else(|| {
                 let detail = format!(
-                    "{text:?} given; a number with KiB, MiB or GiB is wanted, such as 2GiB"
+                    "invalid size {text:?}; use a whole number of KiB, MiB or GiB, such as 2GiB"
                 );
                 Error::setting("memory", detail)
             })?,
@@ -260,17 +273,17 @@ impl Given {
         };
         if memory < MEMORY_LIMIT_MIN {
             let detail = format!(
-                "{memory} bytes is below the minimum of {}MiB: give a size with a unit, such as 2GiB",
+                "{memory} bytes is below the minimum of {}MiB; use a size with a unit, such as 2GiB",
                 MEMORY_LIMIT_MIN >> 20
             );
             return Err(Error::setting("memory", detail));
         }
         let data = self.data.unwrap_or_else(|| PathBuf::from("treering-data"));
         if data.as_os_str().is_empty() {
-            return Err(Error::setting("data", "the path is empty: name a directory"));
+            return Err(Error::setting("data", "the path is empty; specify a directory"));
         }
         let threads = match self.threads {
-            Some(0) => return Err(Error::setting("threads", "0 given; 1 or more are possible")),
+            Some(0) => return Err(Error::setting("threads", "must be at least 1")),
             Some(threads) => threads,
             None => std::thread::available_parallelism().map_or(1, Into::into),
         };
@@ -297,23 +310,23 @@ impl Given {
 }
 
 impl Settings {
-    /// How this node reaches others.
+    /// Returns a dialer for connections to other nodes, with this node's TLS settings.
     pub fn dialer(&self) -> Dialer {
         let Some(tls) = &self.tls else { return Dialer::default() };
         let identity = Some((tls.certificate.clone(), tls.key.clone()));
         Dialer { authorities: Some(tls.peer_ca.clone()), identity }
     }
 
-    /// The settings as a file, with what each is for.
+    /// Returns the settings as a TOML configuration file.
     pub fn to_toml(&self) -> String {
-        toml::to_string(self).expect("settings can be written")
+        toml::to_string(self).expect("the settings are representable in TOML")
     }
 }
 
 /// Returns the port after the client port.
 fn default_peer_listen(listen: SocketAddr) -> Result<SocketAddr> {
     if matches!(listen.port(), 0 | u16::MAX) {
-        let detail = format!("there is no default for client port {}: set it", listen.port());
+        let detail = format!("has no default when the client port is {}; set it explicitly", listen.port());
         return Err(Error::setting("peer-listen", detail));
     }
     Ok(SocketAddr::new(listen.ip(), listen.port() + 1))
@@ -331,7 +344,7 @@ fn check_advertise(host: &str) -> Result<String> {
         return Ok(format!("[{host}]"));
     }
     if !is_host_and_port(&format!("{host}:1")) {
-        let detail = format!("{host:?} is not a host name or IP address: give one without a port");
+        let detail = format!("{host:?} is not a host name or IP address; specify one without a port");
         return Err(Error::setting("advertise", detail));
     }
     Ok(host.to_owned())
@@ -344,14 +357,14 @@ fn check_join(seeds: &[String]) -> Result<Vec<String>> {
         true => Ok(seed.to_owned()),
         false => {
             let detail =
-                format!("{seed:?} is not HOST:PORT: give a peer address, such as db1:4201");
+                format!("{seed:?} is not HOST:PORT; use a peer address, such as db1:4201");
             Err(Error::setting("join", detail))
         }
     };
     seeds.filter(|seed| !seed.is_empty()).map(check).collect()
 }
 
-/// An address without its port, as it stands in front of one.
+/// Returns the IP address in a form to which a port can be appended.
 fn host(address: SocketAddr) -> String {
     match address {
         SocketAddr::V4(address) => address.ip().to_string(),
@@ -359,7 +372,7 @@ fn host(address: SocketAddr) -> String {
     }
 }
 
-/// A number of bytes as [`parse_bytes`] reads it, without loss.
+/// Serializes a size with the largest unit that represents it exactly, for [`parse_bytes`].
 fn with_unit<S: serde::Serializer>(bytes: &u64, to: S) -> std::result::Result<S::Ok, S::Error> {
     let units = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
     let unit = units.into_iter().find(|(shift, _)| *bytes > 0 && bytes.trailing_zeros() >= *shift);
@@ -367,7 +380,8 @@ fn with_unit<S: serde::Serializer>(bytes: &u64, to: S) -> std::result::Result<S:
     to.serialize_str(&format!("{}{unit}", bytes >> shift))
 }
 
-/// A number of bytes with its unit.
+/// Parses a size such as `2GiB` into bytes. Units are case-insensitive and always binary, so `2g`
+/// and `2GB` mean the same. Returns `None` if the text is invalid or the size overflows.
 pub fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text.find(|it: char| !it.is_ascii_digit()).unwrap_or(text.len());
@@ -407,7 +421,7 @@ mod tests {
         let settings = given("").complete().unwrap();
         let again = given(&settings.to_toml()).complete().unwrap();
         assert_eq!(again.to_toml(), settings.to_toml());
-        assert!(toml::from_str::<Given>("listen = '1'").is_err(), "slips are not passed over");
+        assert!(toml::from_str::<Given>("listen = '1'").is_err(), "an invalid address is rejected");
     }
 
     #[test]

@@ -1,6 +1,8 @@
-//! The receiving end of `treering backup`.
+//! The client side of `treering backup`: writes the streamed files to a local directory.
 //!
-//! Files are written to `DIRECTORY.partial`, which gets its name once all of them are whole and on the device, and is removed after an error. Names, offsets and checksums of the pieces are checked.
+//! The files are written to `DIRECTORY.partial`, which is renamed once all of them are complete and
+//! synced, and is removed after an error. The file name, offset and checksum of every chunk are
+//! validated.
 
 use crate::base::error::{Error, Result};
 use crate::base::wire::v1::BackupResponse;
@@ -12,11 +14,11 @@ use std::path::{Path, PathBuf};
 use treering_lsm::base::checksum;
 use treering_lsm::file::name::CURRENT;
 
-/// A backup that is arriving.
+/// Writes an incoming backup to disk. Dropping it before `finish` removes the partial files.
 pub(super) struct Copy {
     directory: PathBuf,
     partial: PathBuf,
-    /// The file that is being written, and its bytes so far.
+    /// The file being written: its path, its handle and the number of bytes written so far.
     open: Option<(PathBuf, File, u64)>,
     bytes: u64,
     total_bytes: u64,
@@ -25,7 +27,7 @@ pub(super) struct Copy {
 
 fn damaged(what: &str) -> Error {
     Error::Refused(format!(
-        "the backup has not arrived whole ({what}), and nothing of it was kept: try again"
+        "the backup is incomplete or corrupt ({what}) and was discarded; run the backup again"
     ))
 }
 
@@ -34,37 +36,37 @@ fn sync_directory(path: &Path) -> Result<()> {
 }
 
 impl Copy {
-    /// Makes the place for it, for its owner's eyes only.
+    /// Creates `DIRECTORY.partial` with mode 0700. Fails if it or `directory` already exists.
     pub(super) fn begin(directory: &Path, shows_progress: bool) -> Result<Copy> {
         let directory = std::path::absolute(directory).map_err(Error::file(directory))?;
         let taken = |path: &Path, advice: &str| {
-            Error::setting("directory", format!("{} is there already: {advice}", path.display()))
+            Error::setting("directory", format!("{} already exists; {advice}", path.display()))
         };
         let name = directory.file_name().filter(|_| directory.symlink_metadata().is_err());
-        let mut name = name.ok_or_else(|| taken(&directory, "name a new one"))?.to_owned();
+        let mut name = name.ok_or_else(|| taken(&directory, "choose a new directory name"))?.to_owned();
         name.push(".partial");
         let partial = directory.with_file_name(name);
         std::fs::DirBuilder::new().mode(0o700).create(&partial).map_err(|error| {
             match error.kind() {
                 ErrorKind::AlreadyExists => {
-                    taken(&partial, "unless a backup is arriving there, remove it")
+                    taken(&partial, "remove it, unless another backup is writing to it")
                 }
                 _ => Error::file(&partial)(error),
             }
         })?;
         let progress = if shows_progress { ProgressBar::new(0) } else { ProgressBar::hidden() };
         let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
-        progress.set_style(style.expect("the template is right"));
+        progress.set_style(style.expect("the progress template is valid"));
         Ok(Copy { directory, partial, open: None, bytes: 0, total_bytes: 0, progress })
     }
 
-    /// Writes the next piece.
+    /// Validates and writes the next chunk.
     pub(super) fn add(&mut self, piece: &BackupResponse) -> Result<()> {
         if Path::new(&piece.file).file_name() != Some(piece.file.as_ref()) {
-            return Err(damaged("a name is none of a file"));
+            return Err(damaged("invalid file name"));
         }
         if checksum::extend(0, &piece.bytes) != piece.checksum {
-            return Err(damaged("a checksum is wrong"));
+            return Err(damaged("checksum mismatch"));
         }
         let path = self.partial.join(&piece.file);
         if piece.offset == 0 {
@@ -73,7 +75,7 @@ impl Copy {
             self.open = Some((path.clone(), file, 0));
         }
         let open = self.open.as_mut().filter(|open| open.0 == path && open.2 == piece.offset);
-        let (_, file, written) = open.ok_or_else(|| damaged("a piece is missing"))?;
+        let (_, file, written) = open.ok_or_else(|| damaged("a chunk is missing"))?;
         file.write_all(&piece.bytes).map_err(Error::file(&path))?;
         *written += piece.bytes.len() as u64;
         self.bytes += piece.bytes.len() as u64;
@@ -83,10 +85,10 @@ impl Copy {
         Ok(())
     }
 
-    /// Gives it its name, durably, and says how many bytes it has.
+    /// Syncs the backup, durably renames it to its final name, and returns its size in bytes.
     pub(super) fn finish(mut self) -> Result<u64> {
         if self.bytes != self.total_bytes || !self.partial.join(CURRENT).exists() {
-            return Err(damaged("its end is missing"));
+            return Err(damaged("the stream ended early"));
         }
         self.close()?;
         sync_directory(&self.partial)?;
@@ -105,7 +107,8 @@ impl Copy {
 impl Drop for Copy {
     fn drop(&mut self) {
         self.progress.finish_and_clear();
-        // It has its name by now, or the next backup says that it is in the way.
+        // After `finish` the directory no longer exists. If the removal fails for another reason,
+        // the next backup reports the leftover directory.
         let _ = std::fs::remove_dir_all(&self.partial);
     }
 }

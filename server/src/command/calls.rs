@@ -1,4 +1,4 @@
-//! What clients say: `get`, `put`, `delete`, `scan`.
+//! The key-value commands: `get`, `put`, `delete` and `scan`.
 
 use super::encoding::{HexOptions, from_hex};
 use super::exit::{Exit, Result};
@@ -25,35 +25,37 @@ use treering_replication::engine::VALUE_BYTES_MAX;
 /// The limit on standard input: the largest value in hexadecimal, with room for whitespace.
 const INPUT_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
-/// What every call of a client has.
+/// The options shared by all key-value commands.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Common {
     #[command(flatten)]
     target: Target,
-    /// Keyspace
+    /// Keyspace name
     #[arg(long, short, default_value = "default")]
     keyspace: String,
-    /// Consistency level, in any case: any, one, two, quorum, local-quorum, each-quorum, all,
-    /// linearizable, or a number of replicas
+    /// Consistency level (case-insensitive): any (writes only), one, two, quorum, local-quorum,
+    /// each-quorum, all, linearizable, or a number of replicas from 1 to 255
     #[arg(long, default_value = "quorum")]
     level: Consistency,
     #[command(flatten)]
     encoding: HexOptions,
 }
 
-/// Calls of clients.
+/// The key-value commands.
 #[derive(Debug, Subcommand)]
 pub(super) enum Call {
     /// Print the value of a key
     ///
-    /// The value is followed by a newline, and is escaped if the output is a terminal. The exit
-    /// code is 1 if the key has no value, except with --json.
+    /// The value is followed by a newline, and is escaped if the output is a terminal. If
+    /// concurrent writes left several values (siblings), the newest is printed; --json prints all
+    /// of them and their causal context. The exit code is 1 if the key has no value, except with
+    /// --json.
     Get {
         #[command(flatten)]
         common: Common,
-        /// Key
+        /// Partition key
         key: OsString,
-        /// Sort part of the key, if it has several entries
+        /// Sort key, which identifies an entry within the partition
         #[arg(long, default_value = "")]
         sort: OsString,
         /// Print exactly the bytes of the value, without escapes or a newline
@@ -64,17 +66,18 @@ pub(super) enum Call {
     Put {
         #[command(flatten)]
         common: Common,
-        /// Key
+        /// Partition key; at most 32 KiB together with the sort key
         key: OsString,
-        /// Value; from the standard input if it is left out
+        /// Value, up to 16 MiB; read from standard input if omitted
         value: Option<OsString>,
-        /// Sort part of the key, if it has several entries
+        /// Sort key, which identifies an entry within the partition
         #[arg(long, default_value = "")]
         sort: OsString,
-        /// Seconds until it goes by itself
+        /// Time to live in seconds, at least 0.001 [default: no expiry]
         #[arg(long, value_name = "SECONDS")]
         ttl: Option<f64>,
-        /// Replace what was read with this context, which `get --json` prints, and nothing that others have written since [default: whatever is there]
+        /// Causal context printed by `get --json`. Replaces only the values that were read, and
+        /// keeps concurrent writes as siblings [default: replace the current values]
         #[arg(long, value_name = "HEX", value_parser = from_hex)]
         context: Option<Bytes>,
     },
@@ -82,25 +85,27 @@ pub(super) enum Call {
     Delete {
         #[command(flatten)]
         common: Common,
-        /// Key
+        /// Partition key
         key: OsString,
-        /// Sort part of the key, if it has several entries
+        /// Sort key, which identifies an entry within the partition
         #[arg(long, default_value = "")]
         sort: OsString,
-        /// Replace what was read with this context, which `get --json` prints, and nothing that others have written since [default: whatever is there]
+        /// Causal context printed by `get --json`. Deletes only the values that were read, and
+        /// keeps concurrent writes [default: delete the current values]
         #[arg(long, value_name = "HEX", value_parser = from_hex)]
         context: Option<Bytes>,
     },
-    /// Print the entries of a key in the order of their sort parts, or all of a keyspace in the order of the ring
+    /// Print the entries of a partition or of a whole keyspace
     ///
-    /// Each entry is one line, KEY = VALUE or KEY/SORT = VALUE, with backslashes and unprintable
-    /// bytes escaped. Programs should use --json or --hex.
+    /// Partitions are printed in token (key hash) order, and their entries in sort key order. Each
+    /// entry is one line, KEY = VALUE or KEY/SORT = VALUE, with backslashes and unprintable bytes
+    /// escaped. Programs should use --json or --hex.
     Scan {
         #[command(flatten)]
         common: Common,
-        /// Key whose entries are wanted; all of the keyspace if it is left out
+        /// Partition key; the whole keyspace is scanned if omitted
         key: Option<OsString>,
-        /// Maximum number of entries; 0 means no limit
+        /// Maximum number of entries; 0 means no limit [default: no limit]
         #[arg(long, short = 'n', default_value_t = 0, hide_default_value = true)]
         limit: u64,
         /// Do not escape keys and values; an entry may then span several lines
@@ -110,7 +115,7 @@ pub(super) enum Call {
 }
 
 impl Call {
-    /// Does it and prints what came of it.
+    /// Runs the command and prints its result.
     pub(super) async fn run(self) -> Result<()> {
         match self {
             Call::Get { common, key, sort, raw } => get(&common, key, sort, raw).await,
@@ -119,7 +124,7 @@ impl Call {
                 let ttl = ttl.map(Duration::try_from_secs_f64).transpose();
                 let ttl = ttl.map_err(|error| Error::setting("ttl", error.to_string()))?;
                 if ttl.is_some_and(|ttl| ttl.as_millis() == 0) {
-                    let detail = "at least a millisecond is possible; leave it out to keep the value for ever";
+                    let detail = "must be at least 0.001 (1 millisecond); omit --ttl for a value that does not expire";
                     return Err(Error::setting("ttl", detail).into());
                 }
                 let put = PutRequest {
@@ -166,7 +171,7 @@ impl Common {
     fn value(&self, argument: Option<OsString>) -> Result<Bytes> {
         let too_large = || {
             let limit_mib = VALUE_BYTES_MAX >> 20;
-            Exit::Failed.with(format!("the value exceeds the limit of {limit_mib} MiB: split it"))
+            Exit::Failed.with(format!("the value exceeds the limit of {limit_mib} MiB; split it across several entries"))
         };
         let input = argument.map_or_else(read_input, |argument| Ok(argument.into_vec()))?;
         if input.len() > INPUT_BYTES_MAX {
@@ -197,9 +202,9 @@ impl Common {
                 "is_superseded": written.is_superseded,
             }))?;
         } else if written.is_deferred {
-            output::note("no replica could be reached; the node has promised to pass it on");
+            output::note("no replica is reachable; the node stored the write and will deliver it later");
         } else if written.is_superseded {
-            output::note("written, but another write was later: reads show that one");
+            output::note("the write was accepted, but a write with a later timestamp supersedes it");
         }
         Ok(())
     }
@@ -252,7 +257,7 @@ async fn get(common: &Common, key: OsString, sort: OsString, is_raw: bool) -> Re
         ]));
     }
     let Some(latest) = found.values.first() else {
-        return Err(Exit::Negative.with(format!("\"{}\" has no value", keys.display(&key))));
+        return Err(Exit::Negative.with(format!("key \"{}\" has no value", keys.display(&key))));
     };
     let printed = match (is_raw, std::io::stdout().is_terminal()) {
         (true, _) => values.raw(&latest.value),
@@ -262,7 +267,7 @@ async fn get(common: &Common, key: OsString, sort: OsString, is_raw: bool) -> Re
     output::write(&printed)?;
     if found.values.len() > 1 {
         output::note(&format!(
-            "{} values were written without knowing of each other; this is the latest, --json shows all",
+            "the key has {} concurrent values; printed the newest (use --json to see all of them)",
             found.values.len()
         ));
     }

@@ -1,4 +1,9 @@
-//! What operators say: `status`, `compare`, `ring`, `keyspace`, `node`, `checkpoint`, `backup`.
+//! The administration commands: `status`, `compare`, `ring`, `keyspace`, `node`, `checkpoint` and
+//! `backup`.
+//!
+//! Some commands have two names, such as `node weigh` and `node set-weight`. The descriptive name
+//! is the preferred one. The older name stays the primary one in clap, because the release
+//! compatibility tests find commands by their primary name in `--help`.
 
 use super::compare::Compared;
 use super::exit::{Exit, Result};
@@ -19,66 +24,77 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tonic::transport::Channel;
 
-/// Between two looks at replicas that differ.
+/// The polling interval of `compare --wait`.
 const COMPARE_PAUSE: Duration = Duration::from_millis(500);
 
-/// Calls of operators.
+/// The administration commands.
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCall {
-    /// Show the nodes, how they are, and what is on the move
+    /// Show the state of the cluster, its nodes and its keyspaces
     ///
-    /// "owns" is the node's share of all tablet replicas. "on disk" is the size of its SSTs,
-    /// without memtables and the WAL. "repair age" is the longest time since anti-entropy last
-    /// found one of its tablets equal on all replicas. A DEGRADED node has a storage fault or a
-    /// wrong clock, which the line below it describes.
+    /// "state" is up, draining, drained, DEGRADED or DOWN. A DEGRADED node has a storage fault or a
+    /// clock skew above 500 ms, which the line below it describes. "owns" is the node's share of
+    /// all tablet replicas. "on disk" is the size of its SSTs, without memtables and the WAL.
+    /// "repair age" is the longest time since anti-entropy repair last found one of its tablets
+    /// equal on all replicas.
     Status {
         #[command(flatten)]
         target: Target,
-        /// Wait until no tablet is on the move
+        /// Wait until rebalancing has finished
         #[arg(long)]
         wait: bool,
     },
-    /// Compare the replicas of every tablet by the roots of their Merkle trees; fails if some differ
+    /// Check that the replicas of every tablet are consistent
+    ///
+    /// Compares the Merkle roots of the replicas in all keyspaces that use the quorum engine. It
+    /// repairs nothing; anti-entropy repair runs continuously in the background. The exit code is 1
+    /// if replicas differ or are unreachable.
     Compare {
         #[command(flatten)]
         target: Target,
-        /// Wait until all are equal
+        /// Wait until rebalancing has finished and all replicas are equal
         #[arg(long)]
         wait: bool,
     },
-    /// Show who holds which part of the ring
+    /// Show which nodes own each part of the token ring
     Ring {
         #[command(flatten)]
         target: Target,
-        /// Keyspace
+        /// Keyspace name
         #[arg(long, short, default_value = "default")]
         keyspace: String,
     },
     /// List, create, change and drop keyspaces
     #[command(subcommand)]
     Keyspace(KeyspaceCall),
-    /// Re-weigh, drain and remove nodes
+    /// Drain, remove and reconfigure nodes
     #[command(subcommand)]
     Node(NodeCall),
-    /// Copy the database of one node by hard links, into `checkpoints` of its data directory
+    /// Create a checkpoint of one node's database on its own disk
+    ///
+    /// The checkpoint is created in `checkpoints/NAME` in the node's data directory, and its path
+    /// is printed. It shares files with the database through hard links, so copy it to another disk
+    /// to use it as a backup.
     Checkpoint {
         #[command(flatten)]
         target: Target,
-        /// Name of the copy
+        /// Checkpoint name: up to 100 ASCII letters, digits, "-", "_" or ".", not starting with "."
         name: String,
     },
-    /// Copy the database of the node that is asked to this machine, while it serves
+    /// Back up one running node to a directory on this machine
     ///
-    /// A node that is alone goes on from the copy: `treering serve --data DIRECTORY`. A node of a cluster refuses to: replace it.
+    /// To restore a single-node deployment, run `treering serve --data DIRECTORY`. A node of a
+    /// multi-node cluster refuses to start from a backup. Replace it instead, by running
+    /// `treering serve` with --join and --replace on an empty data directory.
     Backup {
         #[command(flatten)]
         target: Target,
-        /// Where to; it must not be there yet, and appears when the copy is whole and on the device
+        /// Destination, which must not exist. It appears once the backup is complete and synced
         directory: PathBuf,
     },
 }
 
-/// Calls about keyspaces.
+/// The subcommands of `treering keyspace`.
 #[derive(Debug, Subcommand)]
 pub(super) enum KeyspaceCall {
     /// List the keyspaces and their settings
@@ -86,87 +102,125 @@ pub(super) enum KeyspaceCall {
         #[command(flatten)]
         target: Target,
     },
-    /// Make a keyspace
+    /// Create a keyspace
     Create {
         #[command(flatten)]
         target: Target,
-        /// Its name
+        /// Keyspace name: up to 128 bytes, without control characters
         name: String,
-        /// Replicas: a number, or one for each datacenter as in dc1=3,dc2=2 [default: 3, or as many as there are nodes]
-        #[arg(long)]
+        /// Number of replicas, in total (3) or per datacenter (dc1=3,dc2=2) [default: 3, or the
+        /// number of nodes if there are fewer]
+        #[arg(long = "replication-factor", visible_alias = "factor")]
         factor: Option<String>,
-        /// Replication engine
+        /// Replication engine: quorum, or local (no replication)
         #[arg(long, default_value = "quorum")]
         engine: String,
-        /// Pieces that the ring is cut into, a power of two
+        /// Number of tablets, the units of replication and rebalancing: a power of two up to 65536.
+        /// It cannot be changed later
         #[arg(long, default_value_t = 256)]
         tablets: u32,
-        /// Keep only the latest of concurrent writes; the others are lost
+        /// Resolve concurrent writes by timestamp and discard the older values, instead of keeping
+        /// them as siblings
         #[arg(long)]
         last_writer_wins: bool,
     },
-    /// Drop a keyspace with all its data
+    /// Drop a keyspace and delete all its data
     Drop {
         #[command(flatten)]
         target: Target,
-        /// Its name
+        /// Keyspace name
         name: String,
     },
-    /// Give a keyspace another number of replicas
-    Factor {
+    /// Set the replication factor of a keyspace
+    ///
+    /// Replicas are added or removed in the background. `treering status` shows the progress.
+    #[command(
+        name = "factor",
+        visible_alias = "set-replication-factor",
+        override_usage = "treering keyspace set-replication-factor [OPTIONS] <NAME> <FACTOR>"
+    )]
+    SetReplicationFactor {
         #[command(flatten)]
         target: Target,
-        /// Its name
+        /// Keyspace name
         name: String,
-        /// Replicas: a number, or one for each datacenter as in dc1=3,dc2=2
+        /// Number of replicas, in total (3) or per datacenter (dc1=3,dc2=2)
         factor: String,
     },
 }
 
-/// Calls about nodes.
+/// The subcommands of `treering node`.
 #[derive(Debug, Subcommand)]
 pub(super) enum NodeCall {
-    /// Change how much a node should hold beside the others
-    Weigh {
+    /// Set the weight of a node, which determines its share of the data
+    ///
+    /// Tablets are rebalanced in the background. `treering status` shows the progress.
+    #[command(
+        name = "weigh",
+        visible_alias = "set-weight",
+        override_usage = "treering node set-weight [OPTIONS] <ID> <WEIGHT>"
+    )]
+    SetWeight {
         #[command(flatten)]
         target: Target,
-        /// Its id
+        /// Node ID, as shown by `treering status`
         id: u64,
-        /// The new weight
+        /// Weight relative to the other nodes, from 0 to 1000000. Nodes start with 100 by default;
+        /// 0 drains the node
         weight: u32,
     },
-    /// Say where a node stands: replicas of a tablet go to different racks
-    Place {
+    /// Set the datacenter and rack of a node
+    ///
+    /// The replicas of a tablet are spread across racks, so this may start rebalancing.
+    #[command(
+        name = "place",
+        visible_alias = "set-location",
+        override_usage = "treering node set-location [OPTIONS] <ID>"
+    )]
+    SetLocation {
         #[command(flatten)]
         target: Target,
-        /// Its id
+        /// Node ID, as shown by `treering status`
         id: u64,
-        /// The datacenter; left out: as it is
+        /// New datacenter [default: keep the current one]
         #[arg(long)]
         datacenter: Option<String>,
-        /// The rack; left out: as it is
+        /// New rack [default: keep the current one]
         #[arg(long)]
         rack: Option<String>,
     },
-    /// Move everything away from a node, so that it can be removed
+    /// Move all replicas off a node so that it can be removed
+    ///
+    /// Sets the node's weight to 0 and returns without waiting. Run `treering status --wait`, and
+    /// then `treering node remove`.
     Drain {
         #[command(flatten)]
         target: Target,
-        /// Its id
+        /// Node ID, as shown by `treering status`
         id: u64,
     },
-    /// Remove a drained node from the cluster
+    /// Remove a drained or permanently dead node from the cluster
     Remove {
         #[command(flatten)]
         target: Target,
-        /// Its id
+        /// Node ID, as shown by `treering status`
         id: u64,
-        /// It is gone for good: the others copy what it held from each other
+        /// Remove a permanently dead node without draining it. Its replicas are rebuilt from the
+        /// others, and writes that only this node stored are lost
         #[arg(long)]
         dead: bool,
     },
-    /// Let tablets that have not switched yet stay where they are
-    StopMoves {
+    /// Stop rebalancing until the next change of nodes or replication factor
+    ///
+    /// Tablets that have not switched to their new replicas keep their current ones. Replicas on
+    /// removed nodes are still replaced, and an incomplete change of replication factor is
+    /// reverted.
+    #[command(
+        name = "stop-moves",
+        visible_alias = "stop-rebalancing",
+        override_usage = "treering node stop-rebalancing [OPTIONS]"
+    )]
+    StopRebalancing {
         #[command(flatten)]
         target: Target,
     },
@@ -182,7 +236,8 @@ async fn status(target: &Target, at_rest: bool, with_roots: bool) -> Result<Stat
     Ok(target.call(Effect::Read, request, send).await?.into_inner())
 }
 
-/// `3`, or `dc1=3,dc2=2`.
+/// Parses a replication factor, such as `3` or `dc1=3,dc2=2`, into the `replicas` and `datacenters`
+/// fields of a request.
 fn factor(text: &str) -> Result<(u32, HashMap<String, u32>)> {
     if let Ok(replicas) = text.parse() {
         return Ok((replicas, HashMap::new()));
@@ -193,8 +248,8 @@ fn factor(text: &str) -> Result<(u32, HashMap<String, u32>)> {
     });
     let each: Option<HashMap<String, u32>> = each.collect();
     let detail =
-        || format!("{text:?} given; a number, or one for each datacenter as in dc1=3,dc2=2");
-    Ok((0, each.ok_or_else(|| Error::setting("factor", detail()))?))
+        || format!("invalid value {text:?}; use a number, or one per datacenter as in dc1=3,dc2=2");
+    Ok((0, each.ok_or_else(|| Error::setting("replication-factor", detail()))?))
 }
 
 /// Calls a method of the admin service that must not be sent twice, and returns its response.
@@ -206,7 +261,7 @@ macro_rules! call {
 }
 
 impl ClusterCall {
-    /// Does it and prints what came of it.
+    /// Runs the command and prints its result.
     pub(super) async fn run(self) -> Result<()> {
         match self {
             ClusterCall::Status { target, wait } => {
@@ -226,7 +281,7 @@ impl ClusterCall {
                     return match compared.is_equal() {
                         true => Ok(()),
                         false => Err(Exit::Negative.with(
-                            "some replicas differ or are silent: anti-entropy makes them equal, unless a node is away; --wait waits for it",
+                            "some replicas differ or are unreachable; anti-entropy repair fixes differences once all nodes are up (use --wait to wait for it)",
                         )),
                     };
                 }
@@ -237,7 +292,7 @@ impl ClusterCall {
                 let found = status.keyspaces.iter().find(|it| it.name == keyspace);
                 let found = found.ok_or_else(|| {
                     let names: Vec<&str> = status.keyspaces.iter().map(|it| &it.name[..]).collect();
-                    Exit::Failed.with(format!("there is no keyspace {keyspace:?}, only {names:?}"))
+                    Exit::Failed.with(format!("keyspace {keyspace:?} does not exist; the keyspaces are {names:?}"))
                 })?;
                 match target.json {
                     true => output::print_json(&draw::keyspace_json(found))?,
@@ -253,7 +308,8 @@ impl ClusterCall {
                 while let Some(piece) =
                     pieces.message().await.map_err(|it| failure(&it, Effect::Read))?
                 {
-                    // However long the device takes, this thread goes on answering the node's pings.
+                    // Write on a blocking thread, so that a slow disk does not keep this thread
+                    // from responding to the node's keepalive pings.
                     let adding =
                         tokio::task::spawn_blocking(move || copy.add(&piece).map(|()| copy));
                     copy = adding.await.map_err(|error| Error::Refused(error.to_string()))??;
@@ -311,7 +367,7 @@ impl KeyspaceCall {
             KeyspaceCall::Drop { target, name } => {
                 call!(target, drop_keyspace, DropKeyspaceRequest { name });
             }
-            KeyspaceCall::Factor { target, name, factor: text } => {
+            KeyspaceCall::SetReplicationFactor { target, name, factor: text } => {
                 let (replicas, datacenters) = factor(&text)?;
                 call!(target, set_factor, SetFactorRequest { name, replicas, datacenters });
             }
@@ -323,11 +379,11 @@ impl KeyspaceCall {
 impl NodeCall {
     async fn run(self) -> Result<()> {
         match self {
-            NodeCall::Weigh { target, id, weight } => {
+            NodeCall::SetWeight { target, id, weight } => {
                 let request = ChangeNodeRequest { id, weight: Some(weight), ..Default::default() };
                 call!(target, change_node, request);
             }
-            NodeCall::Place { target, id, datacenter, rack } => {
+            NodeCall::SetLocation { target, id, datacenter, rack } => {
                 let request =
                     ChangeNodeRequest { id, datacenter, rack, ..ChangeNodeRequest::default() };
                 call!(target, change_node, request);
@@ -337,14 +393,14 @@ impl NodeCall {
                 call!(target, change_node, request);
                 if !target.json {
                     output::print_line(&format!(
-                        "everything moves away from node {id}: `treering status` shows how far it is"
+                        "draining node {id}; run `treering status` to see the progress"
                     ))?;
                 }
             }
             NodeCall::Remove { target, id, dead } => {
                 call!(target, remove_node, RemoveNodeRequest { id, is_dead: dead });
             }
-            NodeCall::StopMoves { target } => {
+            NodeCall::StopRebalancing { target } => {
                 call!(target, stop_moves, StopMovesRequest {});
             }
         }

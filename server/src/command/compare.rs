@@ -1,22 +1,23 @@
-//! Whether the replicas of each tablet hold the same.
+//! The report of `treering compare`: checks that the replicas of each tablet have the same Merkle
+//! root, and renders the result as text or JSON.
 
 use crate::base::text::escape;
 use crate::base::wire::v1::{KeyspaceStatus, StatusResponse};
 use serde_json::{Value, json};
 use std::fmt;
 
-/// Tablets that are named one by one.
+/// The maximum number of tablets that the text output lists for one keyspace.
 const NAMED_COUNT_MAX: usize = 8;
 
-/// A tablet whose members are not known to hold the same.
+/// A tablet whose replicas differ, or did not all report a root.
 struct Difference {
     tablet: usize,
-    /// By root who has it; `None` for those who did not say.
+    /// The replica nodes, grouped by Merkle root. Nodes that reported no root are under `None`.
     groups: Vec<(Option<u64>, Vec<u64>)>,
 }
 
 impl Difference {
-    /// False if all that have said something agree.
+    /// Returns true if the reported roots differ, and false if roots are only missing.
     fn is_certain(&self) -> bool {
         self.groups.iter().filter(|(root, _)| root.is_some()).count() > 1
     }
@@ -35,11 +36,12 @@ struct Keyspace {
     differences: Vec<Difference>,
 }
 
-/// What was found, by keyspace.
+/// The result of the comparison, for each keyspace.
 pub(super) struct Compared(Vec<Keyspace>);
 
 impl Compared {
-    /// Compares what the nodes have said. Keyspaces whose replication engine keeps no trees are not there.
+    /// Compares the roots in `status`. Skips keyspaces whose replication engine has no Merkle
+    /// trees.
     pub(super) fn of(status: &StatusResponse) -> Compared {
         let keyspaces = status.keyspaces.iter().filter(|keyspace| keyspace.engine == "quorum");
         Compared(keyspaces.map(|keyspace| Keyspace::of(status, keyspace)).collect())
@@ -101,16 +103,16 @@ impl fmt::Display for Compared {
             write!(f, "{name}: {differ_count} of {tablet_count} tablets differ")?;
             match differences.len() - differ_count {
                 0 => writeln!(f)?,
-                count => writeln!(f, ", and {count} have a replica that is silent")?,
+                count => writeln!(f, ", and {count} have an unreachable replica")?,
             }
             for Difference { tablet, groups } in differences.iter().take(NAMED_COUNT_MAX) {
                 let groups = groups.iter().map(|(root, nodes)| {
                     let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
-                    let silent = if root.is_none() { " (silent)" } else { "" };
+                    let silent = if root.is_none() { " (unreachable)" } else { "" };
                     format!("{}{silent}", nodes.join(", "))
                 });
                 let groups: Vec<String> = groups.collect();
-                writeln!(f, "  tablet {tablet:>5}: nodes {}", groups.join(" against "))?;
+                writeln!(f, "  tablet {tablet:>5}: nodes {}", groups.join(" vs. "))?;
             }
             if differences.len() > NAMED_COUNT_MAX {
                 writeln!(f, "  and {} more", differences.len() - NAMED_COUNT_MAX)?;

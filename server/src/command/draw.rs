@@ -8,8 +8,9 @@ use crate::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse};
 use crate::node::health::{describe_skew, is_skewed};
 use serde_json::{Value, json};
 use std::fmt::Write;
+use treering_replication::quorum::metrics::{HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS};
 
-/// Cells of the drawn ring.
+/// The maximum number of columns in the diagram of `treering ring`.
 const RING_CELLS: usize = 64;
 
 fn bytes(count: u64) -> String {
@@ -30,12 +31,12 @@ fn duration(seconds: u64) -> String {
     }
 }
 
-/// The largest value of a gauge over the keyspaces of a node, or their sum.
+/// Combines the values of the gauge `name` over all keyspaces of a node with `fold`.
 fn gauge(node: &NodeStatus, name: &str, fold: fn(u64, u64) -> u64) -> u64 {
     node.gauges.iter().filter(|gauge| gauge.name == name).map(|gauge| gauge.value).fold(0, fold)
 }
 
-/// Tablets of a keyspace that a node holds.
+/// Returns the number of tablets of `keyspace` that have a replica on `node`.
 fn held(keyspace: &KeyspaceStatus, node: u64) -> usize {
     keyspace.tablets.iter().filter(|tablet| tablet.members.contains(&node)).count()
 }
@@ -136,14 +137,14 @@ fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 9] {
         format!("{:.0}%", 100.0 * held as f64 / replica_count.max(1) as f64),
         if_up(bytes(node.bytes)),
         if_up(duration(node.uptime_s)),
-        if_up(duration(gauge(node, "oldest tablet not verified, ms", u64::max) / 1000)),
+        if_up(duration(gauge(node, OLDEST_UNVERIFIED_MS, u64::max) / 1000)),
     ]
 }
 
 /// Returns the lines that are printed under the row of a node.
 fn node_notes(node: &NodeStatus) -> Vec<String> {
     let [stored, delivered] =
-        ["hints noted", "hints delivered"].map(|name| gauge(node, name, u64::saturating_add));
+        [HINTS_STORED, HINTS_DELIVERED].map(|name| gauge(node, name, u64::saturating_add));
     let skew = is_skewed(node.clock_skew_ms).then(|| describe_skew(node.clock_skew_ms));
     let notes = [
         (!node.trouble.is_empty()).then(|| escape(&node.trouble).to_string()),
@@ -178,7 +179,7 @@ fn keyspace_line(keyspace: &KeyspaceStatus) -> String {
     )
 }
 
-/// Who holds which part of the ring: a row a node, a column a part.
+/// Renders the output of `treering ring`: one row per node, and one column per range of tablets.
 pub(super) fn ring(status: &StatusResponse, keyspace: &KeyspaceStatus) -> String {
     let mut text = String::new();
     let cells = RING_CELLS.min(keyspace.tablets.len().max(1));

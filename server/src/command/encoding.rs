@@ -1,4 +1,4 @@
-//! Keys and values on the command line and in output: text, escapes or hexadecimal.
+//! The encoding of keys and values in arguments and output: text, escaped text or hexadecimal.
 
 use super::exit::{Exit, Result};
 use crate::base::text::escape;
@@ -8,13 +8,13 @@ use clap::Args;
 /// The options that select hexadecimal, named as in RocksDB's `ldb`.
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct HexOptions {
-    /// Keys and sort keys are hexadecimal, in arguments and in output
+    /// Read and print partition keys and sort keys in hexadecimal
     #[arg(long)]
     key_hex: bool,
-    /// Values are hexadecimal, in arguments, standard input and output
+    /// Read and print values in hexadecimal, including values on standard input
     #[arg(long)]
     value_hex: bool,
-    /// The same as --key-hex --value-hex
+    /// Same as --key-hex --value-hex
     #[arg(long)]
     hex: bool,
 }
@@ -29,7 +29,7 @@ impl HexOptions {
     }
 }
 
-/// How bytes are represented.
+/// The representation of a key or value on the command line.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Encoding {
     Text,

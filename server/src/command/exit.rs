@@ -12,7 +12,7 @@ Exit codes:
   4  The request was rejected, or a local operation failed
   5  The cluster is unavailable, overloaded or out of space; a retry may succeed
   6  The write or change may or may not have been applied
-  7  The token is missing, unknown or lacks the right";
+  7  The token is missing, unknown or lacks the required permission";
 
 /// The exit code of a failed command. See [`HELP`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -28,7 +28,7 @@ pub(super) enum Exit {
     Denied = 7,
 }
 
-/// Why a command failed.
+/// The exit code and error message of a failed command.
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) exit: Exit,

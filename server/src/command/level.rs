@@ -7,7 +7,7 @@ use std::str::FromStr;
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Consistency {
     pub(super) level: Level,
-    /// Replaces `level` unless it is 0.
+    /// A number of replicas. If nonzero, it overrides `level`.
     pub(super) replicas: u32,
 }
 

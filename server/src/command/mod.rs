@@ -1,4 +1,6 @@
-//! Floor 10: the program: `treering serve` and everything else that is said on a command line.
+//! The `treering` command line: parses the arguments, then runs a node or a client command.
+//!
+//! Doc comments on the clap types in this module and its children are the text of `--help`.
 
 mod backup;
 mod calls;
@@ -22,9 +24,10 @@ use exit::{Exit, Failure, Result};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// A node of a Treering cluster, its client, and its operator's tool.
+/// Server, client and administration tool for the Treering distributed key-value database
 ///
-/// Without a command it serves: a whole database of one node, for this machine alone.
+/// Without a command, runs `treering serve`, which by default starts a single-node database that
+/// accepts only local connections.
 #[derive(Debug, Parser)]
 #[command(version, name = "treering", after_help = exit::HELP)]
 pub struct Program {
@@ -35,15 +38,29 @@ pub struct Program {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a node
+    ///
+    /// Each setting is taken from the first source that has it: flag, environment variable,
+    /// configuration file, default. The keys of the file are the flag names without the leading
+    /// dashes. SIGTERM and SIGINT shut the node down, giving in-flight requests up to 10 seconds.
+    /// TLS certificates and the token file are reloaded every 10 seconds and on SIGHUP.
     Serve(Serve),
-    /// Print the settings that `serve` would run with, as a file for --config
+    /// Print the effective settings of `serve` as a TOML configuration file
     Config(Serve),
-    /// Make a token for a client: the secret, and the lines for the file of --tokens
+    /// Generate an access token for a client
+    ///
+    /// Prints the secret to standard error, and an entry with its hash to standard output. Append
+    /// the entry to the --tokens file of every node. To restrict the token to some keyspaces, add a
+    /// line such as `keyspaces = ["orders"]` to the entry.
     Token {
-        /// Whose it is
+        /// Name that identifies the token in error messages
         name: String,
-        /// What it may do; each right includes those before it
-        #[arg(long, default_value = "write", value_parser = ["read", "write", "admin"])]
+        /// Permission level; each level includes the ones before it
+        #[arg(
+            long,
+            visible_alias = "permissions",
+            default_value = "write",
+            value_parser = ["read", "write", "admin"]
+        )]
         rights: String,
     },
     #[command(flatten)]
@@ -54,7 +71,8 @@ enum Command {
 
 #[derive(Args, Debug)]
 struct Serve {
-    /// A file of settings, as `treering config` prints it; flags and the environment count more
+    /// Configuration file, in the format printed by `treering config`. Flags and environment
+    /// variables override it
     #[arg(long, env = "TREERING_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -69,10 +87,10 @@ impl Serve {
 }
 
 impl Program {
-    /// Does what was said.
+    /// Runs the command and returns the exit code. Errors are printed to standard error.
     pub fn run(self) -> ExitCode {
         let done = match self.command {
-            // What the environment says counts here, too.
+            // Parse again, so that the environment variables of `serve` apply.
             None => return Program::parse_from(["treering", "serve"]).run(),
             Some(Command::Serve(serve)) => run(serve).map_err(|failure| match failure.exit {
                 Exit::Usage => failure,
@@ -102,7 +120,7 @@ fn print_config(serve: Serve) -> Result<()> {
 fn make_token(name: &str, rights: &str) -> Result<()> {
     let parts = [crate::node::identity::draw()?, crate::node::identity::draw()?];
     let token: String = parts.iter().map(|part| format!("{part:016x}")).collect();
-    output::note(&format!("secret, shown once: {token}"));
+    output::note(&format!("token secret (shown only once): {token}"));
     // An escaped JSON string is also a TOML string, on one line and without control characters.
     let name = output::json_line(&name.into());
     output::print(format_args!(
@@ -112,10 +130,10 @@ fn make_token(name: &str, rights: &str) -> Result<()> {
     ))
 }
 
-/// Runs something on this thread.
+/// Runs a future to completion on the current thread.
 fn wait_for<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Error::Refused(format!("no runtime: {error}")))?;
+    let runtime = runtime.map_err(|error| Error::Refused(format!("cannot start the async runtime: {error}")))?;
     runtime.block_on(work)
 }
 
@@ -127,7 +145,7 @@ fn run(serve: Serve) -> Result<()> {
         let banner = [
             format!("treering node {} of cluster {:?}", identity.node.0, settings.cluster),
             format!("  clients  {}", settings.listen),
-            format!("  nodes    {}", settings.peer_listen),
+            format!("  peers    {}", settings.peer_listen),
             format!("  data     {}", escape_message(&settings.data.display().to_string())),
             "  try      treering put oak '600 years'; treering get oak; treering status".to_owned(),
         ];
@@ -138,8 +156,8 @@ fn run(serve: Serve) -> Result<()> {
     wait_for(async { Ok(serving.await?) })
 }
 
-/// Raises the soft limit on open files, from which the engine sizes its table cache, and warns if
-/// the memory budget exceeds what the process can get.
+/// Raises the soft limit on open files, from which the storage engine sizes its table cache, and
+/// warns if the memory budget exceeds the available memory.
 fn check_resource_limits(settings: &Settings) {
     if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
         tracing::warn!(%error, "cannot raise the limit on open files");
@@ -154,7 +172,7 @@ fn check_resource_limits(settings: &Settings) {
     }
 }
 
-/// Comes when the process is asked to end.
+/// Resolves when the process receives SIGTERM or SIGINT.
 async fn signal() {
     use tokio::signal::unix::{SignalKind, signal};
     match (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) {

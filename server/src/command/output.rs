@@ -1,6 +1,6 @@
 //! Standard output and standard error of commands.
 //!
-//! Commands never use `println!`, which panics when the reader has gone, as in `scan | head`.
+//! Commands never use `println!`, which panics if the pipe is closed, as in `scan | head`.
 
 use super::exit::{Exit, Result};
 use crate::base::text::{escape_json, escape_message};

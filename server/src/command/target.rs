@@ -16,15 +16,15 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_types::StatusExt;
 
-/// Time for a node to answer the health check while other nodes remain to be tried.
+/// The timeout of a node's health check while other nodes remain to be tried.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for the last node.
+/// The timeout of the last node's health check.
 const LAST_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The options that every client command has.
+/// The connection and output options shared by all client commands.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Target {
-    /// Nodes of the cluster, comma-separated or repeated; they are tried in order
+    /// Client addresses of nodes, comma-separated or repeated; tried in order
     #[arg(
         long,
         env = "TREERING_NODE",
@@ -34,10 +34,10 @@ pub(super) struct Target {
         global = true
     )]
     node: Vec<String>,
-    /// Certificates that sign those of the nodes; with it the connection is under TLS
+    /// CA certificates (PEM) for verifying the nodes; enables TLS
     #[arg(long, env = "TREERING_CA", value_name = "FILE", global = true)]
     ca: Option<PathBuf>,
-    /// Own certificate, where the nodes want one
+    /// Client certificate (PEM), for nodes that require mutual TLS; requires --key-file and --ca
     #[arg(
         long,
         env = "TREERING_CERTIFICATE",
@@ -47,7 +47,7 @@ pub(super) struct Target {
         global = true
     )]
     certificate: Option<PathBuf>,
-    /// Its key
+    /// Private key (PEM) of the client certificate
     #[arg(
         long,
         env = "TREERING_KEY",
@@ -56,7 +56,7 @@ pub(super) struct Target {
         global = true
     )]
     key_file: Option<PathBuf>,
-    /// Token, where the nodes want one
+    /// Access token, for nodes that require one
     #[arg(
         long,
         env = "TREERING_TOKEN",
@@ -71,7 +71,7 @@ pub(super) struct Target {
     pub(super) json: bool,
 }
 
-/// What a request does, which decides whether it may be sent to a second node.
+/// The side effect of a request, which determines whether it may be retried on another node.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Effect {
     /// Changes nothing. It is resent after a lost connection or a temporary rejection.
@@ -100,7 +100,7 @@ impl Target {
         match self.addresses().count() {
             0 | 1 => Ok(()),
             count => Err(Exit::Usage.with(format!(
-                "`{command}` copies one node, but {count} were given: choose one with --node"
+                "`{command}` operates on one node, but {count} were given; choose one with --node"
             ))),
         }
     }
@@ -117,7 +117,7 @@ impl Target {
     ) -> Result<T> {
         let mut candidates: VecDeque<_> = self.addresses().map(|address| (address, None)).collect();
         if candidates.is_empty() {
-            return Err(Exit::Usage.with("--node is empty: give HOST:PORT"));
+            return Err(Exit::Usage.with("--node is empty; specify HOST:PORT"));
         }
         let (mut unreachable, mut rejection) = (Vec::new(), None);
         while let Some((address, channel)) = candidates.pop_front() {
@@ -149,8 +149,7 @@ impl Target {
         }
         Err(rejection.unwrap_or_else(|| {
             Exit::Unreachable.with(format!(
-                "no node answers at {}: start one with `treering serve`, or name another with \
-                 --node HOST:PORT",
+                "cannot reach any node: {}; start one with `treering serve`, or specify another with --node HOST:PORT",
                 unreachable.join(", ")
             ))
         }))
@@ -167,7 +166,7 @@ impl Target {
             Ok(Ok(response)) if response.get_ref().status() == ServingStatus::Serving => {
                 Probe::Serving(channel)
             }
-            // A peer port or a proxy may have no health service, and still answer the request.
+            // A peer port or a proxy may have no health service and still handle the request.
             Ok(_) => Probe::NotServing(channel),
         })
     }
@@ -177,7 +176,7 @@ impl Target {
         if let Some(token) = &self.token {
             let bearer = MetadataValue::try_from(format!("Bearer {}", token.trim()));
             let bearer = bearer
-                .map_err(|_| Error::setting("token", "it has characters that no token has"))?;
+                .map_err(|_| Error::setting("token", "contains invalid characters"))?;
             request.metadata_mut().insert("authorization", bearer);
         }
         Ok(request)
@@ -208,8 +207,7 @@ pub(super) fn failure(status: &Status, effect: Effect) -> Failure {
     let exit = match (status.code(), reason.as_deref()) {
         (Code::Unimplemented, _) if status.message().is_empty() => {
             return Exit::Failed.with(
-                "the server does not know this command: --node takes the client port, which by \
-                 default is the one before the peer port",
+                "the server does not support this command; check that --node is a client port (default 4200) and not a peer port (default 4201)",
             );
         }
         (_, Some("UNKNOWN_OUTCOME" | "FORGOTTEN"))

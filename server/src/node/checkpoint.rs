@@ -1,9 +1,12 @@
-//! A copy of a node's database, and the mark that keeps it from being started by mistake.
+//! Checkpoints of a node's database, and the marker file that prevents an unsafe restore.
 //!
-//! A node that goes on from a copy has forgotten writes that it has acknowledged and votes that it has given, while the others count on both. So the copy of a node that is
-//! not alone gets a file which says so, and no node starts beside that file.
+//! A node that starts from a checkpoint lacks the writes that it has acknowledged and the Raft
+//! votes that it has cast since, but its peers rely on both. A checkpoint taken in a multi-node
+//! cluster therefore contains the marker file `COPY`, and a node refuses to start while that file
+//! exists.
 //!
-//! Not known by it: a copy that something else has made, or that is of a time when the node was alone.
+//! The marker does not protect against copies made by other tools, or against checkpoints taken
+//! while the cluster had a single node.
 
 use crate::base::directory::create_private;
 use crate::base::error::{Error, Result};
@@ -13,12 +16,14 @@ use std::path::Path;
 use treering_lsm::Db;
 
 const MARK: &str = "COPY";
-const MARK_TEXT: &str = "This is a copy of a node of a cluster. `treering serve` does not start on it while this file is here.\n";
+const MARK_TEXT: &str = "This is a copy of one node of a multi-node cluster. `treering serve` refuses to start from this directory while this file exists.\n";
 
-/// Makes a copy in `directory`, durably. After a crash it may be there without its mark.
+/// Creates a durable checkpoint in `directory`, and adds the marker file unless `is_alone`, which
+/// means a single-node cluster. A crash can leave the checkpoint without its marker.
 ///
 /// # Errors
-/// [`Error::Refused`] with what [`Db::checkpoint`] says; [`Error::File`] if it cannot be marked, and is removed again.
+/// [`Error::Refused`] if [`Db::checkpoint`] fails. [`Error::File`] if the directory cannot be
+/// created, or if the marker cannot be written, in which case the checkpoint is removed.
 pub fn make(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
     create_private(directory).map_err(Error::file(directory))?;
     db.checkpoint(directory).map_err(|error| {
@@ -32,14 +37,15 @@ pub fn make(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
     mark(directory).map_err(Error::file(directory)).inspect_err(|_| discard(directory))
 }
 
-/// As [`make`], but the copy gets its name last: a crash leaves at most one that ends in `.partial`.
+/// Like [`create`], but builds the checkpoint in `DIRECTORY.partial` and then renames it. A crash
+/// never leaves an incomplete checkpoint under the final name.
 ///
 /// # Errors
-/// As there, and if `directory` is not empty.
+/// Those of [`create`], and [`Error::Refused`] if `directory` is not empty.
 pub fn make_whole(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
     if directory.read_dir().is_ok_and(|mut files| files.next().is_some()) {
         return Err(Error::Refused(format!(
-            "{} is not empty: choose another name",
+            "{} is not empty; choose another name",
             directory.display()
         )));
     }
@@ -53,7 +59,7 @@ pub fn make_whole(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
 }
 
 fn discard(directory: &Path) {
-    // The error before is the one to tell.
+    // Best effort: the caller reports the error that led here.
     let _ = std::fs::remove_dir_all(directory);
 }
 
@@ -64,17 +70,17 @@ fn mark(directory: &Path) -> std::io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Looks whether a node may start on this data directory.
+/// Checks that a node may start from this data directory.
 ///
 /// # Errors
-/// [`Error::Refused`] if it has the mark.
+/// [`Error::Refused`] if the directory contains the marker file.
 pub fn check_unmarked(directory: &Path) -> Result<()> {
     let mark = directory.join(MARK);
     if !mark.exists() {
         return Ok(());
     }
     Err(Error::Refused(format!(
-        "{} is a copy of a node of a cluster, and lacks what that node has acknowledged since: start on an empty directory with --join and --replace, and the data come from the others. Only if all of them are lost, too, remove {}",
+        "{} is a copy of one node of a multi-node cluster and lacks the writes acknowledged since it was taken; start with an empty data directory, --join and --replace to rebuild the node from its peers. Only if all other nodes are lost too, delete {} to start from this copy",
         directory.display(),
         mark.display()
     )))

@@ -32,7 +32,7 @@ pub async fn log_events(meta: Meta, driver: Arc<Driver>, clock: Clock) {
 
 async fn log_metadata_events(meta: &Meta, node: NodeId, clock: Clock) {
     let mut states = meta.watch();
-    // A new node replays the history before its own join. That history is not news.
+    // A new node replays the Raft log from before it joined. Do not log those changes as events.
     let first = states.wait_for(|state| state.cluster.node(node).is_some()).await;
     let Ok(first) = first.map(|state| Arc::clone(&state)) else { return };
     let (mut log, events) = MetadataLog::start(node, first, clock.elapsed());
@@ -279,7 +279,8 @@ impl HealthLog {
             let voters = list(new.voters.iter().copied());
             events.push(Event::Info(format!("metadata voters: {voters}")));
         }
-        // An engine that retries reports a new error each time. Only a new kind of fault is news.
+        // The storage engine reports a new error on each retry. Log only a change in the kind of
+        // fault.
         if new.storage.as_ref().map(discriminant) != old.storage.as_ref().map(discriminant) {
             events.push(match (&old.storage, &new.storage) {
                 (_, Some(fault)) => Event::Error(escape(&fault.to_string()).to_string()),

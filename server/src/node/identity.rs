@@ -1,4 +1,8 @@
-//! Who a node is: found out once, when its data directory is empty, and kept in it.
+//! Node identity and cluster bootstrap.
+//!
+//! On its first start, a node either bootstraps a new cluster or joins an existing one through the
+//! seed nodes in `--join`. The resulting cluster ID and node ID are stored in the data directory
+//! and reused on every later start.
 
 use crate::base::error::{Error, Result};
 use crate::base::wire::peer::peer_client::PeerClient;
@@ -18,38 +22,41 @@ const KEYSPACE: &str = "identity";
 const KEY: &[u8] = b"identity";
 const ADDRESS_KEY: &[u8] = b"address";
 
-/// A cluster that has only just begun is asked so often, with so long between, whether a node can join.
+/// The number of attempts to join a cluster that is still bootstrapping.
 const FOUNDING_LOOKS: u32 = 100;
+/// The delay between those attempts.
 const FOUNDING_LOOK: Duration = Duration::from_millis(100);
 
-/// Who a node is.
+/// The persistent identity of a node.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Identity {
-    /// Of which cluster.
+    /// The cluster ID, chosen at random by the first node.
     pub cluster: u64,
-    /// Its id there.
+    /// The node's ID within the cluster.
     pub node: NodeId,
-    /// It began the cluster.
+    /// True if this node bootstrapped the cluster.
     pub is_founder: bool,
 }
 
-/// What lies in the data directory.
+/// The identity record in the data directory.
 #[derive(Debug, Deserialize, Serialize)]
 enum Stored {
-    /// It has asked to join, and may have been taken.
+    /// The node has requested to join, and the cluster may have accepted it. Reusing `ticket` makes
+    /// the retry after a restart idempotent.
     Joining { ticket: u64 },
-    /// It knows who it is.
+    /// The node has joined or bootstrapped a cluster.
     Known(Identity),
 }
 
-/// A number that nobody else draws.
+/// Returns a nonzero random number from the operating system, for use as a unique ID.
 pub fn draw() -> Result<u64> {
     let drawn =
-        getrandom::u64().map_err(|error| Error::Refused(format!("no random numbers: {error}")))?;
+        getrandom::u64().map_err(|error| Error::Refused(format!("cannot generate a random number: {error}")))?;
     Ok(drawn.max(1))
 }
 
-/// True if nodes of these versions can work together: the same, or the one before.
+/// Returns true if the versions have the same major version, and minor versions that differ by at
+/// most 1.
 fn are_neighbours(one: &str, other: &str) -> bool {
     let parts = |version: &str| {
         let mut parts = version.split('.').map(|part| part.parse::<u64>().ok());
@@ -63,10 +70,15 @@ fn are_neighbours(one: &str, other: &str) -> bool {
     }
 }
 
-/// Finds out who this node is, and joins the cluster if it is in none. Counts its moves in `address`.
+/// Returns the node's stored identity. On the first start, creates the identity of a new cluster or
+/// joins an existing one.
+///
+/// Also sets `address.moves`, the address version, which increases whenever the node starts with a
+/// different address.
 ///
 /// # Errors
-/// [`Error::Refused`] if the cluster does not take it. Nothing is half-made: starting it again goes on where this ended.
+/// [`Error::Refused`] if the node cannot join the cluster. It is safe to restart the node, which
+/// resumes the join.
 pub async fn identify(
     db: &Db,
     settings: &Settings,
@@ -80,12 +92,12 @@ pub async fn identify(
     let stored = stored.map(|bytes| {
         postcard::from_bytes::<Stored>(&bytes).map_err(|_| {
             Error::Refused(
-                "who this node is was written by a newer version: start that one".to_owned(),
+                "the node identity in the data directory was written by a newer version of Treering; start the node with that version".to_owned(),
             )
         })
     });
     let save = |stored: &Stored| {
-        let bytes = postcard::to_allocvec(stored).expect("an identity can be encoded");
+        let bytes = postcard::to_allocvec(stored).expect("an identity is serializable");
         keyspace.put_with(KEY, &bytes, &WriteOptions::sync()).map_err(failed)
     };
     let old = keyspace.get(ADDRESS_KEY).map_err(failed)?;
@@ -93,7 +105,8 @@ pub async fn identify(
     let has_moved = (&old.peer, &old.client) != (&address.peer, &address.client);
     address.moves = old.moves + u64::from(has_moved);
     let settle = || match has_moved {
-        // Before anybody hears of it, or another place could get the same number.
+        // Persist the address before advertising it. Otherwise a crash could give two different
+        // addresses the same version.
         true => keyspace.put_with(ADDRESS_KEY, &encode(address), &WriteOptions::sync()),
         false => Ok(()),
     };
@@ -110,7 +123,7 @@ pub async fn identify(
             Ok(identity)
         }
         Some(Stored::Joining { .. }) if settings.join.is_empty() => Err(Error::Refused(format!(
-            "{} belongs to a node that was about to join a cluster: say --join again, or empty the directory to begin a new cluster",
+            "{} belongs to a node that has not finished joining a cluster; restart with --join, or empty the directory to start a new cluster",
             settings.data.display()
         ))),
         joining => {
@@ -127,10 +140,11 @@ pub async fn identify(
     }
 }
 
-/// A directory that holds other things than a node's is not made one.
+/// Checks that the node may bootstrap a new cluster: `--replace` is not set, and the database does
+/// not hold another application's data.
 fn check_founder(db: &Db, own: &Keyspace, settings: &Settings) -> Result<()> {
     if settings.replace.is_some() {
-        let detail = "a node takes the place of another by joining its cluster: say --join too";
+        let detail = "requires --join, because the node must join the cluster of the node that it replaces";
         return Err(Error::setting("replace", detail));
     }
     let names = db.keyspace_names();
@@ -139,25 +153,29 @@ fn check_founder(db: &Db, own: &Keyspace, settings: &Settings) -> Result<()> {
     let is_used = entries.is_ok_and(|mut entries| entries.next().is_some());
     if names.iter().any(is_foreign) || is_used {
         return Err(Error::Refused(format!(
-            "{} holds a database that no node made: choose another directory with --data",
+            "{} contains a database that was not created by a Treering server; choose another directory with --data",
             settings.data.display()
         )));
     }
     Ok(())
 }
 
-/// Data of one cluster do not go into another. For a node that is alone in its own: of others one address may well be that of a machine which serves another cluster now.
+/// Checks that the seed nodes belong to this node's cluster, so that a node with its own data is
+/// not mistaken for a member of another cluster.
+///
+/// Call this only for a single-node cluster. In a larger one, a stale seed address may legitimately
+/// belong to another cluster by now.
 ///
 /// # Errors
-/// [`Error::Refused`] if it was told to join one.
+/// [`Error::Refused`] if a seed node belongs to a different cluster.
 pub async fn check_cluster(identity: Identity, settings: &Settings, dialer: &Dialer) -> Result<()> {
     for seed in &settings.join {
-        // Nodes that are away say nothing against it.
+        // Unreachable seeds are ignored.
         if let Ok(other) = hello(dialer, seed, HelloRequest::default()).await
             && other.cluster != identity.cluster
         {
             return Err(Error::Refused(format!(
-                "{} holds data of another cluster than {:?}, which {seed} is in: choose an empty directory with --data, or leave out --join",
+                "{} belongs to a different cluster than {:?}, the cluster of {seed}; choose an empty directory with --data, or omit --join",
                 settings.data.display(),
                 other.cluster_name
             )));
@@ -166,7 +184,7 @@ pub async fn check_cluster(identity: Identity, settings: &Settings, dialer: &Dia
     Ok(())
 }
 
-/// How a node of these settings comes into a cluster.
+/// Returns the metadata change that adds a node with these settings to the cluster.
 pub fn joining(ticket: u64, settings: &Settings, address: &Address) -> Change {
     Change::Join {
         ticket,
@@ -192,11 +210,12 @@ async fn join(
         }
     }
     Err(Error::Refused(
-        "the first node of the cluster has not come so far yet that others can join: look at its log, and try again".to_owned(),
+        "cannot join the cluster: its first node is still bootstrapping; check that node's log and try again".to_owned(),
     ))
 }
 
-/// `None` if the cluster has only just begun.
+/// Sends the join request to each seed in turn. Returns `None` if the cluster is still
+/// bootstrapping.
 async fn ask_to_join(
     change: Bytes,
     settings: &Settings,
@@ -213,7 +232,7 @@ async fn ask_to_join(
         };
         if !are_neighbours(&other.version, env!("CARGO_PKG_VERSION")) {
             return Err(Error::Refused(format!(
-                "{seed} runs version {}, this is {}: nodes of a cluster must be of the same minor version or the one before",
+                "{seed} runs version {} and this node runs {}; the nodes of a cluster must run the same minor version or adjacent ones",
                 other.version,
                 env!("CARGO_PKG_VERSION")
             )));
@@ -222,7 +241,7 @@ async fn ask_to_join(
         let mut client = PeerClient::new(dialer.dial(seed)?);
         let outcome = match client.propose(request).await {
             Ok(answer) => decode::<Outcome>(&answer.into_inner().outcome),
-            // Nobody leads it yet.
+            // The new cluster has not elected a leader yet.
             Err(status) if status.code() == Code::Unavailable && other.cluster_name.is_empty() => {
                 return Ok(None);
             }
@@ -238,12 +257,12 @@ async fn ask_to_join(
             }
             Some(Outcome::TooSoon) => return Ok(None),
             Some(Outcome::Refused(why)) => {
-                return Err(Error::Refused(format!("the cluster does not take this node: {why}")));
+                return Err(Error::Refused(format!("the cluster rejected this node: {why}")));
             }
-            _ => tries.push(format!("{seed}: an answer that cannot be read")),
+            _ => tries.push(format!("{seed}: invalid response")),
         }
     }
-    Err(Error::Refused(format!("no node could be joined: {}", tries.join("; "))))
+    Err(Error::Refused(format!("cannot join the cluster through any --join address: {}", tries.join("; "))))
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
-//! What Prometheus sees: how long calls take, and how engine and replication are.
+//! Prometheus metrics: request latency, and the state of the storage engine, admission control and
+//! replication.
 //!
-//! Histograms are added to by atomic operations; everything else is looked up when somebody asks. The page is `http://NODE/metrics`; where there are tokens it wants one that may read everything.
+//! Request metrics are updated as requests complete. Everything else is collected at scrape time.
+//! The metrics are served at `/metrics` on the client port. If the node uses access tokens, a
+//! scrape needs one with read permission on all keyspaces.
 
 use crate::base::clock::Clock;
 use crate::base::text::is_unprintable;
@@ -17,17 +20,18 @@ use prometheus_client::registry::{Registry, Unit};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+use treering_replication::quorum::metrics as quorum;
 
-/// Calls that are measured.
+/// The `method` label of the request latency histogram.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Method {
-    /// One key is read.
+    /// A read of one key.
     Get,
-    /// One key is written or deleted, or several are together.
+    /// A put, a delete or a batch.
     Write,
-    /// Many keys are read.
+    /// A read of several keys.
     MultiGet,
-    /// A page of a scan.
+    /// One page of a scan.
     Scan,
 }
 
@@ -38,50 +42,136 @@ const METHODS: [(Method, &str); 4] = [
     (Method::Scan, "scan"),
 ];
 
-/// The replication gauge behind [`DEPRECATED_METRIC`].
-const UNVERIFIED_GAUGE: &str = "oldest tablet not verified, ms";
+/// How a value that a replication engine reports is exported to Prometheus.
+struct ReplicationMetric {
+    /// The label under which the engine reports the value.
+    label: &'static str,
+    /// The metric name, without the prefix `treering_` and the suffix `_total` of counters.
+    name: &'static str,
+    help: &'static str,
+    kind: MetricType,
+}
+
+/// The replication metrics. Each has one series per keyspace whose engine reports it.
+///
+/// Dashboards and alerts depend on the names, so they must not change.
+static REPLICATION_METRICS: [ReplicationMetric; 12] = [
+    ReplicationMetric {
+        label: quorum::REQUESTS_IN_FLIGHT,
+        name: "replication_requests_in_work",
+        help: "Requests in flight that this node is coordinating",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: quorum::RECORDS_IN_FLIGHT,
+        name: "replication_records_in_work",
+        help: "Record updates in flight on the replicas of this node",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: quorum::OLDEST_UNVERIFIED_MS,
+        name: "replication_oldest_tablet_not_verified_ms",
+        help: "Deprecated: treering_replication_oldest_tablet_not_verified_seconds in milliseconds",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: quorum::READ_REPAIRS,
+        name: "replication_read_repairs",
+        help: "Reads that triggered a read repair",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::HINTS_STORED,
+        name: "replication_hints_noted",
+        help: "Hints stored for replicas that missed a write, one per key",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::HINTS_DELIVERED,
+        name: "replication_hints_delivered",
+        help: "Hints delivered to their replicas",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::EXCHANGES,
+        name: "replication_exchanges",
+        help: "Pairwise anti-entropy sessions started by this node",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::ENTRIES_EXCHANGED,
+        name: "replication_entries_exchanged",
+        help: "Differing entries sent or received in anti-entropy sessions that this node started",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::ROUNDS_COMPLETED,
+        name: "replication_rounds_completed",
+        help: "Repair rounds that found all replicas of a tablet equal",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::TOMBSTONES_PURGED,
+        name: "replication_keys_forgotten",
+        help: "Deleted or expired keys purged by tombstone garbage collection",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::TABLETS_COPIED,
+        name: "replication_tablets_copied",
+        help: "Tablets copied to this node from other replicas",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::TABLETS_REBUILT,
+        name: "replication_tablets_begun_anew_after_damage",
+        help: "Rebuilds of a local tablet replica that were started because of corruption",
+        kind: MetricType::Counter,
+    },
+];
+
 /// A released name that breaks the Prometheus naming rules. Its successor ends in `_seconds`.
 const DEPRECATED_METRIC: &str = "treering_replication_oldest_tablet_not_verified_ms";
 
-/// Everything that is measured.
+/// The metrics of a node.
 pub struct Metrics {
     registry: Registry,
-    /// By method: those that were answered, those that were refused.
+    /// The latency histograms of successful and failed requests, indexed by [`Method`].
     calls: Vec<[Histogram; 2]>,
     pipe_direct_reads: Counter,
     clock: Clock,
 }
 
 impl Metrics {
-    /// Those of a node.
+    /// Creates and registers all metrics.
     pub fn new(driver: Arc<Driver>, meta: Meta, clock: Clock) -> Metrics {
         let mut registry = Registry::with_prefix("treering");
-        // 16 us to 8 s.
+        // Bucket bounds double from 16 us to about 8 s.
         let family: Family<[(&str, &str); 2], Histogram> =
             Family::new_with_constructor(|| Histogram::new(exponential_buckets(16e-6, 2.0, 20)));
         let histogram =
             |name, outcome| family.get_or_create(&[("method", name), ("outcome", outcome)]).clone();
         let calls = METHODS.map(|(_, name)| ["ok", "error"].map(|it| histogram(name, it))).to_vec();
-        registry.register_with_unit("call", "Time from request to answer", Unit::Seconds, family);
+        registry.register_with_unit("call", "Latency of client requests in seconds, by method and outcome; scans are timed per page", Unit::Seconds, family);
         let pipe_direct_reads = Counter::default();
-        let help = "Reads on streams that were answered at once out of memory; they are not timed";
+        let help = "Reads on Pipe streams that were served directly from memory; these are not included in treering_call_seconds";
         registry.register("pipe_direct_reads", help, pipe_direct_reads.clone());
         registry.register_collector(Box::new(State { driver, meta, clock }));
         Metrics { registry, calls, pipe_direct_reads, clock }
     }
 
-    /// When a call begins.
+    /// Returns the start time of a request, to be passed to [`Metrics::end`].
     pub fn begin(&self) -> Duration {
         self.clock.elapsed()
     }
 
-    /// A call that began then has ended.
+    /// Records the latency and outcome of a request that started at `started`.
     pub fn end(&self, method: Method, began: Duration, is_ok: bool) {
         let took = self.clock.elapsed().saturating_sub(began);
         self.calls[method as usize][usize::from(!is_ok)].observe(took.as_secs_f64());
     }
 
-    /// So many reads of a stream were answered at once.
+    /// Counts reads on a `Pipe` stream that were served directly from memory.
     pub fn count_direct_reads(&self, count: usize) {
         self.pipe_direct_reads.inc_by(count as u64);
     }
@@ -149,7 +239,7 @@ fn label_value(text: &str) -> String {
     value
 }
 
-/// What engine and replication say when they are asked.
+/// Collects storage, admission, cluster and replication metrics at scrape time.
 struct State {
     driver: Arc<Driver>,
     meta: Meta,
@@ -158,14 +248,8 @@ struct State {
 
 impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("State")
+        f.write_str("ScrapeCollector")
     }
-}
-
-/// A name as Prometheus wants it.
-fn metric_name(name: &str) -> String {
-    let words = name.split(|it: char| !it.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-    words.collect::<Vec<_>>().join("_")
 }
 
 impl Collector for State {
@@ -176,22 +260,22 @@ impl Collector for State {
         let counters = [
             (
                 "engine_written_bytes",
-                "Bytes that were written to the engine",
+                "Bytes of keys and values written to the storage engine",
                 stats.user_bytes_written,
             ),
-            ("engine_log_syncs", "Syncs of the engine's log", stats.wal_syncs),
-            ("engine_flushed_bytes", "Bytes of flushes", stats.flush_bytes),
+            ("engine_log_syncs", "Syncs of the write-ahead log", stats.wal_syncs),
+            ("engine_flushed_bytes", "Bytes written by memtable flushes", stats.flush_bytes),
             (
                 "engine_compacted_bytes",
-                "Bytes that compactions wrote",
+                "Bytes written by compactions",
                 stats.compaction_write_bytes,
             ),
-            ("engine_cache_hits", "Blocks found in the cache", stats.block_cache_hits),
-            ("engine_cache_misses", "Blocks that were read", stats.block_cache_misses),
-            ("engine_stalls", "Writes that waited for a flush", stats.stall_count),
+            ("engine_cache_hits", "Block cache hits", stats.block_cache_hits),
+            ("engine_cache_misses", "Block cache misses, which read the block from its file", stats.block_cache_misses),
+            ("engine_stalls", "Write stalls: writes that were throttled or waited for a memtable flush", stats.stall_count),
             (
                 "admission_rejections",
-                "Requests and connections that admission control rejected",
+                "Requests and connections rejected by admission control",
                 admission.rejection_count(),
             ),
         ];
@@ -203,29 +287,29 @@ impl Collector for State {
         let (leader, _) = self.meta.leader_and_voters();
         let state = self.meta.state();
         let gauges = [
-            ("admission_in_flight_bytes", "Admitted work that is not done", in_flight_bytes as u64),
-            ("admission_window_bytes", "Current limit on admitted work", window_bytes as u64),
-            ("engine_memory_bytes", "Memory that the engine uses", stats.memory_used),
-            ("engine_debt_bytes", "Bytes that compactions owe", stats.debt_bytes),
+            ("admission_in_flight_bytes", "Bytes of admitted requests in flight", in_flight_bytes as u64),
+            ("admission_window_bytes", "Current limit on the bytes of requests in flight", window_bytes as u64),
+            ("engine_memory_bytes", "Bytes of memory used by the storage engine", stats.memory_used),
+            ("engine_debt_bytes", "Compaction debt: bytes of pending compaction work", stats.debt_bytes),
             (
                 "engine_failed",
-                "1 if the engine takes no writes",
+                "1 if the storage engine rejects writes, otherwise 0",
                 u64::from(!self.driver.store().db().health().takes_writes()),
             ),
-            ("uptime_seconds", "Time since the process began", self.clock.elapsed().as_secs()),
+            ("uptime_seconds", "Seconds since the node started", self.clock.elapsed().as_secs()),
             (
                 "cluster_epoch",
-                "Changes of the cluster that this node has heard of",
+                "Epoch of the cluster metadata on this node; increases with each change",
                 state.cluster.epoch().0,
             ),
             (
                 "cluster_has_leader",
-                "1 if changes of the cluster are possible",
+                "1 if this node knows a metadata leader, otherwise 0",
                 u64::from(leader.is_some()),
             ),
             (
                 "nodes_down",
-                "Nodes that the others do not hear",
+                "Number of nodes that the failure detector marks as down",
                 self.driver.look(|node| node.down().count()) as u64,
             ),
         ];
@@ -236,44 +320,43 @@ impl Collector for State {
         }
         let own = self.driver.look(|node| node.id());
         let skew_ms = self.driver.clock_skews_ms().get(&own).copied().unwrap_or(0);
-        let help = "How far this node's clock is ahead of the cluster time; negative if behind";
+        let help = "Seconds by which this node's clock is ahead of the cluster time; negative if behind";
         let skew =
             encoder.encode_descriptor("clock_skew_seconds", help, None, MetricType::Gauge)?;
         ConstGauge::new(skew_ms as f64 / 1000.0).encode(skew)?;
-        let (keyspaces, counters) = self.driver.look(|node| (node.gauges(), node.counter_names()));
-        let names: std::collections::BTreeSet<&str> =
-            keyspaces.iter().flat_map(|(_, gauges)| gauges.iter().map(|(name, _)| *name)).collect();
-        let label = |id| match state.cluster.keyspace(id) {
+        let keyspaces = self.driver.look(|node| node.gauges());
+        let name_of = |id| match state.cluster.keyspace(id) {
             Ok(keyspace) => label_value(&keyspace.settings().name),
             Err(_) => id.to_string(),
         };
-        let keyspaces: Vec<_> = keyspaces.iter().map(|(id, gauges)| (label(*id), gauges)).collect();
+        let keyspaces: Vec<_> =
+            keyspaces.iter().map(|(id, gauges)| (name_of(*id), gauges)).collect();
         let samples = |name: &'static str| {
             keyspaces.iter().filter_map(move |(keyspace, gauges)| {
                 let (_, value) = gauges.iter().find(|(other, _)| *other == name)?;
                 Some(([("keyspace", keyspace.as_str())], *value))
             })
         };
-        for name in names {
-            let full = format!("replication_{}", metric_name(name));
-            let is_counter = counters.contains(&name);
-            let kind = if is_counter { MetricType::Counter } else { MetricType::Gauge };
-            let mut family = encoder.encode_descriptor(&full, name, None, kind)?;
-            for (labels, value) in samples(name) {
+        for &ReplicationMetric { label, name, help, kind } in &REPLICATION_METRICS {
+            if samples(label).next().is_none() {
+                continue;
+            }
+            let mut family = encoder.encode_descriptor(name, help, None, kind)?;
+            for (labels, value) in samples(label) {
                 let metric = family.encode_family(&labels)?;
-                match is_counter {
-                    true => ConstCounter::new(value).encode(metric)?,
-                    false => ConstGauge::new(value as i64).encode(metric)?,
+                match kind {
+                    MetricType::Counter => ConstCounter::new(value).encode(metric)?,
+                    _ => ConstGauge::new(value as i64).encode(metric)?,
                 }
             }
         }
         let mut family = encoder.encode_descriptor(
             "replication_oldest_tablet_not_verified_seconds",
-            "Longest time since the replicas of a tablet were known to be equal",
+            "Longest time in seconds since a repair round found a tablet equal on all replicas, among the tablets whose repair this node leads",
             None,
             MetricType::Gauge,
         )?;
-        for (labels, value_ms) in samples(UNVERIFIED_GAUGE) {
+        for (labels, value_ms) in samples(quorum::OLDEST_UNVERIFIED_MS) {
             ConstGauge::new(value_ms as f64 / 1000.0).encode(family.encode_family(&labels)?)?;
         }
         Ok(())
@@ -283,6 +366,27 @@ impl Collector for State {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use treering_replication::node::make_engine;
+
+    #[test]
+    fn every_engine_label_is_exported_with_its_type() {
+        let kind = |label: &str| {
+            REPLICATION_METRICS.iter().find(|metric| metric.label == label).map(|it| it.kind)
+        };
+        let mut label_count = 0;
+        for name in ["quorum", "local"] {
+            let engine = make_engine(name).unwrap();
+            for (label, _) in engine.gauges() {
+                assert!(matches!(kind(label), Some(MetricType::Gauge)), "{name}: {label}");
+                label_count += 1;
+            }
+            for (label, _) in engine.counters() {
+                assert!(matches!(kind(label), Some(MetricType::Counter)), "{name}: {label}");
+                label_count += 1;
+            }
+        }
+        assert_eq!(label_count, REPLICATION_METRICS.len(), "no engine reports one of the metrics");
+    }
 
     #[test]
     fn label_values_are_escaped_and_stay_distinct() {

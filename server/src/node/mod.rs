@@ -1,4 +1,5 @@
-//! Floor 7: what a node has besides its state machine: an identity, names, numbers, checkpoints, a mover of its files.
+//! The components of a node around its replication state machine: identity, peer discovery,
+//! keyspace name lookup, metrics, event logging, checkpoints and backups.
 
 pub mod checkpoint;
 pub mod events;

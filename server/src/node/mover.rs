@@ -1,10 +1,14 @@
-//! The file mover: streams a checkpoint to whoever wants a backup, from a thread of its own.
+//! The server side of `treering backup`: creates a temporary checkpoint and streams its files.
 //!
-//! It reads through tokio-uring, the next piece while the last one is sent, and by plain calls where the engine has no ring either. No thread that serves waits for it.
+//! Each backup runs on a dedicated thread, so it never blocks a serving thread. It reads ahead
+//! while earlier chunks are being sent. Files are read with tokio-uring if the storage engine uses
+//! io_uring, and with ordinary system calls otherwise.
 //!
-//! Promises:
-//! 1. The pieces end without an error only if all were sent. CURRENT comes last: what was broken off is no database.
-//! 2. The checkpoint keeps tables that the database needs no more, so it goes when the stream ends, however it ends; after the death of the process, at the next start.
+//! Guarantees:
+//! 1. The stream ends without an error only if every chunk was sent. `CURRENT` is sent last, so an
+//!    interrupted backup cannot be opened as a database.
+//! 2. The checkpoint keeps obsolete SSTs on disk, so it is removed when the stream ends for any
+//!    reason. After a crash, it is removed at the next start.
 
 use super::checkpoint;
 use crate::base::error::{Error, Result};
@@ -19,27 +23,28 @@ use treering_lsm::Db;
 use treering_lsm::base::checksum;
 use treering_lsm::file::name::CURRENT;
 
-/// Bytes of a read, and of a message.
+/// The size of one read, and of the payload of one response.
 const PIECE_BYTES: u64 = 1 << 20;
-/// Pieces that wait to be sent.
+/// The number of chunks that are read ahead of the client.
 const AHEAD_COUNT: usize = 4;
-/// Who takes no piece for so long gets no more.
+/// The backup is aborted if the client accepts no chunk for this long.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What comes of a backup.
+/// The chunks of a backup. If the backup fails, the last item is the error.
 pub type Pieces = mpsc::Receiver<Result<BackupResponse>>;
 type Sender = mpsc::Sender<Result<BackupResponse>>;
 
-/// The mover of a node.
+/// Streams backups of a node, one at a time.
 #[derive(Clone, Debug)]
 pub struct Mover {
-    /// Of the checkpoint that is being sent.
+    /// The directory of the temporary checkpoint.
     directory: PathBuf,
     turn: Arc<Semaphore>,
 }
 
 impl Mover {
-    /// One that works in the node's directory of checkpoints, under a name that no operator can give.
+    /// Creates a streamer, and removes any checkpoint left by a crash. The temporary checkpoint is
+    /// `.backup` in `checkpoints`, a name that operators cannot use for their own checkpoints.
     pub fn new(checkpoints: &Path) -> Mover {
         let mover =
             Mover { directory: checkpoints.join(".backup"), turn: Arc::new(Semaphore::new(1)) };
@@ -47,26 +52,28 @@ impl Mover {
         mover
     }
 
-    /// Begins a backup of a node that is alone in its cluster or not; `None` while another one is under way.
+    /// Starts a backup, or returns `None` if another one is in progress. `is_alone` means that the
+    /// cluster has a single node.
     ///
     /// # Errors
-    /// The system has no thread to give.
+    /// Fails if the backup thread cannot be spawned.
     pub fn begin(&self, db: Db, is_alone: bool) -> io::Result<Option<Pieces>> {
         let Ok(turn) = Arc::clone(&self.turn).try_acquire_owned() else { return Ok(None) };
         let (sender, pieces) = mpsc::channel(AHEAD_COUNT + 1);
-        let last_word = sender.clone().try_reserve_owned().expect("the channel is new");
+        let last_word = sender.clone().try_reserve_owned().expect("a new channel has capacity");
         let mover = self.clone();
         std::thread::Builder::new().name("treering-mover".to_owned()).spawn(move || {
             let sent = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 mover.run(db, is_alone, &sender)
             }));
             mover.tidy();
-            // Before the stream ends: who has seen that may begin the next one.
+            // Release the permit before the stream ends, so that a client can start the next backup
+            // as soon as it sees the end.
             drop(turn);
             if let Err(error) =
-                sent.unwrap_or_else(|_| Err(Error::Refused("the mover has panicked".to_owned())))
+                sent.unwrap_or_else(|_| Err(Error::Refused("the backup thread panicked".to_owned())))
             {
-                tracing::warn!(%error, "a backup was broken off");
+                tracing::warn!(%error, "backup aborted");
                 last_word.send(Err(error));
             }
         })?;
@@ -101,14 +108,14 @@ impl Mover {
                 let piece =
                     BackupResponse { file, offset, bytes: bytes.into(), checksum, total_bytes };
                 let untaken =
-                    |_| Error::Refused("who asked for the backup does not take it".to_owned());
+                    |_| Error::Refused("the backup client disconnected or stopped reading".to_owned());
                 sender.send_timeout(Ok(piece), PATIENCE).await.map_err(untaken)?;
             }
         }
         Ok(())
     }
 
-    /// Names and sizes, in the order in which they are sent.
+    /// Returns the names and sizes of the checkpoint's files, with `CURRENT` last.
     fn list(&self) -> io::Result<Vec<(String, u64)>> {
         let mut files = Vec::new();
         for entry in std::fs::read_dir(&self.directory)? {
@@ -123,12 +130,12 @@ impl Mover {
         if let Err(error) = std::fs::remove_dir_all(&self.directory)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, "{} is left of a backup: remove it", self.directory.display());
+            tracing::warn!(%error, "cannot remove the temporary backup directory {}; delete it manually", self.directory.display());
         }
     }
 }
 
-/// A file, and how it is read.
+/// An open file, read through io_uring or with ordinary system calls.
 enum Source {
     Ring(tokio_uring::fs::File),
     Plain(std::fs::File),
@@ -142,7 +149,7 @@ impl Source {
     async fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; length];
         let (read, bytes) = match self {
-            // It cannot be asked for nothing.
+            // `read_exact_at` of tokio-uring does not support an empty buffer.
             Source::Ring(_) if length == 0 => (Ok(()), bytes),
             Source::Ring(file) => file.read_exact_at(bytes, offset).await,
             Source::Plain(file) => (file.read_exact_at(&mut bytes, offset), bytes),
@@ -164,7 +171,7 @@ mod tests {
             let mut options = Options::default();
             options.io = io;
             let db = Db::open(directory.path(), options).unwrap();
-            // More than is read ahead, and no compression makes it less.
+            // An incompressible value that is larger than the read-ahead.
             let mut chance = Chance::new(1);
             let value: Vec<_> = (0..PIECE_BYTES).map(|_| chance.next_u64().to_le_bytes()).collect();
             db.put(b"oak", value.as_flattened()).unwrap();
@@ -172,7 +179,7 @@ mod tests {
 
             let mut untaken = mover.begin(db.clone(), true).unwrap().unwrap();
             untaken.recv().await.unwrap().unwrap();
-            assert!(mover.begin(db.clone(), true).unwrap().is_none(), "one at a time");
+            assert!(mover.begin(db.clone(), true).unwrap().is_none(), "only one backup may run");
             drop(untaken);
             drop(mover.turn.acquire().await);
             assert!(!mover.directory.exists());

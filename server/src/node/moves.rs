@@ -1,11 +1,13 @@
-//! How long tablets will still be on the move, by the pace that this node has seen. Tablets of a keyspace hold about as much each, so they are counted.
+//! Estimates the remaining time of rebalancing from the rate of tablet moves that this node has
+//! observed. The tablets of a keyspace are about equal in size, so the estimate counts tablets
+//! instead of bytes.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use treering_replication::base::ids::KeyspaceId;
 
-/// The moves of a keyspace since they last became more.
+/// The progress of one keyspace since its number of pending moves last increased.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     since: Duration,
@@ -13,12 +15,12 @@ struct Run {
     left_count: usize,
 }
 
-/// By keyspace.
+/// Tracks the rebalancing progress of each keyspace.
 #[derive(Debug, Default)]
 pub struct Moves(Mutex<BTreeMap<KeyspaceId, Run>>);
 
 impl Moves {
-    /// So many moves are left now, of each keyspace that there is.
+    /// Records the number of pending moves of every keyspace. Keyspaces not in `left` are dropped.
     pub fn note(&self, now: Duration, left: impl IntoIterator<Item = (KeyspaceId, usize)>) {
         let mut runs = self.0.lock();
         let next = left.into_iter().map(|(id, left_count)| match runs.get(&id) {
@@ -28,7 +30,8 @@ impl Moves {
         *runs = next.collect();
     }
 
-    /// `None` until the first tablet has arrived. While none arrives it grows.
+    /// Returns the estimated remaining time, or `None` until the first move completes. The estimate
+    /// grows while no move completes.
     pub fn time_left(&self, now: Duration, keyspace: KeyspaceId) -> Option<Duration> {
         let Run { since, first_count, left_count } = *self.0.lock().get(&keyspace)?;
         let each = now.saturating_sub(since).checked_div((first_count - left_count) as u32)?;
@@ -48,7 +51,7 @@ mod tests {
             moves.time_left(Duration::from_secs(now_s), id).map(|left| left.as_secs())
         };
         assert_eq!([left_s(0, 0), left_s(100, 30), left_s(110, 20)], [None, None, Some(20)]);
-        assert_eq!(left_s(120, 20), Some(40), "they are stuck");
+        assert_eq!(left_s(120, 20), Some(40), "the estimate grows while moves are stalled");
         assert_eq!([left_s(130, 50), left_s(131, 25)], [None, Some(1)]);
     }
 }

@@ -1,4 +1,4 @@
-//! Names of keyspaces as every call looks them up.
+//! Resolves keyspace names to IDs. Every client request performs this lookup.
 
 use crate::meta::{MetaState, keyspace_name};
 use parking_lot::{Mutex, RwLock};
@@ -10,20 +10,21 @@ use treering_replication::base::ids::KeyspaceId;
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Cluster;
 
-/// A keyspace that was made through another node a moment ago may not be known here yet.
+/// How long to wait for an unknown name. A keyspace that was just created through another node may
+/// not be known here yet.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// The keyspaces by name.
+/// A cache of the ID and tablet count of each keyspace, by name.
 #[derive(Debug)]
 pub struct Names {
     ids: RwLock<HashMap<String, (KeyspaceId, Tablets)>>,
     source: Mutex<Source>,
     state: watch::Receiver<Arc<MetaState>>,
-    /// Tells those who wait for a name that there may be new ones.
+    /// Notifies the waiters in [`KeyspaceNames::await_name`] when the cache is rebuilt.
     news: watch::Sender<()>,
 }
 
-/// The state that the names come from.
+/// The cluster state from which the cache is built.
 #[derive(Debug, Default)]
 struct Source {
     cluster: Cluster,
@@ -32,7 +33,7 @@ struct Source {
 }
 
 impl Names {
-    /// Those of this state; [`Names::set`] brings news.
+    /// Creates a cache from the current state. Call [`KeyspaceNames::set`] to update it.
     pub fn new(state: watch::Receiver<Arc<MetaState>>) -> Names {
         let names = Names::closed(state);
         names.set(&names.state());
@@ -40,7 +41,7 @@ impl Names {
         names
     }
 
-    /// Returns names that do not resolve before [`Names::open`].
+    /// Creates a cache that resolves no names until [`KeyspaceNames::open`] is called.
     pub(crate) fn closed(state: watch::Receiver<Arc<MetaState>>) -> Names {
         let (ids, source) = (RwLock::default(), Mutex::default());
         Names { ids, source, state, news: watch::Sender::default() }
@@ -58,7 +59,7 @@ impl Names {
         self.source.lock().is_open
     }
 
-    /// From now on these.
+    /// Rebuilds the cache from `state`.
     pub fn set(&self, state: &MetaState) {
         let mut source = self.source.lock();
         source.cluster = state.cluster.clone();
@@ -87,20 +88,21 @@ impl Names {
         self.news.send_replace(());
     }
 
-    /// What all nodes agree on, as this one has heard it.
+    /// Returns the latest cluster metadata that this node has applied.
     pub fn state(&self) -> Arc<MetaState> {
         self.state.borrow().clone()
     }
 
-    /// The keyspace of a name; the empty one is the default keyspace's.
+    /// Looks up a keyspace by name. The empty name means the default keyspace.
     #[inline]
     pub fn find(&self, name: &str) -> Option<(KeyspaceId, Tablets)> {
         self.ids.read().get(keyspace_name(name)).copied()
     }
 
-    /// The keyspace of a name, also if this node is about to hear of it.
+    /// Like [`KeyspaceNames::find`], but waits up to 500 ms for an unknown name to appear.
     pub async fn await_name(&self, name: &str) -> Option<(KeyspaceId, Tablets)> {
-        // Names are set once the state machine has heard of them, too.
+        // Wait on the cache instead of the metadata: the cache is updated only after the
+        // replication layer knows the keyspace too.
         let mut news = self.news.subscribe();
         let arrival = async {
             loop {

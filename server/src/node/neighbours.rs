@@ -1,7 +1,9 @@
-//! Finds the other nodes when no leader does.
+//! Peer discovery while there is no metadata leader.
 //!
-//! After a night in which most nodes got new addresses the log knows the old ones, and cannot learn the new ones without a majority. So whoever hears of no leader says hello to every address that he knows or was
-//! started with, and both sides tell each other where everybody is. One address that is right is enough.
+//! If most nodes restart with new addresses, the Raft log holds only the old ones, and cannot
+//! record the new ones without a majority. A node that has no leader therefore sends `Hello` to
+//! every known address and seed, and both sides exchange the node addresses that they know. One
+//! correct address is enough to reconnect the cluster.
 
 use crate::base::wire::peer::HelloRequest;
 use crate::meta::Meta;
@@ -12,38 +14,40 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use treering_replication::base::ids::{Epoch, NodeId};
 
-/// Several heartbeats of a leader.
+/// The interval between discovery rounds, which spans several Raft heartbeats.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// The others say that this node is none of them any more.
+/// A peer reported that this node has been removed from the cluster.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Removed;
 
-/// The other nodes, and how to look for them.
+/// Discovers the current addresses of the other nodes.
 #[derive(Clone)]
 pub struct Neighbours {
-    /// What this node knows of them.
+    /// The metadata service, which holds the known addresses.
     pub meta: Meta,
-    /// Reaches them.
+    /// Opens connections to peers.
     pub dialer: Dialer,
-    /// Addresses that it was started with.
+    /// The seed addresses from `--join`.
     pub seeds: Vec<String>,
-    /// Its own.
+    /// This node's peer address.
     pub own: String,
-    /// Which node this is.
+    /// This node's ID.
     pub node: NodeId,
 }
 
 impl Neighbours {
-    /// Says hello to everybody, and learns where everybody is.
+    /// Exchanges node addresses with all known peers and seeds.
     ///
     /// # Errors
-    /// [`Removed`]: the log does not reach a node any more that was removed while it was down.
+    /// [`Removed`] if a peer reports that this node was removed. A node that was removed while it
+    /// was down no longer receives the Raft log, so it can only find out this way.
     pub async fn greet(&self) -> Result<(), Removed> {
         self.survey().await.map(drop)
     }
 
-    /// Like [`Neighbours::greet`], and returns the newest epoch among the nodes that respond.
+    /// Like [`PeerDiscovery::exchange_addresses`], and returns the latest epoch among the peers
+    /// that respond.
     pub(crate) async fn survey(&self) -> Result<Epoch, Removed> {
         let known = self.meta.addresses().into_values().map(|address| address.peer);
         let mut addresses: BTreeSet<String> = known.chain(self.seeds.iter().cloned()).collect();
@@ -59,7 +63,7 @@ impl Neighbours {
             .collect();
         let (mut newest, mut epochs) = (Epoch(0), JoinSet::new());
         while let Some(greeted) = greetings.join_next().await {
-            // Who does not answer may be found by another one.
+            // Ignore unreachable addresses: another peer may know the node's current one.
             if let Ok(Ok(mut other)) = greeted
                 && other.cluster == self.meta.cluster()
             {
@@ -77,7 +81,8 @@ impl Neighbours {
         Ok(newest)
     }
 
-    /// Greets everybody again and again, as long as no leader is heard. Ends when somebody says that this node was removed.
+    /// Exchanges addresses every second while there is no leader. Returns only if this node has
+    /// been removed from the cluster.
     pub async fn keep(self) -> Removed {
         loop {
             if !self.meta.is_led()

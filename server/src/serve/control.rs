@@ -1,4 +1,4 @@
-//! Admission of the calls outside the `Kv` service: administration, health and reflection.
+//! Admission control for the calls outside the `Kv` service: administration, health and reflection.
 
 use crate::admission::Admission;
 use crate::base::gate::Permit;
@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tonic::Status;
 
-/// The largest request of these services. Theirs hold names and little else.
+/// The maximum request size of these services. Their requests hold little more than names.
 pub(super) const REQUEST_BYTES_MAX: usize = 32 << 10;
 
-/// Runs a call if there is room for it. It keeps its place until its response has ended.
+/// Runs a call, or rejects it if too many are open. The call holds its permit until its response
+/// body ends.
 pub(super) async fn admit(admission: Arc<Admission>, request: Request, next: Next) -> Response {
     let bytes = REQUEST_BYTES_MAX + Admission::header_bytes(request.headers());
     let Some(slot) = admission.control_calls.try_acquire(bytes) else {

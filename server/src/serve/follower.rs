@@ -1,4 +1,5 @@
-//! Passes the agreed cluster state on to the replication layer, the links and the keyspace names.
+//! Propagates the cluster metadata from the Raft log to the replication layer, the peer links and
+//! the keyspace name cache.
 
 use super::Fate;
 use crate::driver::Driver;
@@ -13,14 +14,15 @@ use tokio::time::{sleep, timeout};
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::node::Event;
 
-/// Interval between checks while the node is adopting a state. It doubles up to [`IDLE_INTERVAL`].
+/// The initial polling interval while the replication layer is applying a new state. It doubles up
+/// to [`IDLE_INTERVAL`].
 const BUSY_INTERVAL: Duration = Duration::from_millis(1);
-/// Interval between checks for addresses and states that arrived from peers, not from the log.
+/// The polling interval for addresses and states that arrive from peers instead of the log.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
-/// A node that is still behind after this long asks its peers again.
+/// A starting node that is still behind after this long polls its peers again.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a starting node waits for the engines of all keyspaces. One that cannot read its
-/// state must not keep the others from serving.
+/// How long a starting node waits for the replication engines of all keyspaces. An engine that
+/// cannot read its state must not keep the others from serving.
 const ENGINE_START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Keeps this node up to date with the cluster state.
@@ -34,7 +36,8 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// Runs until the metadata log fails. Reports that, and this node's removal, to `fate`.
+    /// Runs until the metadata log fails. Reports that failure, and this node's removal from the
+    /// cluster, to `run_state`.
     pub(super) async fn run(self, fate: watch::Sender<Fate>) {
         let Follower { node, meta, driver, links, names } = self;
         let mut states = meta.watch();

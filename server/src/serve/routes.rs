@@ -67,7 +67,7 @@ pub(super) fn services(
             .max_decoding_message_size(2 * limit)
             .max_encoding_message_size(2 * limit),
     )
-    // Nodes show certificates, no tokens.
+    // Peers authenticate with certificates, not tokens.
     .add_service(AdminServer::new(AdminService { tokens: None, is_for_nodes: true, ..admin }));
     let peer_routes = grpc_only(peer_routes.into_axum_router().merge(link));
     Ok((health, [client_routes, peer_routes].map(|router| Routes::from(router).prepare())))
@@ -107,7 +107,7 @@ async fn unknown_path(request: Request) -> Response {
     }
 }
 
-/// Answers 200 while the gRPC health status of the node is SERVING, and 503 otherwise.
+/// Responds with 200 while the gRPC health status of the node is SERVING, and 503 otherwise.
 fn readiness(health: HealthReporter) -> MethodRouter {
     let service = Arc::new(HealthService::from_health_reporter(health));
     get(move || async move {
@@ -130,7 +130,7 @@ fn metrics_page(metrics: Arc<Metrics>, tokens: Option<Arc<Tokens>>) -> MethodRou
         }
         let query = request.uri.query().unwrap_or_default();
         let omits_deprecated = query.split('&').any(|pair| pair == "deprecated=false");
-        // The engine's figures may have to wait until a manifest is written.
+        // Collecting the storage engine's statistics may block on a manifest write.
         let page = tokio::task::spawn_blocking(move || match omits_deprecated {
             true => metrics.page_without_deprecated(),
             false => metrics.page(),

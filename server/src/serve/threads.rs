@@ -16,7 +16,7 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
-/// What a thread needs to serve.
+/// The routes and shared state that a thread needs to start serving.
 struct Work {
     services: [Routes; 2],
     certificates: Pair,
@@ -40,7 +40,7 @@ impl Threads {
         let mut threads =
             Threads { runtimes, waiting, clients, peers: Vec::new(), ended: Vec::new() };
         let failed =
-            |error: std::io::Error| Error::Refused(format!("no thread could be started: {error}"));
+            |error: std::io::Error| Error::Refused(format!("cannot spawn a serving thread: {error}"));
         for number in 0..count {
             let (wait, work) = oneshot::channel::<Work>();
             let (ended, end) = oneshot::channel();
@@ -49,7 +49,7 @@ impl Threads {
             threads.runtimes.push(runtime.handle().clone());
             let serve = move || {
                 runtime.block_on(async move {
-                    // Nothing comes if the node does not get so far.
+                    // The sender is dropped if the node fails to start.
                     let Ok(Work { services, certificates, admission, ending, send_deals }) =
                         work.await
                     else {
@@ -62,7 +62,8 @@ impl Threads {
                     let [client_routes, peer_routes] = services;
                     let plan = admission.plan;
                     let for_clients = server()
-                        // Streams that wait must not use up the window of their connection.
+                        // Streams that wait for admission must not exhaust the flow-control window
+                        // of their connection.
                         .initial_connection_window_size(
                             CONNECTION_WINDOW_BYTES + plan.waiting_bytes as u32,
                         )
@@ -106,14 +107,14 @@ impl Threads {
             let (admission, ending) = (Arc::clone(admission), ending.clone());
             let _ = wait.send(Work { services, certificates, admission, ending, send_deals });
             let (clients, peers) =
-                deals.recv().map_err(|_| Error::Refused("a thread ended at once".to_owned()))?;
+                deals.recv().map_err(|_| Error::Refused("a serving thread exited during startup".to_owned()))?;
             self.clients.push(clients);
             self.peers.push(peers);
         }
         Ok(())
     }
 
-    /// Waits until the last answers are out.
+    /// Waits up to 2 s for the threads to send their last responses and exit.
     pub(super) async fn join(self) {
         drop((self.clients, self.peers));
         let all = async {
@@ -121,7 +122,7 @@ impl Threads {
                 let _ = end.await;
             }
         };
-        // Streams do not end by themselves.
+        // Open streams never end on their own, so the wait needs a timeout.
         let _ = tokio::time::timeout(Duration::from_secs(2), all).await;
     }
 }
@@ -129,7 +130,7 @@ impl Threads {
 /// Returns the HTTP settings that both ports share.
 fn server() -> Server {
     Server::builder()
-        // For the page of metrics.
+        // Needed for `/metrics`, `/healthz` and `/readyz`.
         .accept_http1(true)
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -148,6 +149,6 @@ async fn answer<C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static>(
     };
     let served = server.add_routes(routes).serve_with_incoming_shutdown(connections, end);
     if let Err(error) = served.await {
-        tracing::error!(%error, "a thread serves no more");
+        tracing::error!(%error, "the gRPC server of a serving thread failed");
     }
 }

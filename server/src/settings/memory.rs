@@ -8,7 +8,7 @@ const FALLBACK_BYTES: u64 = 512 << 20;
 /// The smallest default budget.
 const DEFAULT_BYTES_MIN: u64 = 16 << 20;
 
-/// Returns a quarter of the available memory in whole MiB. The rest is left to the page cache.
+/// Returns 25% of the available memory, in whole MiB. The rest is left to the page cache.
 pub(super) fn default_budget_bytes(available_bytes: Option<u64>) -> u64 {
     let quarter = |bytes: u64| ((bytes / 4) >> 20 << 20).max(DEFAULT_BYTES_MIN);
     available_bytes.map_or(FALLBACK_BYTES, quarter)
@@ -63,9 +63,9 @@ fn cgroup_limit(mount: &str, groups: &str, read: ReadFile<'_>) -> Option<u64> {
     }
     let directory = |group: &Path| Path::new(&mount_point).join(group);
     let files = relative.ancestors().flat_map(|it| files.iter().map(move |file| it.join(file)));
-    // Version 2 writes "max" for no limit, which does not parse.
+    // cgroup v2 writes "max" for no limit, which does not parse and is skipped.
     let limits = files.filter_map(|file| parse_bytes(&read(&directory(&file))?));
-    // Version 1 also reports the limits of ancestors above the mounted subtree.
+    // cgroup v1 also reports the limits of ancestors above the mounted subtree.
     let statistics = read(&directory(relative).join("memory.stat")).unwrap_or_default();
     limits.chain(field(&statistics, "hierarchical_memory_limit ")).min()
 }
