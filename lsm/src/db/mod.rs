@@ -1,77 +1,65 @@
-//! Floor 7: the database as its user sees it.
+//! The database: the public API, and the code that connects the WAL, memtables, tables and
+//! background jobs.
+//!
+//! The table lists the parts of this module in dependency order. Each part imports and calls only
+//! the parts listed before it.
+//!
+//! | part | contents |
+//! | --- | --- |
+//! | `observability` | Event listeners, latency histograms, write counters and tracing spans |
+//! | `snapshot` | Snapshots, and the list of those that are live |
+//! | `lookup` | The search for one key in memtables and tables |
+//! | `async_read` | The threads and futures of asynchronous reads |
+//! | `state` | The state that all handles and threads of a database share |
+//! | `install` | Memtable inserts, memtable switches and version edits |
+//! | `recovery` | WAL replay, orphaned files, resuming after a full disk |
+//! | `background` | Flushes, compactions, TTL expiry and their threads |
+//! | `write` | Commits, including batches larger than a memtable |
+//! | `read` | Point reads, multi-gets, cursors and size estimates |
+//! | `bulk` | Checkpoints, exports, ingests and SST files |
+//! | `admin` | Keyspace options, dropping keyspaces, the high-water mark |
+//! | `stats` | Statistics, health reports and level summaries |
+//! | `open` | Opening, closing and destroying a database |
+//! | `change_feed` | The stream of committed changes |
+//! | `api` | `Db`, `Keyspace`, `WriteBatch` and `Range` |
+//! | `transaction` | Optimistic transactions and indexed batches |
 
+mod admin;
+mod api;
+mod async_read;
 mod background;
-mod batch;
-mod block_reads;
+mod bulk;
 mod change_feed;
-mod change_log;
-mod checkpoint;
-mod commit;
-mod conflict;
-mod cursor;
-mod database;
-mod deferred;
-mod drop_keyspace;
-mod engine;
-mod environment;
-mod estimate;
-mod events;
-mod expiry;
-mod export;
-mod gather;
-mod get_future;
-mod health;
-mod health_report;
-mod high_water_mark;
-mod histograms;
-mod indexed_batch;
-mod ingest;
-mod keyspace;
-mod keyspace_options;
-mod large_batch;
-mod level_shape;
-mod listener;
+mod install;
+mod lookup;
 #[cfg(all(test, loom))]
 mod loom_models;
-mod manual;
-mod multi_get;
+mod observability;
 mod open;
-mod overlay;
-mod reactor;
 mod read;
-mod replay;
-mod schedule;
-mod setbacks;
+mod recovery;
 mod snapshot;
-mod sorted_file;
-mod spans;
+mod state;
 mod stats;
-mod strays;
-mod tombstone_runs;
 mod transaction;
+mod write;
 
-pub use batch::WriteBatch;
+pub use api::{Db, Keyspace, Range, WriteBatch};
+pub use async_read::{GetFuture, MultiGetFuture};
+pub use bulk::{IngestOptions, SortedFile, SortedFileWriter};
 pub use change_feed::{Change, ChangeFeed, ChangeSet};
-pub use cursor::{Cursor, Range};
-pub use database::Db;
-pub use environment::{Background, Environment};
-pub use estimate::Estimate;
-pub use get_future::{GetFuture, MultiGetFuture};
-pub use health_report::{Degradation, HealthReport, HealthState};
-pub use histograms::Latencies;
-pub use indexed_batch::IndexedBatch;
-pub use ingest::IngestOptions;
-pub use keyspace::{Keyspace, ReadOptions, WriteOptions};
-pub use level_shape::{LevelShape, ShapeLevel};
-pub use listener::{
+pub use observability::{
     BackgroundFailed, BackgroundRecovered, Closed, CompactionBegun, CompactionEnded,
     CompactionReason, DiskFull, DiskHasSpace, EventListener, EventTable, EventsMissed, FlushBegun,
     FlushEnded, Ingested, Job, LogReleased, LogSegmentStarted, Opened, Pace, PaceChanged, Poisoned,
     StallBegun, StallEnded, TableCreated, TableDeleted, WAITING_MAX,
 };
-pub use overlay::OverlayRange;
-pub use read::{Cached, Place};
+pub use read::{Cached, Cursor, Estimate, Place, ReadOptions};
 pub use snapshot::Snapshot;
-pub use sorted_file::{SortedFile, SortedFileWriter};
-pub use stats::{KeyspaceStats, LevelStats, Stats};
-pub use transaction::{Isolation, Transaction};
+pub use state::{Background, Environment};
+pub use stats::{
+    Degradation, HealthReport, HealthState, KeyspaceStats, Latencies, LevelShape, LevelStats,
+    ShapeLevel, Stats,
+};
+pub use transaction::{IndexedBatch, Isolation, OverlayRange, Transaction};
+pub use write::WriteOptions;

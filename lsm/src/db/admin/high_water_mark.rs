@@ -1,0 +1,56 @@
+//! The high-water mark: one number that can be raised durably on a full disk.
+//!
+//! The number is the name of an empty file, so it needs a directory entry but no data block. The
+//! new file is durable before older ones are removed, and the largest name counts.
+
+use crate::base::error::{Error, Result};
+use crate::base::limits::NUMBER_MAX;
+use crate::db::state::Engine;
+use crate::file::name::{self, FileKind};
+use crate::io::OpenMode;
+use crate::job::output::remove_all;
+
+impl Engine {
+    /// See [`Db::high_water_mark`](crate::Db::high_water_mark).
+    pub(crate) fn high_water_mark(&self) -> Result<u64> {
+        self.health.check_open()?;
+        Ok(self.marks()?.into_iter().max().unwrap_or(0))
+    }
+
+    /// See [`Db::raise_high_water_mark`](crate::Db::raise_high_water_mark).
+    pub(crate) fn raise_high_water_mark(&self, value: u64) -> Result<()> {
+        match self.check_writable() {
+            Ok(()) | Err(Error::NoSpace { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        if value > NUMBER_MAX {
+            let detail = format!("{value} given, at most {NUMBER_MAX} possible");
+            return Err(Error::invalid_option("value", detail));
+        }
+        let _caller = self.begin_call()?;
+        let (disk, directory) = (&self.environment.disk, &self.directory);
+        let marks = self.marks()?;
+        if marks.iter().all(|mark| *mark < value) {
+            let path = name::mark(directory, value);
+            let created = disk.open(&path, OpenMode { exclusive: false, ..OpenMode::CREATE });
+            // A second name for the empty lock file does not even need an inode.
+            let link = |error| disk.hard_link(&directory.join(name::LOCK), &path).or(Err(error));
+            created.map(drop).or_else(link).map_err(|error| Error::io("create", &path, error))?;
+        }
+        // Also if a larger mark exists: the call that created it may not have synced it.
+        disk.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))?;
+        let older = marks.into_iter().filter(|mark| *mark < value);
+        remove_all(&**disk, &older.map(|mark| name::mark(directory, mark)).collect::<Vec<_>>());
+        Ok(())
+    }
+
+    fn marks(&self) -> Result<Vec<u64>> {
+        let names = self.environment.disk.list(&self.directory);
+        let names = names.map_err(|error| Error::io("list", &self.directory, error))?;
+        let mark = |entry: &String| match name::parse(entry) {
+            Some(FileKind::Mark(value)) => Some(value),
+            _ => None,
+        };
+        Ok(names.iter().filter_map(mark).collect())
+    }
+}

@@ -1,0 +1,6 @@
+//! Administrative operations: changing the options of a keyspace, dropping a keyspace, and storing
+//! the high-water mark.
+
+mod drop_keyspace;
+mod high_water_mark;
+mod keyspace_options;

@@ -1,0 +1,167 @@
+//! Range and prefix scans of a keyspace, as double-ended iterators.
+
+use crate::base::error::Result;
+use crate::base::key_range::{KeyRange, bounds_of};
+use crate::base::slice::PinnedSlice;
+use crate::db::api::keyspace::Keyspace;
+use crate::db::read::{Cursor, ReadOptions};
+
+/// The entries of a range, from both ends: a [`DoubleEndedIterator`] of owned keys and pinned values.
+#[derive(Debug)]
+pub struct Range {
+    front: Cursor,
+    /// Made when the back is first asked for.
+    back: Option<Cursor>,
+    keyspace: Keyspace,
+    options: ReadOptions,
+    front_started: bool,
+    done: bool,
+}
+
+impl Range {
+    pub(crate) fn new(keyspace: &Keyspace, mut options: ReadOptions) -> Result<Range> {
+        // Both ends must see the same moment.
+        let engine = &keyspace.handle.engine;
+        let owns_snapshot = options.snapshot.is_none();
+        options.snapshot.get_or_insert_with(|| engine.snapshots.take(&engine.current));
+        let mut front = keyspace.cursor(&options)?;
+        front.origin.owns_snapshot = owns_snapshot;
+        Ok(Range {
+            front,
+            back: None,
+            keyspace: keyspace.clone(),
+            options,
+            front_started: false,
+            done: false,
+        })
+    }
+
+    fn step_front(&mut self) -> Result<Option<(Vec<u8>, PinnedSlice)>> {
+        let found =
+            if self.front_started { self.front.next()? } else { self.front.seek_to_first()? };
+        self.front_started = true;
+        let met = |back: &Cursor| !back.valid() || back.key() <= self.front.key();
+        if !found || self.back.as_ref().is_some_and(met) {
+            self.done = true;
+            return Ok(None);
+        }
+        Ok(Some((self.front.key().to_vec(), self.front.pin_value())))
+    }
+
+    fn step_back(&mut self) -> Result<Option<(Vec<u8>, PinnedSlice)>> {
+        let (back, found) = match &mut self.back {
+            Some(back) => {
+                let found = back.prev()?;
+                (back, found)
+            }
+            None => {
+                let back = self.back.insert(self.keyspace.cursor(&self.options)?);
+                let found = back.seek_to_last()?;
+                (back, found)
+            }
+        };
+        let met = self.front_started
+            && (!self.front.valid() || (found && back.key() <= self.front.key()));
+        if !found || met {
+            self.done = true;
+            return Ok(None);
+        }
+        Ok(Some((back.key().to_vec(), back.pin_value())))
+    }
+
+    fn finish<T>(&mut self, step: Result<Option<T>>) -> Option<Result<T>> {
+        self.done |= !matches!(step, Ok(Some(_)));
+        step.transpose()
+    }
+}
+
+impl Iterator for Range {
+    type Item = Result<(Vec<u8>, PinnedSlice)>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.done {
+            return None;
+        }
+        let step = self.step_front();
+        self.finish(step)
+    }
+}
+
+impl DoubleEndedIterator for Range {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        if self.done {
+            return None;
+        }
+        let step = self.step_back();
+        self.finish(step)
+    }
+}
+
+impl std::iter::FusedIterator for Range {}
+
+impl Keyspace {
+    /// The entries that are both in `range` and within the bounds of `options`, from both ends.
+    ///
+    /// # Errors
+    /// As [`Keyspace::cursor`]; the iterator yields the errors of reading.
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// # let db = treering_lsm::Db::open(directory.path(), Default::default())?;
+    /// let keyspace = db.default_keyspace();
+    /// for name in ["ann", "bob", "cyd"] {
+    ///     keyspace.put(name.as_bytes(), b"1")?;
+    /// }
+    /// let names = keyspace.range("b".., &Default::default())?;
+    /// let names: Result<Vec<_>, _> = names.map(|entry| entry.map(|(key, _)| key)).collect();
+    /// assert_eq!(names?, [b"bob", b"cyd"]);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn range(&self, range: impl KeyRange, options: &ReadOptions) -> Result<Range> {
+        Range::new(self, options.clone().within(bounds_of(&range)))
+    }
+
+    /// The entries within the bounds of `options` whose keys begin with `prefix`.
+    /// Errors as [`Keyspace::range`].
+    ///
+    /// In a keyspace with [`KeyspaceOptions::prefix_bytes`](crate::KeyspaceOptions::prefix_bytes) tables that hold no such key are passed over, if `prefix`
+    /// has at least so many bytes.
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// let mut options = treering_lsm::Options::default();
+    /// options.default_keyspace.prefix_bytes = Some(5);
+    /// let db = treering_lsm::Db::open(directory.path(), options)?;
+    /// let keyspace = db.default_keyspace();
+    /// for key in ["user1/mail", "user1/name", "user2/name"] {
+    ///     keyspace.put(key.as_bytes(), b"1")?;
+    /// }
+    /// assert_eq!(keyspace.prefix(b"user1", &Default::default())?.count(), 2);
+    /// assert_eq!(keyspace.prefix(b"user3", &Default::default())?.count(), 0);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn prefix(&self, prefix: &[u8], options: &ReadOptions) -> Result<Range> {
+        Range::new(self, options.clone().within((Some(prefix.to_vec()), prefix_end(prefix))))
+    }
+}
+
+/// The first key after all that begin with `prefix`; `None` if there is none.
+fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|&byte| byte != 0xff)?;
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    Some(end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_of_high_bytes_has_no_end() {
+        assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
+        assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
+        assert_eq!(prefix_end(b"\xff"), None);
+        assert_eq!(prefix_end(b""), None);
+    }
+}

@@ -1,0 +1,249 @@
+//! The future of an asynchronous get, and the promise that the reactor keeps to it.
+
+use crate::base::error::{Error, Result};
+use crate::base::process::Process;
+use crate::base::slice::PinnedSlice;
+use crate::base::sync::Mutex;
+use crate::db::async_read::allowance::Share;
+use crate::db::async_read::large_reads::{DeferredGet, Ticket};
+use crate::db::lookup::Found;
+use crate::db::snapshot::Snapshot;
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+
+/// The reactor's response to a get.
+enum Outcome {
+    /// The share of the reactor's allowance covers the block of the result.
+    Found(Found, Option<Share>),
+    Deferred(Box<DeferredGet>),
+}
+
+/// The place where promise and future meet.
+#[derive(Default)]
+struct Meeting {
+    answer: Option<Outcome>,
+    waker: Option<Waker>,
+}
+
+/// The duty to answer. One that is dropped without an answer says that the database is closed, so nobody waits for ever.
+pub(crate) struct Promise {
+    meeting: Arc<Mutex<Meeting>>,
+    kept: bool,
+}
+
+impl Promise {
+    /// Answers, and wakes whoever waits.
+    pub(crate) fn keep(mut self, found: Found, share: Option<Share>) {
+        self.answer(Outcome::Found(found, share));
+    }
+
+    /// Returns the unfinished get to its future, and wakes that.
+    pub(crate) fn defer(mut self, get: DeferredGet) {
+        self.answer(Outcome::Deferred(Box::new(get)));
+    }
+
+    fn answer(&mut self, outcome: Outcome) {
+        self.kept = true;
+        let waker = {
+            let mut meeting = self.meeting.lock();
+            meeting.answer = Some(outcome);
+            meeting.waker.take()
+        };
+        // Outside the lock: a waker may do anything.
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+impl Drop for Promise {
+    fn drop(&mut self) {
+        if !self.kept {
+            self.answer(Outcome::Found(Err(Error::Closed), None));
+        }
+    }
+}
+
+/// The value of a key, now or once its block has been read. Made by [`Keyspace::get_async`](crate::Keyspace::get_async).
+///
+/// Works with any executor and may move between threads. Dropping it is fine at any time: a read that is under way ends
+/// by itself, and its block is in the cache then.
+///
+/// A block above 128 KiB is read only after the future has been polled, and only while the large
+/// values that other futures have not yet returned are below 1/32 of the memory limit. Futures may
+/// be awaited in any order: a value that blocks another future is dropped and read again later.
+#[must_use = "a future does nothing visible until it is awaited"]
+pub struct GetFuture {
+    state: State,
+}
+
+enum State {
+    Known(Found),
+    Promised(Arc<Mutex<Meeting>>, Process),
+    Deferred(Ticket),
+    Taken,
+}
+
+impl GetFuture {
+    /// A future whose answer is known.
+    pub(crate) fn known(found: Found) -> GetFuture {
+        GetFuture { state: State::Known(found) }
+    }
+
+    /// A future that waits for the promise.
+    pub(crate) fn promised() -> (GetFuture, Promise) {
+        let meeting: Arc<Mutex<Meeting>> = Arc::default();
+        let promise = Promise { meeting: Arc::clone(&meeting), kept: false };
+        (GetFuture { state: State::Promised(meeting, Process::current()) }, promise)
+    }
+
+    /// Polls for the reactor's response.
+    #[inline]
+    fn poll_outcome(&mut self, context: &mut Context<'_>) -> Poll<Outcome> {
+        match std::mem::replace(&mut self.state, State::Taken) {
+            State::Known(found) => Poll::Ready(Outcome::Found(found, None)),
+            State::Promised(meeting, process) => {
+                if let Err(error) = process.check() {
+                    return Poll::Ready(Outcome::Found(Err(error), None));
+                }
+                let answer = {
+                    let mut meeting = meeting.lock();
+                    let answer = meeting.answer.take();
+                    if answer.is_none() {
+                        match &mut meeting.waker {
+                            Some(waker) => waker.clone_from(context.waker()),
+                            none => *none = Some(context.waker().clone()),
+                        }
+                    }
+                    answer
+                };
+                match answer {
+                    Some(outcome) => Poll::Ready(outcome),
+                    None => {
+                        self.state = State::Promised(meeting, process);
+                        Poll::Pending
+                    }
+                }
+            }
+            State::Deferred(_) | State::Taken => {
+                panic!("a future is not polled after it was ready")
+            }
+        }
+    }
+}
+
+impl Future for GetFuture {
+    type Output = Result<Option<PinnedSlice>>;
+
+    /// # Panics
+    /// If it is polled again after it was ready.
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        loop {
+            if let State::Deferred(ticket) = &mut self.state {
+                let mut results = ready!(ticket.poll(context.waker()));
+                self.state = State::Taken;
+                return Poll::Ready(results.swap_remove(0));
+            }
+            match ready!(self.poll_outcome(context)) {
+                Outcome::Found(found, _share) => return Poll::Ready(found),
+                Outcome::Deferred(get) => self.state = State::Deferred(Ticket::new(vec![*get])),
+            }
+        }
+    }
+}
+
+impl fmt::Debug for GetFuture {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.state {
+            State::Known(_) => "GetFuture(known)",
+            State::Promised(..) => "GetFuture(promised)",
+            State::Deferred(_) => "GetFuture(deferred)",
+            State::Taken => "GetFuture(taken)",
+        })
+    }
+}
+
+impl fmt::Debug for Promise {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Promise(kept: {})", self.kept)
+    }
+}
+
+/// The values of several keys as of one moment. Made by [`Keyspace::multi_get_async`](crate::Keyspace::multi_get_async).
+///
+/// Like [`GetFuture`]: any executor, `Send`, may be dropped at any time.
+///
+/// Its large values are read together, and are all in memory when it returns them.
+#[must_use = "a future does nothing visible until it is awaited"]
+pub struct MultiGetFuture {
+    parts: Vec<GetFuture>,
+    answers: Vec<Found>,
+    shares: Vec<Share>,
+    /// Gets that the reactor has deferred, until all parts have responded.
+    deferred: Vec<DeferredGet>,
+    /// The indexes of their answers.
+    deferred_indexes: Vec<usize>,
+    ticket: Option<Ticket>,
+}
+
+impl MultiGetFuture {
+    /// Combines gets that were started at `snapshot`. Each holds the tables that it may read, so
+    /// the snapshot is released here. Keeping it would make compactions retain old versions.
+    pub(crate) fn new(parts: Vec<GetFuture>, snapshot: Option<Snapshot>) -> MultiGetFuture {
+        drop(snapshot);
+        MultiGetFuture {
+            answers: Vec::with_capacity(parts.len()),
+            parts,
+            shares: Vec::new(),
+            deferred: Vec::new(),
+            deferred_indexes: Vec::new(),
+            ticket: None,
+        }
+    }
+}
+
+impl Future for MultiGetFuture {
+    type Output = Vec<Result<Option<PinnedSlice>>>;
+
+    /// # Panics
+    /// If it is polled again after it was ready, unless it was for no keys.
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = &mut *self;
+        // All reads are under way since the call. Waiting for one after the other takes one waker at a time.
+        while let Some(part) = this.parts.get_mut(this.answers.len()) {
+            match ready!(part.poll_outcome(context)) {
+                Outcome::Found(found, share) => {
+                    this.answers.push(found);
+                    this.shares.extend(share);
+                }
+                Outcome::Deferred(get) => {
+                    this.deferred.push(*get);
+                    this.deferred_indexes.push(this.answers.len());
+                    this.answers.push(Ok(None));
+                }
+            }
+        }
+        // One request for all, so that no future holds some large values and waits for more.
+        if !this.deferred.is_empty() {
+            this.ticket = Some(Ticket::new(std::mem::take(&mut this.deferred)));
+        }
+        if let Some(ticket) = &mut this.ticket {
+            let results = ready!(ticket.poll(context.waker()));
+            this.ticket = None;
+            for (&index, found) in this.deferred_indexes.iter().zip(results) {
+                this.answers[index] = found;
+            }
+        }
+        this.shares.clear();
+        Poll::Ready(std::mem::take(&mut this.answers))
+    }
+}
+
+impl fmt::Debug for MultiGetFuture {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "MultiGetFuture({} of {} keys)", self.answers.len(), self.parts.len())
+    }
+}

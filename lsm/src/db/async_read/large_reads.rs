@@ -1,0 +1,299 @@
+//! Reads large blocks for asynchronous gets, on demand and within a memory budget.
+//!
+//! The reactor returns a get that needs a large block to its future. The future queues it here when
+//! it is polled. A thread of its own serves the queue, so small reads never wait for a large one.
+//! The thread starts a request only while the unclaimed results are below the budget.
+//!
+//! A caller may poll a future once and then await another, so unclaimed results must not block the
+//! queue for ever. When nothing is claimed for a grace period, the thread wakes and dequeues all
+//! waiting requests; those that are still awaited queue again. If nothing is claimed for another
+//! grace period while a request waits, it discards the unclaimed results. Their futures repeat the
+//! read when they are next polled. A caller that pauses all polling therefore causes no reads.
+//!
+//! Guarantees:
+//! 1. Results that are being read or are unclaimed take at most the budget plus one request.
+//! 2. A future that is polled whenever it is woken completes. The grace period doubles each time
+//!    its result is discarded.
+
+use crate::base::error::Error;
+use crate::base::process::Process;
+use crate::base::slice::PinnedSlice;
+use crate::base::sync::{Condvar, Mutex, MutexGuard};
+use crate::db::lookup::{Found, Looked, Progress};
+use crate::file::table_reader::{BlockHandle, TableReader};
+use crate::version::view::View;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+/// Time for a woken future to claim its result before the queue counts as blocked.
+const GRACE: Duration = Duration::from_millis(25);
+
+/// The grace period doubles at most this often.
+const DOUBLINGS_MAX: u32 = 16;
+
+/// A get that was suspended before a large block. It can be resumed any number of times.
+#[derive(Debug)]
+pub(crate) struct DeferredGet {
+    pub(super) key: Box<[u8]>,
+    pub(super) fill_cache: bool,
+    /// Holds tables only. The memtables have been searched, and must be freed after their flush.
+    pub(super) view: Arc<View>,
+    pub(super) progress: Progress,
+    pub(super) reader: Arc<TableReader>,
+    pub(super) handle: BlockHandle,
+    pub(super) reads: Arc<LargeReads>,
+}
+
+impl DeferredGet {
+    fn read(&self) -> Found {
+        let mut progress = self.progress.clone();
+        let (mut reader, mut handle) = (Arc::clone(&self.reader), self.handle);
+        loop {
+            let block = reader.block(handle, self.fill_cache)?;
+            match progress.take(&block, &self.view, &self.key)? {
+                Looked::Wants(next, at) => (reader, handle) = (next, at),
+                // A small value must not pin the large one that shares its block.
+                Looked::Known(Some(value)) if value.len() < block.byte_length() / 4 => {
+                    return Ok(Some(PinnedSlice::from(value.to_vec())));
+                }
+                Looked::Known(found) => return Ok(found),
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+enum Stage {
+    /// Waits to be polled again.
+    Idle,
+    Queued,
+    Reading,
+    Ready(Vec<Found>),
+}
+
+/// The deferred gets of one future.
+#[derive(Debug)]
+struct Request {
+    gets: Arc<[DeferredGet]>,
+    stage: Stage,
+    waker: Option<Waker>,
+    discard_count: u32,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    next_id: u64,
+    requests: HashMap<u64, Request>,
+    /// May contain ids of requests whose futures were dropped.
+    queue: VecDeque<u64>,
+    unclaimed_bytes: usize,
+    /// Doublings of the grace period that the unclaimed results are due.
+    doublings: u32,
+    /// The thread waits for a request.
+    is_idle: bool,
+    is_closed: bool,
+}
+
+/// The queue of large reads of one database.
+#[derive(Debug)]
+pub(crate) struct LargeReads {
+    budget_bytes: usize,
+    state: Mutex<State>,
+    changed: Condvar,
+    /// A forked child has no thread to serve the queue, and must not take its lock.
+    process: Process,
+}
+
+fn bytes_of(results: &[Found]) -> usize {
+    results.iter().flatten().flatten().map(|value| value.len()).sum()
+}
+
+impl LargeReads {
+    pub(super) fn new(budget_bytes: usize) -> Arc<LargeReads> {
+        Arc::new(LargeReads {
+            budget_bytes,
+            state: Mutex::default(),
+            changed: Condvar::default(),
+            process: Process::current(),
+        })
+    }
+
+    /// Ends the thread, and makes all requests without a result fail with `Closed`.
+    pub(super) fn close(&self) {
+        let wakers: Vec<Waker> = {
+            let mut state = self.state.lock();
+            state.is_closed = true;
+            state.requests.values_mut().filter_map(|request| request.waker.take()).collect()
+        };
+        self.changed.notify_one();
+        wakers.into_iter().for_each(Waker::wake);
+    }
+
+    /// The body of the thread.
+    pub(super) fn run(&self) {
+        struct CloseOnExit<'a>(&'a LargeReads);
+        impl Drop for CloseOnExit<'_> {
+            fn drop(&mut self) {
+                self.0.close();
+            }
+        }
+        let _even_after_a_panic = CloseOnExit(self);
+        while let Some((id, gets)) = self.next_request() {
+            let is_wanted = || {
+                let state = self.state.lock();
+                !state.is_closed && state.requests.contains_key(&id)
+            };
+            let read =
+                |get: &DeferredGet| if is_wanted() { get.read() } else { Err(Error::Closed) };
+            self.deliver(id, gets.iter().map(read).collect());
+        }
+    }
+
+    /// Waits for a request and for room in the budget. Returns `None` once closed.
+    fn next_request(&self) -> Option<(u64, Arc<[DeferredGet]>)> {
+        let mut state = self.state.lock();
+        let mut has_probed = false;
+        while !state.is_closed {
+            let Some(&id) = state.queue.front() else {
+                state.is_idle = true;
+                self.changed.wait(&mut state);
+                continue;
+            };
+            let unclaimed_bytes = state.unclaimed_bytes;
+            if unclaimed_bytes < self.budget_bytes || !state.requests.contains_key(&id) {
+                state.queue.pop_front();
+                let Some(request) = state.requests.get_mut(&id) else { continue };
+                request.stage = Stage::Reading;
+                return Some((id, Arc::clone(&request.gets)));
+            }
+            let grace = GRACE * (1 << state.doublings);
+            self.changed.wait_for(&mut state, grace);
+            if state.unclaimed_bytes == unclaimed_bytes {
+                if has_probed {
+                    discard_unclaimed(&mut state)
+                } else {
+                    probe(&mut state)
+                }
+                has_probed = true;
+            }
+        }
+        None
+    }
+
+    fn deliver(&self, id: u64, results: Vec<Found>) {
+        let waker = {
+            let state = &mut *self.state.lock();
+            let Some(request) = state.requests.get_mut(&id) else { return };
+            let others = if state.unclaimed_bytes == 0 { 0 } else { state.doublings };
+            state.doublings = others.max(request.discard_count.min(DOUBLINGS_MAX));
+            state.unclaimed_bytes += bytes_of(&results);
+            request.stage = Stage::Ready(results);
+            request.waker.take()
+        };
+        waker.into_iter().for_each(Waker::wake);
+    }
+
+    /// Removes a request. The caller drops it after unlocking, because a waker may run any code.
+    fn remove(&self, state: &mut State, id: u64) -> Option<Request> {
+        let request = state.requests.remove(&id)?;
+        if let Stage::Ready(results) = &request.stage
+            && bytes_of(results) > 0
+        {
+            state.unclaimed_bytes -= bytes_of(results);
+            self.changed.notify_one();
+        }
+        Some(request)
+    }
+}
+
+/// Dequeues and wakes all waiting requests, to find out which of them are still awaited.
+fn probe(state: &mut MutexGuard<'_, State>) {
+    let mut wakers = Vec::new();
+    for id in std::mem::take(&mut state.queue) {
+        if let Some(request) = state.requests.get_mut(&id) {
+            request.stage = Stage::Idle;
+            wakers.extend(request.waker.take());
+        }
+    }
+    MutexGuard::unlocked(state, || wakers.into_iter().for_each(Waker::wake));
+}
+
+/// Frees all unclaimed results. Their futures have already been woken.
+fn discard_unclaimed(state: &mut MutexGuard<'_, State>) {
+    let mut discarded = Vec::new();
+    for request in state.requests.values_mut() {
+        if matches!(request.stage, Stage::Ready(_)) {
+            request.discard_count += 1;
+            discarded.push(std::mem::replace(&mut request.stage, Stage::Idle));
+        }
+    }
+    state.unclaimed_bytes = 0;
+    MutexGuard::unlocked(state, || drop(discarded));
+}
+
+/// A future's handle to its request. Dropping it cancels the request and frees its result.
+#[derive(Debug)]
+pub(crate) struct Ticket {
+    reads: Arc<LargeReads>,
+    id: u64,
+    get_count: usize,
+}
+
+impl Ticket {
+    /// Registers gets of one database, at least one. They are read after the first poll.
+    pub(crate) fn new(gets: Vec<DeferredGet>) -> Ticket {
+        let (reads, get_count) = (Arc::clone(&gets[0].reads), gets.len());
+        let request =
+            Request { gets: gets.into(), stage: Stage::Idle, waker: None, discard_count: 0 };
+        let (mut id, process) = (0, reads.process);
+        if process.is_current() {
+            let mut state = reads.state.lock();
+            id = state.next_id;
+            state.next_id += 1;
+            state.requests.insert(id, request);
+        }
+        Ticket { reads, id, get_count }
+    }
+
+    /// Returns one result for each get, in order. Must not be called again after that.
+    pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<Vec<Found>> {
+        if let Err(error) = self.reads.process.check() {
+            return Poll::Ready(vec![Err(error); self.get_count]);
+        }
+        let waker = waker.clone();
+        let mut guard = self.reads.state.lock();
+        let state = &mut *guard;
+        let request = state.requests.get_mut(&self.id).expect("a ticket is redeemed once");
+        if state.is_closed || matches!(request.stage, Stage::Ready(_)) {
+            let request = self.reads.remove(state, self.id);
+            drop(guard);
+            return Poll::Ready(match request.map(|request| request.stage) {
+                Some(Stage::Ready(results)) => results,
+                _ => (0..self.get_count).map(|_| Err(Error::Closed)).collect(),
+            });
+        }
+        let previous = request.waker.replace(waker);
+        if matches!(request.stage, Stage::Idle) {
+            request.stage = Stage::Queued;
+            state.queue.push_back(self.id);
+            // A notification during the grace period would cut it short.
+            if std::mem::take(&mut state.is_idle) {
+                self.reads.changed.notify_one();
+            }
+        }
+        drop(guard);
+        drop(previous);
+        Poll::Pending
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        if self.reads.process.is_current() {
+            let request = self.reads.remove(&mut self.reads.state.lock(), self.id);
+            drop(request);
+        }
+    }
+}

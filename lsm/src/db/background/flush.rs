@@ -1,0 +1,215 @@
+//! Flushes frozen generations to L0 tables, and lets callers wait for a flush.
+//!
+//! A generation is the set of memtables, one per keyspace, that are flushed together.
+
+use crate::base::error::{Error, Result};
+use crate::base::key::KeyspaceId;
+use crate::base::options::MEMTABLE_COUNT_MAX;
+use crate::base::planted::{Bug, planted};
+use crate::base::sync::MutexGuard;
+use crate::base::sync::atomic::Ordering;
+use crate::db::observability::{FlushBegun, Timed, span};
+use crate::db::state::{Commit, Engine, Frozen, LOOK_AGAIN, State};
+use crate::format::edit::{LogMark, VersionEdit};
+use crate::job::counters::LevelWork;
+use crate::job::flush::{Flushed, flush};
+use crate::version::view::View;
+use std::sync::Arc;
+
+/// Failed flushes in a row after which a writer that waits for a memtable is told instead of waiting on.
+pub(super) const FLUSH_FAILURES_MAX: u32 = 6;
+
+impl Engine {
+    /// Waits until another generation may be frozen, or writes are refused.
+    ///
+    /// # Errors
+    /// That of the flush, if it keeps failing: nobody waits for a device that is gone.
+    pub(crate) fn wait_for_flush<'a>(
+        &'a self,
+        mut commit: MutexGuard<'a, Commit>,
+    ) -> Result<MutexGuard<'a, Commit>> {
+        if self.is_manual() {
+            drop(commit);
+            self.flush_step()?;
+            return Ok(self.commit.lock());
+        }
+        let mut state = self.schedule.state.lock();
+        // The lock of the state ends with the closure: it comes after that of the commits.
+        let gave_up = MutexGuard::unlocked(&mut commit, move || {
+            // Not "until the number changes": since the caller looked at it, it may have changed for the last time.
+            while state.frozen_count() as u64 >= MEMTABLE_COUNT_MAX - 1
+                && !state.closing
+                && self.health.check().is_ok()
+            {
+                if state.flush_failures >= FLUSH_FAILURES_MAX {
+                    return state.flush_error.clone();
+                }
+                self.schedule.done.wait_for(&mut state, LOOK_AGAIN);
+            }
+            None
+        });
+        gave_up.map_or(Ok(commit), Err)
+    }
+
+    /// Flushes the oldest frozen generation; false if there is none or somebody is at it.
+    pub(crate) fn flush_step(&self) -> Result<bool> {
+        if !self.is_manual() && self.schedule.frozen_count() == 1 {
+            // The next switch of generations should not meet pages that were never touched. With two frozen ones all arenas exist.
+            self.arenas.prepare();
+        }
+        let frozen = {
+            let mut state = self.schedule.state.lock();
+            if state.flushing || state.closing || self.health.is_poisoned() {
+                return Ok(false);
+            }
+            let Some(frozen) = state.frozen.front().cloned() else { return Ok(false) };
+            state.flushing = true;
+            frozen
+        };
+        let started = self.environment.clock.now();
+        let (generation, bytes) = (frozen.generation.number(), frozen.generation.data_bytes());
+        let _span = span!("flush", generation = generation, bytes = bytes);
+        self.events.raise(|| FlushBegun { generation, bytes }.into());
+        let result = self.flush_generation(&frozen);
+        let took = self.environment.clock.now() - started;
+        // Before the lock is taken: who waits for this flush looks at the health under it, and would sleep through a full disk.
+        if let Err(error) = &result {
+            self.note_job_error(error);
+        }
+        {
+            let mut state = self.schedule.state.lock();
+            state.flushing = false;
+            state.events += 1;
+            match &result {
+                Ok(_) => {
+                    state.frozen.pop_front();
+                    self.pacer.flushed(
+                        frozen.generation.data_bytes(),
+                        took,
+                        state.frozen.len() as u64,
+                    );
+                    state.flush_error = None;
+                    state.flush_failures = 0;
+                }
+                Err(error) => {
+                    state.flush_error = Some(error.clone());
+                    // A full disk is told by the health, and waited out.
+                    let failed = u32::from(!error.is_retry_safe());
+                    state.flush_failures = state.flush_failures.saturating_add(failed);
+                }
+            }
+        }
+        self.note_time(Timed::Flush, took);
+        self.tell_flush(&frozen, &result, took);
+        self.schedule.done.notify_all();
+        self.schedule.work.notify_all();
+        self.events.tell();
+        result.map(|_| true)
+    }
+
+    fn flush_generation(&self, frozen: &Frozen) -> Result<VersionEdit> {
+        let keyspaces: Vec<_> = {
+            let versions = self.versions.lock();
+            versions.keyspaces().to_vec()
+        };
+        let mut edit = VersionEdit::default();
+        let mut done: Vec<(KeyspaceId, LevelWork)> = Vec::new();
+        for (id, memtable) in
+            frozen.generation.memtables().filter(|(_, memtable)| !memtable.is_empty())
+        {
+            let clock = &self.environment.clock;
+            let (started, cpu_before) = (clock.now(), clock.thread_cpu());
+            let keyspace = &keyspaces[id.0 as usize];
+            if keyspace.is_dropped {
+                continue;
+            }
+            let (options, shape) = (&keyspace.record.options, &keyspace.shape);
+            let snapshots = self.snapshots.list();
+            let flushed = flush(&self.jobs, id, options, shape, memtable, snapshots);
+            let Flushed { tables, range_deletes, mut work } =
+                flushed.inspect_err(|_| self.remove_tables(&edit))?;
+            work.time = clock.now() - started;
+            work.cpu = clock.thread_cpu().saturating_sub(cpu_before);
+            edit.added.extend(tables.into_iter().map(|info| (id, 0, info)));
+            edit.range_deletes.extend(range_deletes.into_iter().map(|range| (id, range)));
+            done.push((id, work));
+        }
+        edit.last_sequence = Some(self.current.visible());
+        let changes = match &self.changes {
+            Some(changes) => {
+                let written = changes.write(frozen.generation.number());
+                written.inspect_err(|_| self.remove_tables(&edit))?
+            }
+            None => None,
+        };
+        let kept = changes.map(|(_, kept)| kept.last);
+        edit.changes = kept.or_else(|| self.unfollowed(&self.versions.lock()));
+        let late = planted(Bug::LogStartsTooLate);
+        let lsn = if late { self.wal.appended_lsn() } else { frozen.lsn };
+        edit.log = Some(LogMark { epoch: self.epoch, lsn });
+        edit.promised = Some(self.wal.durable_lsn());
+        edit.next_file = Some(self.jobs.next_file.load(Ordering::Relaxed));
+        self.install(&edit, |view, shapes| {
+            let gone = frozen.generation.number();
+            let frozen = view.frozen.iter().filter(|generation| generation.number() != gone);
+            View { active: Arc::clone(&view.active), frozen: frozen.cloned().collect(), shapes }
+        })?;
+        for (id, work) in &done {
+            self.counters.add(*id, 0, work);
+        }
+        if let Some(log) = &self.changes {
+            log.written(frozen.generation.number(), changes);
+        }
+        self.wal.release(frozen.lsn);
+        Ok(edit)
+    }
+
+    /// Freezes what is in memory and waits until it is in tables.
+    pub(crate) fn flush_all(&self) -> Result<()> {
+        self.check_process()?;
+        let target = {
+            let mut commit = self.commit.lock();
+            loop {
+                self.check_writable()?;
+                if commit.active.is_empty() {
+                    break;
+                }
+                // As for a writer: flushes that fail must not fill the memory.
+                if (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1 {
+                    self.freeze(&mut commit, 0, 0)?;
+                    break;
+                }
+                commit = self.wait_for_flush(commit)?;
+            }
+            commit.active.number()
+        };
+        self.wait_until_flushed(target)
+    }
+
+    /// Waits until every frozen generation with a number below this one is in tables.
+    pub(crate) fn wait_until_flushed(&self, target: u64) -> Result<()> {
+        let flushed =
+            |state: &State| state.frozen.iter().all(|frozen| frozen.generation.number() >= target);
+        if self.is_manual() {
+            while !flushed(&self.schedule.state.lock()) {
+                if !self.flush_step()? {
+                    self.check_writable()?;
+                }
+            }
+            return Ok(());
+        }
+        let _hurry = self.jobs.headroom.hurry();
+        let mut state = self.schedule.state.lock();
+        while !flushed(&state) {
+            if state.closing {
+                return Err(Error::Closed);
+            }
+            self.check_writable()?;
+            if let Some(error) = &state.flush_error {
+                return Err(error.clone());
+            }
+            self.schedule.done.wait_for(&mut state, LOOK_AGAIN);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,105 @@
+//! Compactions that a caller requests or waits for.
+
+use crate::base::error::{Error, Result};
+use crate::base::key::KeyspaceId;
+use crate::db::background::threads::RETRY_PAUSE;
+use crate::db::observability::CompactionReason;
+use crate::db::state::{Engine, Exclusive, State};
+use crate::job::pick;
+
+impl Engine {
+    /// Waits until no compaction is due or running, those included that are only made where nobody writes.
+    pub(crate) fn wait_for_compactions(&self) -> Result<()> {
+        self.check_process()?;
+        if self.health.is_read_only() {
+            return Ok(());
+        }
+        let _waiting = self.schedule.begin_waiting();
+        if self.is_manual() {
+            while self.step()? {}
+            return Ok(());
+        }
+        loop {
+            let due = {
+                let versions = self.versions.lock();
+                let now = self.circumstances(&versions, &mut self.schedule.state.lock());
+                versions.keyspaces().iter().any(|keyspace| {
+                    pick::is_due(&keyspace.shape, &keyspace.record.options, now(keyspace))
+                })
+            };
+            self.check_writable()?;
+            let mut state = self.schedule.state.lock();
+            if state.closing {
+                return Err(Error::Closed);
+            }
+            if !due && state.compacting == 0 && state.frozen.is_empty() {
+                // What failed was done by somebody else, or its keyspace is gone.
+                state.compaction_error = None;
+                return Ok(());
+            }
+            if let Some(error) = &state.compaction_error {
+                return Err(error.clone());
+            }
+            if due && state.compacting == 0 {
+                // It may have become due by nothing that wakes a thread: a snapshot went, or time passed.
+                state.events += 1;
+                self.schedule.work.notify_all();
+            }
+            self.schedule.done.wait_for(&mut state, RETRY_PAUSE);
+        }
+    }
+
+    /// Merges everything of a key range (`None`: all) into the last level, in the caller's thread.
+    pub(crate) fn compact_range(
+        &self,
+        keyspace: KeyspaceId,
+        range: Option<(&[u8], &[u8])>,
+    ) -> Result<()> {
+        self.flush_all()?;
+        let exclusive = self.begin_exclusive()?;
+        let result = self.compact_exclusively(keyspace, range);
+        self.bury_tables();
+        drop(exclusive);
+        self.events.tell();
+        result
+    }
+
+    fn begin_exclusive(&self) -> Result<Exclusive<'_>> {
+        let mut state = self.schedule.state.lock();
+        // Work of a poisoned database may never end.
+        let hopeless = |state: &State| state.closing || self.health.is_poisoned();
+        // One manual compaction at a time; automatic ones finish first.
+        while state.exclusive > 0 && !hopeless(&state) {
+            self.schedule.done.wait(&mut state);
+        }
+        state.exclusive += 1;
+        while state.compacting > 0 && !hopeless(&state) {
+            self.schedule.done.wait(&mut state);
+        }
+        let closing = state.closing;
+        drop(state);
+        let exclusive = Exclusive { schedule: &self.schedule };
+        if closing { Err(Error::Closed) } else { self.check_writable().map(|()| exclusive) }
+    }
+
+    fn compact_exclusively(
+        &self,
+        keyspace: KeyspaceId,
+        range: Option<(&[u8], &[u8])>,
+    ) -> Result<()> {
+        let plan = {
+            let versions = self.versions.lock();
+            let Some(state) = versions.live(keyspace) else {
+                drop(versions);
+                return Err(self.dropped(keyspace));
+            };
+            let plan = pick::whole_range(keyspace, &state.shape, &state.record.options, range);
+            let Some(plan) = plan else { return Ok(()) };
+            // Under the lock: whoever adds tables looks at what is reserved.
+            assert!(plan.reserve(), "no other compaction runs while this one is exclusive");
+            plan
+        };
+        self.run_plan(&plan, CompactionReason::Manual)
+            .inspect_err(|error| self.note_job_error(error))
+    }
+}

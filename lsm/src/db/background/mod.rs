@@ -1,0 +1,10 @@
+//! Background work: flushes, compactions and TTL expiry, the threads that run them, and the calls
+//! that request or wait for them.
+
+mod compaction;
+mod expiry;
+mod flush;
+mod manual_compaction;
+mod threads;
+
+pub(crate) use threads::{core_count, job_count};

@@ -1,0 +1,9 @@
+//! Bulk data movement: checkpoints, exports, ingests and the SST files that they use.
+
+mod checkpoint;
+mod export;
+mod ingest;
+mod sst_file;
+
+pub use ingest::IngestOptions;
+pub use sst_file::{SortedFile, SortedFileWriter};

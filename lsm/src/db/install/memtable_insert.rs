@@ -1,0 +1,73 @@
+//! Inserts the operations of a write into the memtables. Commits and WAL replay share this code.
+
+use crate::base::error::{Error, Result};
+use crate::base::hash::key_hash;
+use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag};
+use crate::format::batch::{BatchReader, Operation};
+use crate::mem::generation::Generation;
+use crate::mem::memtable::Memtable;
+
+/// Arena bytes that a batch needs at most.
+pub(crate) fn batch_cost(bytes: &[u8], count: u32) -> usize {
+    let cost = |operation: Operation<'_>| match operation.kind {
+        // Not the arena's memory.
+        Kind::DeleteRange => 0,
+        _ => Memtable::cost(operation.key.len(), operation.value.len()),
+    };
+    BatchReader::new(bytes, count).map(|item| item.map_or(0, cost)).sum()
+}
+
+/// Applies the operations of a batch with sequence numbers from `first` on. No reader stands, or will stand, between two numbers from
+/// `unseen_from` on; in a batch none does anyway.
+pub(crate) fn apply_batch(
+    generation: &Generation,
+    bytes: &[u8],
+    count: u32,
+    first: SequenceNumber,
+    unseen_from: SequenceNumber,
+) -> Result<()> {
+    for (index, item) in BatchReader::new(bytes, count).enumerate() {
+        let operation = item.expect("a batch is well-formed by construction");
+        let Operation { kind, keyspace, key, value } = operation;
+        let sequence = first + index as u64;
+        match kind {
+            Kind::DeleteRange => {
+                let unseen_from = first.min(unseen_from);
+                apply_range_delete(generation, keyspace, (key, value), sequence, unseen_from)?;
+            }
+            _ => apply(generation, keyspace, key, Tag::new(sequence, kind), value)?,
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn apply_range_delete(
+    generation: &Generation,
+    keyspace: KeyspaceId,
+    (start, end): (&[u8], &[u8]),
+    sequence: SequenceNumber,
+    unseen_from: SequenceNumber,
+) -> Result<()> {
+    let deleted = generation.delete_range(keyspace, start, end, sequence, unseen_from);
+    deleted.ok_or_else(|| no_keyspace(keyspace))
+}
+
+#[inline]
+pub(crate) fn apply(
+    generation: &Generation,
+    keyspace: KeyspaceId,
+    key: &[u8],
+    tag: Tag,
+    value: &[u8],
+) -> Result<()> {
+    let fits = generation
+        .insert(keyspace, key, key_hash(key), tag, value)
+        .ok_or_else(|| no_keyspace(keyspace))?;
+    assert!(fits, "room was made before the record was written");
+    Ok(())
+}
+
+#[cold]
+fn no_keyspace(keyspace: KeyspaceId) -> Error {
+    Error::KeyspaceNotFound { name: format!("number {}", keyspace.0) }
+}

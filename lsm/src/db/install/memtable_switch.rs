@@ -1,0 +1,66 @@
+//! Switches the active generation (the memtables of all keyspaces) to a new one.
+
+use crate::base::error::Result;
+use crate::base::sync::MutexGuard;
+use crate::db::observability::LogSegmentStarted;
+use crate::db::state::{Commit, Engine, Frozen};
+use crate::mem::generation::Generation;
+use crate::mem::memtable::Memtable;
+use std::sync::Arc;
+
+impl Engine {
+    /// Freezes the active generation, so that it is flushed, and starts a new one with room for `cost` bytes and memtables for
+    /// as many keyspaces as before, at least `keyspaces`.
+    pub(crate) fn freeze(
+        &self,
+        commit: &mut MutexGuard<'_, Commit>,
+        cost: usize,
+        keyspaces: usize,
+    ) -> Result<()> {
+        let next = self.new_generation(commit, cost, keyspaces)?;
+        let lsn = self.wal.rotate().map_err(|error| self.fail(error))?;
+        self.changes.iter().for_each(|changes| changes.freeze(next.number()));
+        let old = std::mem::replace(&mut commit.active, Arc::clone(&next));
+        let (since, sequence) = (commit.active_since, commit.sequence);
+        commit.active_since = sequence;
+        self.current.change(|view| {
+            let mut frozen = view.frozen.clone();
+            frozen.insert(0, Arc::clone(&old));
+            crate::version::view::View { active: next, frozen, shapes: view.shapes.clone() }
+        });
+        self.events.raise(|| LogSegmentStarted { lsn }.into());
+        self.schedule.add_frozen(Frozen { generation: old, lsn, since }, &self.pacer);
+        self.tell_pace();
+        Ok(())
+    }
+
+    /// Puts a new generation in the place of an empty active one; otherwise as `freeze`.
+    pub(crate) fn replace_active(
+        &self,
+        commit: &mut MutexGuard<'_, Commit>,
+        cost: usize,
+        keyspaces: usize,
+    ) -> Result<()> {
+        debug_assert!(commit.active.is_empty());
+        let next = self.new_generation(commit, cost, keyspaces)?;
+        self.changes.iter().for_each(|changes| changes.replace(next.number()));
+        commit.active = Arc::clone(&next);
+        commit.active_since = commit.sequence;
+        self.current.change(|view| crate::version::view::View { active: next, ..view.clone() });
+        Ok(())
+    }
+
+    /// A generation to follow the active one, with room for `cost` bytes.
+    pub(crate) fn new_generation(
+        &self,
+        commit: &Commit,
+        cost: usize,
+        keyspaces: usize,
+    ) -> Result<Arc<Generation>> {
+        let bytes = (self.options.write_buffer_bytes() as usize).max(cost + Memtable::cost(0, 0));
+        let arena = self.arenas.take(bytes)?;
+        let mut prefixes = commit.active.prefixes();
+        prefixes.resize(prefixes.len().max(keyspaces), Vec::new());
+        Ok(Arc::new(Generation::new(commit.active.number() + 1, arena, &prefixes)))
+    }
+}

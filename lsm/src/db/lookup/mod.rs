@@ -1,0 +1,8 @@
+//! The search for one key in memtables and tables, including the collection of merge operands.
+//! Blocking, batched and asynchronous reads share it.
+
+mod merge_context;
+mod search;
+
+pub(crate) use merge_context::{Base, Gather};
+pub(crate) use search::{Candidates, Found, Looked, Progress, look_in_memory};

@@ -1,0 +1,20 @@
+//! Instrumentation that the other parts record into: event listeners and their queue, latency
+//! histograms, write counters and tracing spans. The `stats` part builds reports from it.
+
+mod event_queue;
+mod histograms;
+mod listener;
+pub(crate) mod spans;
+mod write_counters;
+
+pub use listener::{
+    BackgroundFailed, BackgroundRecovered, Closed, CompactionBegun, CompactionEnded,
+    CompactionReason, DiskFull, DiskHasSpace, EventListener, EventTable, EventsMissed, FlushBegun,
+    FlushEnded, Ingested, Job, LogReleased, LogSegmentStarted, Opened, Pace, PaceChanged, Poisoned,
+    StallBegun, StallEnded, TableCreated, TableDeleted, WAITING_MAX,
+};
+
+pub(crate) use event_queue::Events;
+pub(crate) use histograms::{Histograms, Timed};
+pub(crate) use spans::span;
+pub(crate) use write_counters::WriteCounters;

@@ -1,0 +1,228 @@
+//! Opening: from a directory to a running engine.
+//!
+//! ```text
+//! lock → CURRENT → manifest → replay the WAL into memtables, full ones into tables → new manifest (with those tables,
+//! a higher epoch and a fresh log position) put in force → strays removed → new WAL → threads
+//! ```
+//!
+//! Promises:
+//! 1. Until the new manifest is in force nothing that was there is changed or removed, so a crash or an error at any point leaves the
+//!    database as it was, and opening it again gives the same contents.
+//! 2. Nothing of the old log is needed afterwards: bytes of an earlier epoch can never be taken for new ones.
+//! 3. Opening read-only changes no byte and makes no file: what the log holds stays in memtables, which nobody flushes.
+//! 4. A full disk is met with the reserve file first.
+//!    If that is not enough, nothing that was made is left, and recovery is deferred until there is
+//!    space (`db/recovery/deferred.rs`). Only a new database fails with `NoSpace`.
+
+use crate::base::compaction_filter::CompactionFilters;
+use crate::base::error::{Error, Result};
+use crate::base::key::KeyspaceId;
+use crate::base::merge::MergeOperators;
+use crate::base::options::{MEMTABLE_COUNT_MAX, Options, WRITE_BUFFER_BYTES_MIN};
+use crate::base::sync::Mutex;
+use crate::base::sync::atomic::{AtomicBool, AtomicU64};
+use crate::db::async_read::Reactor;
+use crate::db::background::{core_count, job_count};
+use crate::db::observability::{Events, Histograms, Timed, WriteCounters, span};
+use crate::db::open::directory::{Purpose, is_there, lock, lock_shared};
+use crate::db::recovery::{
+    Started, check_tables, deferred, highest_number, intact_change_files, read_log, recover,
+};
+use crate::db::state::{
+    Background, ChangeLog, Commit, Engine, Environment, Expiry, Health, Log, Schedule,
+};
+use crate::format::edit::KeyspaceRecord;
+use crate::io::Disk;
+use crate::io::file_cache::CachingDisk;
+use crate::job::counters::Counters;
+use crate::job::headroom::Headroom;
+use crate::job::output::JobContext;
+use crate::job::pace::Pacer;
+use crate::job::pool::Pool;
+use crate::job::readers::Readers;
+use crate::mem::arena::ArenaPool;
+use crate::mem::budget::{MemoryBudget, Use};
+use crate::mem::cache::BlockCache;
+use crate::mem::generation::Generation;
+use crate::version::set::VersionSet;
+use crate::version::table::TableContext;
+use crate::version::view::{Current, View};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+/// This share of the memory limit is left to the allocator's own pages and to what is too small to be counted.
+const ALLOCATOR_SHARE: u64 = 32;
+
+/// Name of the keyspace that every database has.
+const DEFAULT_KEYSPACE: &str = "default";
+
+/// Opens or makes a database.
+pub(crate) fn open(
+    mut environment: Environment,
+    directory: &Path,
+    options: Options,
+    purpose: Purpose,
+) -> Result<Arc<Engine>> {
+    options.validate()?;
+    let operators = MergeOperators::with(&options.merge_operators)?;
+    let filters = CompactionFilters::with(&options.compaction_filters)?;
+    let _span = span!("open", directory = %directory.display());
+    let began = environment.clock.now();
+    let is_manual = environment.background == Background::Manual;
+    let events = Events::new(environment.listener.take(), is_manual);
+    let disk = Arc::clone(&environment.disk);
+    let directory = &disk.resolve(directory).map_err(|e| Error::io("resolve", directory, e))?;
+    if !is_there(&disk, directory, &options, purpose)? {
+        operators.find(options.default_keyspace.merge_operator.as_deref())?;
+        disk.create_directory(directory).map_err(|e| Error::io("create", directory, e))?;
+    }
+    let lock = match purpose {
+        Purpose::Write => Some(lock(&disk, directory)?),
+        Purpose::Read => lock_shared(&disk, directory)?,
+    };
+    // Whoever had the lock may have removed the database, or made it.
+    is_there(&disk, directory, &options, purpose)?;
+    let budget = MemoryBudget::new(options.memory_limit);
+    let is_table = |path: &Path| path.extension().is_some_and(|extension| extension == "sst");
+    let caching_disk: Arc<dyn Disk> =
+        Arc::new(CachingDisk::new(Arc::clone(&disk), options.max_open_files, is_table));
+    let tables = Arc::new(TableContext {
+        disk: Arc::clone(&caching_disk),
+        directory: directory.to_owned(),
+        direct: options.direct_io,
+        cache: BlockCache::new(Arc::clone(&budget)),
+        budget: Arc::clone(&budget),
+        graveyard: Mutex::default(),
+    });
+    let (mut versions, is_new) = match VersionSet::recover(Arc::clone(&tables))? {
+        Some(versions) => (versions, false),
+        None => {
+            let options = options.default_keyspace.clone();
+            let record = KeyspaceRecord {
+                id: KeyspaceId(0),
+                name: DEFAULT_KEYSPACE.to_owned(),
+                options,
+                expires_from: 0,
+            };
+            (VersionSet::new(Arc::clone(&tables), record), true)
+        }
+    };
+    versions.supply(operators, filters)?;
+    check_tables(&disk, directory, &versions)?;
+    let arenas =
+        ArenaPool::new(options.write_buffer_bytes() as usize, MEMTABLE_COUNT_MAX as usize - 1);
+    let highest = highest_number(&disk, directory)?;
+    let jobs = JobContext {
+        disk: caching_disk,
+        directory: directory.to_owned(),
+        direct: options.direct_io,
+        cache: Arc::clone(&tables.cache),
+        readers: Readers::default(),
+        headroom: Headroom::new(Arc::clone(&environment.clock), core_count()),
+        next_file: AtomicU64::new(versions.next_file().max(highest + 1)),
+        closing: AtomicBool::new(false),
+    };
+    let write_buffer = options.write_buffer_bytes() as usize;
+    let clock = &environment.clock;
+    let (started, health) = match purpose {
+        Purpose::Read => {
+            (read_log(&jobs, &arenas, &options, &versions, clock)?, Health::read_only())
+        }
+        Purpose::Write => match recover(&jobs, &arenas, &options, &mut versions, is_new, clock) {
+            // A manifest that is open for writing means that the old log is no longer valid.
+            Err(Error::NoSpace { path }) if !is_new && versions.manifest_number().is_none() => {
+                let started = deferred::start(&jobs, &arenas, &options, &versions, clock, &path)?;
+                (started, Health::recovery_deferred(&path))
+            }
+            started => (started?, Health::default()),
+        },
+    };
+    let Started { wal, ring_bytes, epoch, sequence, records, frozen } = started;
+
+    // What the log has added.
+    versions.tidy_ranges(&[]);
+    let kept = options.histograms;
+    let histograms = kept.then(|| Arc::new(Histograms::new(Arc::clone(&environment.clock))));
+    histograms.iter().for_each(|histograms| wal.time_syncs(histograms.of(Timed::WalSync)));
+
+    let dropped = versions.keyspaces().iter().filter(|keyspace| keyspace.is_dropped);
+    let dropped = dropped.map(|keyspace| keyspace.record.id).collect();
+    let prefixes = vec![Vec::new(); versions.keyspaces().len()];
+    let active = Arc::new(Generation::new(
+        frozen.len() as u64 + 1,
+        arenas.take(match health.is_read_only() {
+            false => write_buffer,
+            true => WRITE_BUFFER_BYTES_MIN as usize,
+        })?,
+        &prefixes,
+    ));
+    let changes = match options.change_log_bytes {
+        bytes_max if bytes_max > 0 && purpose == Purpose::Write => {
+            let files = match health.is_recovery_deferred() {
+                true => BTreeMap::new(),
+                false => intact_change_files(&disk, directory, &versions)?,
+            };
+            let (disk, active) = (Arc::clone(&disk), active.number());
+            Some(Arc::new(ChangeLog::new(disk, directory, bytes_max, files, active)))
+        }
+        _ => None,
+    };
+    let view = View { active: Arc::clone(&active), frozen, shapes: versions.shapes() };
+    let engine = Arc::new(Engine {
+        identity: Arc::default(),
+        directory: directory.to_owned(),
+        opened_at: environment.clock.now(),
+        memtable_charge: Mutex::new(budget.charge(Use::Memtables, options.memtable_bytes_max())),
+        _job_charge: budget.charge(
+            Use::Jobs,
+            ring_bytes
+                + options.job_bytes_max(job_count(&options))
+                + options.memory_limit / ALLOCATOR_SHARE,
+        ),
+        environment,
+        options,
+        tables,
+        jobs,
+        budget,
+        arenas,
+        epoch,
+        wal: Log::new(wal),
+        changes,
+        commit: Mutex::new(Commit { sequence, active, active_since: sequence, dropped }),
+        current: Current::new(view, sequence),
+        versions: Mutex::new(versions),
+        snapshots: Arc::default(),
+        expiry: Expiry::default(),
+        schedule: Schedule::default(),
+        pacer: Pacer::default(),
+        counters: Counters::default(),
+        writes: WriteCounters::default(),
+        health,
+        events,
+        histograms,
+        pool: Pool::default(),
+        reactor: Reactor::new(),
+        lock: Mutex::new(lock),
+        close_result: OnceLock::new(),
+    });
+    engine.tell_opened(is_new, records, began);
+    if engine.health.is_recovery_deferred() {
+        engine.tell_trouble();
+    } else if purpose == Purpose::Write {
+        engine.make_ballast();
+        engine.update_pace(&engine.versions.lock());
+    }
+    let started = match purpose {
+        _ if engine.is_manual() => Ok(()),
+        Purpose::Write => engine.start_threads(),
+        Purpose::Read => engine.events.start(),
+    };
+    if let Err(error) = started {
+        // Those that did start hold the engine, and with it the lock.
+        let _the_first_error_counts = engine.close();
+        return Err(error);
+    }
+    engine.events.tell();
+    Ok(engine)
+}

@@ -1,0 +1,147 @@
+//! Deferred recovery: opening a database on a disk that has no space for the recovery.
+//!
+//! Recovery writes the WAL to tables and starts a new manifest. Without space for that, the WAL is
+//! replayed into memory as for a read-only open, and the database starts in the NoSpace state. When
+//! space returns, the ordinary recovery runs on the same files, and its tables replace the
+//! memtables. A crash at any point is therefore a crash before or during an ordinary recovery.
+
+use crate::base::clock::Clock;
+use crate::base::error::{Error, Result};
+use crate::base::options::Options;
+use crate::db::observability::Timed;
+use crate::db::recovery::recover::{Started, intact_change_files, read_log, recover};
+use crate::db::state::Engine;
+use crate::file::name::{self, FileKind};
+use crate::file::wal::WalOptions;
+use crate::io::{Disk, OpenMode};
+use crate::job::output::JobContext;
+use crate::mem::arena::ArenaPool;
+use crate::version::set::VersionSet;
+use crate::version::view::View;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Replays the WAL into memory. `full_path` is the file that recovery could not write.
+pub(crate) fn start(
+    jobs: &JobContext,
+    arenas: &Arc<ArenaPool>,
+    options: &Options,
+    versions: &VersionSet,
+    clock: &Arc<dyn Clock>,
+    full_path: &Path,
+) -> Result<Started> {
+    sync_existing_files(&*jobs.disk, &jobs.directory)?;
+    let mut started = match read_log(jobs, arenas, options, versions, clock) {
+        // The WAL does not fit in memory either.
+        Err(Error::InvalidOption { .. }) => return Err(Error::NoSpace { path: full_path.into() }),
+        started => started?,
+    };
+    // The engine is set up for the WAL that the recovery will start.
+    let wal_options = WalOptions::for_write_buffer(options.write_buffer_bytes(), Arc::clone(clock));
+    started.ring_bytes = wal_options.ring_bytes;
+    started.epoch += 1;
+    Ok(started)
+}
+
+/// Syncs what a killed process left in the page cache. As after an ordinary recovery, a power
+/// failure then cannot take back anything that a reader has seen.
+fn sync_existing_files(disk: &dyn Disk, directory: &Path) -> Result<()> {
+    let synced = |path: &Path, result: std::io::Result<()>| {
+        match result.map_err(|error| Error::io("sync", path, error)) {
+            // Some file systems need space to sync. Only unsynced writes are at risk then.
+            Err(Error::NoSpace { .. }) => Ok(()),
+            result => result,
+        }
+    };
+    let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+    for entry in names {
+        if let Some(FileKind::Wal(_) | FileKind::Ring | FileKind::Manifest(_)) = name::parse(&entry)
+        {
+            let path = directory.join(entry);
+            let mode = OpenMode { write: true, ..OpenMode::READ };
+            synced(&path, disk.open(&path, mode).and_then(|file| file.sync_data()))?;
+        }
+    }
+    synced(directory, disk.sync_directory(directory))
+}
+
+impl Engine {
+    /// The free space at which a deferred recovery is worth an attempt.
+    fn deferred_recovery_bytes(&self) -> u64 {
+        let replayed: u64 = self.current.view().generations().map(|it| it.data_bytes()).sum();
+        let copies = if self.changes.is_some() { 2 } else { 1 };
+        replayed * copies + self.options.write_buffer_bytes()
+    }
+
+    /// Runs the deferred recovery, if another thread has not. Gets and cursors continue meanwhile;
+    /// calls that list keyspaces or report statistics wait.
+    ///
+    /// # Errors
+    /// After [`Error::NoSpace`] it can be tried again. Any other error poisons the database.
+    fn complete_recovery(&self) -> Result<()> {
+        let mut commit = self.commit.lock();
+        self.health.check_open()?;
+        if let Some(error) = self.health.failure() {
+            return Err(error);
+        }
+        if !self.health.is_recovery_deferred() {
+            return Ok(());
+        }
+        let mut versions = self.versions.lock();
+        let clock = &self.environment.clock;
+        let recovered = self.replace_active(&mut commit, 0, 0).and_then(|()| {
+            let started =
+                recover(&self.jobs, &self.arenas, &self.options, &mut versions, false, clock)?;
+            if let Some(changes) = &self.changes {
+                changes.set_files(intact_change_files(
+                    &self.jobs.disk,
+                    &self.directory,
+                    &versions,
+                )?);
+            }
+            Ok(started)
+        });
+        let Started { wal, epoch, sequence, .. } = recovered.map_err(|error| match error {
+            // The new manifest is in place, so the recovery cannot be repeated.
+            Error::NoSpace { path } if versions.manifest_number().is_some() => {
+                let source = Arc::new(std::io::ErrorKind::StorageFull.into());
+                self.health.poison(Error::Io { operation: "recover", path, source })
+            }
+            error => self.health.poison(error),
+        })?;
+        assert_eq!(epoch, self.epoch, "recovery raises the epoch by one");
+        self.histograms.iter().for_each(|it| wal.time_syncs(it.of(Timed::WalSync)));
+        self.wal.recovered.get_or_init(|| wal);
+        // Every snapshot so far sees exactly the recovered state, so none needs an older version.
+        let shapes = versions.shapes();
+        self.current.change(|view| View { frozen: Vec::new(), shapes, ..view.clone() });
+        (commit.sequence, commit.active_since) = (sequence, sequence);
+        self.current.publish(sequence);
+        self.update_pace(&versions);
+        self.health.end_deferred_recovery();
+        Ok(())
+    }
+
+    /// After NoSpace: takes writes again if there is room for a memtable and the ballast. True if so.
+    pub(crate) fn try_resume(&self) -> bool {
+        let needed = self.options.write_buffer_bytes() * 2;
+        let free = self.environment.disk.free_bytes(&self.directory).unwrap_or(0);
+        if free < needed {
+            return false;
+        }
+        if self.health.is_recovery_deferred() {
+            if free < self.deferred_recovery_bytes() {
+                return false;
+            }
+            // The health records the error, and writers get it from there.
+            if self.complete_recovery().is_err() {
+                self.tell_trouble();
+                return false;
+            }
+        }
+        self.make_ballast();
+        self.health.clear_no_space();
+        self.tell_space(free);
+        true
+    }
+}

@@ -1,0 +1,25 @@
+//! The state that all handles and background threads of one open database share.
+//!
+//! [`Engine`] holds it. Its methods in this part cover health checks, failures, write throttling
+//! and events. Higher parts add their own methods, which this part never calls.
+
+mod change_log;
+mod environment;
+mod expiry_state;
+mod failure;
+mod health;
+mod inner;
+mod notify;
+mod retry_backoff;
+mod schedule;
+mod throttle;
+mod wal_handle;
+
+pub use environment::{Background, Environment};
+
+pub(crate) use change_log::{Buffer, ChangeLog, Found, Kept, look_at_files};
+pub(crate) use expiry_state::Expiry;
+pub(crate) use health::Health;
+pub(crate) use inner::{Commit, Engine};
+pub(crate) use schedule::{Exclusive, Frozen, LOOK_AGAIN, Schedule, State};
+pub(crate) use wal_handle::Log;

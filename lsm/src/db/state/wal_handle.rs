@@ -1,0 +1,27 @@
+//! The handle to the WAL, which a deferred recovery can replace once.
+
+use crate::file::wal::Wal;
+use std::ops::Deref;
+use std::sync::OnceLock;
+
+/// The WAL of an open database. Until a deferred recovery has run, it is an unused one in memory.
+#[derive(Debug)]
+pub(crate) struct Log {
+    initial: Wal,
+    pub(crate) recovered: OnceLock<Wal>,
+}
+
+impl Log {
+    pub(crate) fn new(initial: Wal) -> Log {
+        Log { initial, recovered: OnceLock::new() }
+    }
+}
+
+impl Deref for Log {
+    type Target = Wal;
+
+    #[inline]
+    fn deref(&self) -> &Wal {
+        self.recovered.get().unwrap_or(&self.initial)
+    }
+}

@@ -1,0 +1,11 @@
+//! Optimistic transactions and indexed batches. Both buffer their writes in an overlay, so that
+//! reads see those writes before the commit.
+
+mod conflict;
+mod indexed_batch;
+mod optimistic;
+mod overlay;
+
+pub use indexed_batch::IndexedBatch;
+pub use optimistic::{Isolation, Transaction};
+pub use overlay::OverlayRange;

@@ -1,0 +1,11 @@
+//! The write path: commits through the WAL and the memtables, and commits of whole tables for
+//! batches that are larger than a memtable.
+
+mod commit;
+mod external_tables;
+mod large_batch;
+mod options;
+
+pub use options::WriteOptions;
+
+pub(crate) use external_tables::FromOutside;
