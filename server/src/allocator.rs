@@ -1,9 +1,9 @@
-//! The allocator of the `treering` program.
+//! The global allocator of the `treering` binary.
 //!
-//! mimalloc serves the usual sizes, and saves a tenth of the time of a call. It keeps freed memory
-//! for a second, though, and in that time large values pass through far more memory than the node
-//! may use. So large blocks come from the system allocator, which maps and unmaps each of them and
-//! grows them without a copy.
+//! Small blocks come from mimalloc, which saves about 10% of the time of a call. However, mimalloc
+//! retains freed memory for 1 s, and in that time a stream of large values can allocate far more
+//! than the node's memory limit. Large blocks therefore come from the system allocator, which maps
+//! and unmaps each one and grows it without copying.
 
 use mimalloc::MiMalloc;
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -14,8 +14,7 @@ const LARGE_BYTES: usize = 512 << 10;
 pub(crate) struct Allocator;
 
 impl Allocator {
-    /// Stops glibc from raising its threshold for mapped blocks, which it otherwise does whenever
-    /// one is freed.
+    /// Fixes glibc's mmap threshold. By default, glibc raises it whenever a mapped block is freed.
     pub(crate) fn configure() {
         #[cfg(target_env = "gnu")]
         // SAFETY: `mallopt` has no preconditions. If it fails, the default threshold stays.
@@ -26,7 +25,7 @@ impl Allocator {
 }
 
 // SAFETY: the size in a block's layout selects the allocator, so every block is resized and freed
-// by the allocator that made it. The callers' obligations are passed on unchanged.
+// by the allocator that allocated it. The callers' obligations are passed on unchanged.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {

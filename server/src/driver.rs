@@ -1,17 +1,29 @@
-//! Floor 5: runs a node's state machine for real: hands it what has happened, and does what it says.
+//! Runs the replication state machine ([`Node`]) against real storage, network and clocks.
 //!
-//! Whoever has something for the node puts it into the inbox and then tries to take the node. Who gets it works through the inbox, others' things included; who does not goes on, because the one who has it
-//! looks again after letting go; and who has worked for others long enough leaves the rest to a thread of its own (`turn`). So a read of what is in memory begins and ends on the thread that the client's bytes came in on, without a hop to another thread, which would cost two to nine times the read
-//! itself, and nobody waits for a lock. The device is never waited for there:
+//! The state machine does no I/O. The driver feeds it events, and executes the actions that it
+//! returns: store calls, messages to peers, responses to clients and proposals to the metadata log.
 //!
-//! - blocks that are not in memory are read by the engine's ring, and the reply comes when they are there;
-//! - scans run on a thread of their own;
-//! - synced writes are made at once, and one thread syncs the log for all that wait for it;
-//! - while the engine slows writes down, that thread of its own alone has the node, and no connection waits for it. Writes cannot be put aside there: what the node says to others after a write must not be said before it.
+//! The state machine is guarded by a combining lock. A thread adds its input to an inbox and tries
+//! to take the lock. If it succeeds, it processes the inbox, including the inputs of other threads.
+//! If it fails, it returns at once, because the lock holder rechecks the inbox after unlocking. A
+//! thread that has processed its quota hands the remainder to a dedicated worker thread. Submitting
+//! an input therefore never blocks on the state machine, and a cached read completes on the thread
+//! that received it. A switch to another thread would cost 2 to 9 times as much as the read itself.
 //!
-//! What too much waits behind is refused at once, with a time to come again.
+//! Connection threads do not wait for the disk:
 //!
-//! A read that this replica can answer alone and out of memory does not need the node at all ([`Driver::read_directly`]).
+//! - Uncached blocks are read through the storage engine's asynchronous I/O, and the result arrives
+//!   as a later event.
+//! - Scans run on a dedicated thread.
+//! - Synced writes are applied immediately, and one thread syncs the WAL for all of them.
+//! - While the storage engine throttles writes, only the worker thread runs the state machine.
+//!   Writes cannot be deferred instead, because a message that follows a write must not be sent
+//!   before that write is applied.
+//!
+//! When the inbox is full, requests are rejected immediately with a retry delay.
+//!
+//! A read that the local replica can serve from memory on its own bypasses the state machine; see
+//! [`Driver::read_directly`].
 
 mod alarm;
 mod cluster_time;
@@ -46,37 +58,42 @@ use treering_replication::node::{Event, Node};
 use treering_replication::store::{Call, LsmStore, Progress, Reply, StoreError};
 use turn::Turns;
 
-/// Commands of the node that wait for the metadata log; more are dropped, the node says them again.
+/// Capacity of the queue of proposals for the metadata log. Further proposals are dropped, and the
+/// state machine repeats them.
 const PROPOSAL_COUNT_MAX: usize = 4096;
-/// Behind so many inputs nothing new is taken: a tenth of a second's work.
+/// New requests and messages are rejected once the inbox holds this many inputs, which is about 100
+/// ms of work.
 const WAITING_COUNT_MAX: usize = 64 << 10;
-/// Messages of other nodes that wait may take so many bytes; more are dropped, and come again.
+/// Limit on the bytes of peer messages in the inbox. Further messages are dropped, and their
+/// senders retransmit them.
 const RECEIVED_BYTES_MAX: usize = 64 << 20;
-/// The same while the engine slows writes down, for up to 5 ms each.
+/// The inbox limit for requests while the storage engine throttles writes. Each write may then take
+/// up to 5 ms.
 const WAITING_SLOWLY_COUNT_MAX: usize = 1 << 10;
-/// So many inputs are worked on together; what the node says of them waits for no others.
+/// Maximum number of inputs in one batch. A batch's outputs are sent before the next batch starts.
 const WAVE_COUNT_MAX: usize = 64;
 /// Messages of this size and above count against the memory of a batch.
 const LARGE_MESSAGE_BYTES: usize = 256 << 10;
-/// When to come again.
+/// The retry delay sent with an overload rejection.
 const RETRY_MS: u32 = 100;
 
-/// What a client is told, once.
+/// A callback that receives the response to a client request.
 pub type Reaction = Box<dyn FnOnce(Answer) + Send>;
 
 enum Input {
     Request(KeyspaceId, Request, Reaction),
     Event(Event),
-    /// Memory of the preceding event, released once that has been processed.
+    /// The memory permit of the preceding event. It is released once that event has been processed.
     Release(Permit),
 }
 
 type Scan = (Ticket, Box<dyn FnOnce() -> Result<Reply, StoreError> + Send>);
 
-/// A node and what it works with.
+/// Owns a node's replication state machine and connects it to the store, the peer links and the
+/// clock.
 pub struct Driver {
     turns: Turns<Running, Input>,
-    /// By keyspace.
+    /// The direct read handle of each keyspace. Refreshed when the epoch changes.
     direct_reads: RwLock<BTreeMap<KeyspaceId, Arc<dyn DirectReads>>>,
     cluster_time: AtomicClusterTime,
     store: Arc<LsmStore>,
@@ -88,38 +105,40 @@ pub struct Driver {
     syncs: mpsc::Sender<Vec<Ticket>>,
     scans: mpsc::Sender<Scan>,
     proposals: tokio::sync::mpsc::Sender<Command>,
-    /// When the node wants to hear the time.
+    /// Wakes the state machine when its next timer is due.
     alarm: Arc<Alarm>,
-    /// Bytes of messages that wait.
+    /// Total size of the peer messages in the inbox.
     received_bytes: AtomicUsize,
     is_draining: AtomicBool,
 }
 
+/// The state behind the combining lock: the state machine and its buffered inputs and outputs.
 struct Running {
     node: Node,
-    /// Under which the direct reads were looked up.
+    /// The epoch at which `Driver::direct_reads` was last refreshed.
     epoch: Epoch,
     last_request: u64,
     reactions: IdMap<Reaction>,
     events: VecDeque<Event>,
-    /// What the node wants done, between two steps empty.
+    /// Reusable buffer for the state machine's actions. Empty between steps.
     actions: Vec<Action>,
-    /// What it asks of the store, and under which tickets.
+    /// Store calls that have not been started yet. `tickets[i]` identifies `calls[i]`.
     calls: Vec<Call>,
     tickets: Vec<Ticket>,
-    /// Writes that are made, and not yet known to the thread that syncs.
+    /// Writes that have been applied but not yet passed to the sync thread.
     unsynced: Vec<Ticket>,
-    /// What it says to others, to clients and to the metadata log; between two turns nothing.
+    /// Buffered outputs for peers, clients and the metadata log. Empty between batches.
     messages: Vec<(NodeId, bytes::Bytes)>,
     answers: Vec<(Reaction, Answer)>,
     commands: Vec<Command>,
-    /// Size of the large ones among `messages`.
+    /// Total size of the large messages in `messages`.
     message_bytes: usize,
     /// Released at the end of the batch.
     permits: Vec<Permit>,
 }
 
 impl Running {
+    /// Adds an action of the state machine to the matching output buffer.
     fn note(&mut self, action: Action, message_bytes_max: usize) {
         match action {
             Action::Send { to, message } if message.len() < LARGE_MESSAGE_BYTES => {
@@ -148,7 +167,9 @@ impl Running {
     }
 }
 
-/// A panic in a turn ends the process. The next turn would go on with half a step, and give the store the same writes again; a node that starts anew is right.
+/// Aborts the process if processing a batch panics. Otherwise the next lock holder would resume
+/// from a half-finished step and submit the same writes to the store again. A restart recovers
+/// correctly.
 struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {
@@ -158,7 +179,10 @@ impl Drop for AbortOnPanic {
 }
 
 impl Driver {
-    /// Starts the node. What it wants to put into the metadata log comes out of the receiver.
+    /// Starts the driver and its background threads. Must be called inside a Tokio runtime.
+    ///
+    /// The returned receiver yields the commands that the state machine proposes for the metadata
+    /// log.
     pub fn start(
         node: Node,
         store: Arc<LsmStore>,
@@ -198,7 +222,7 @@ impl Driver {
         };
         let (call_relief, relief) = mpsc::sync_channel(1);
         let turns = Turns::new(running, move || {
-            // A call that was not heard yet counts for this one, too.
+            // If the channel is full, the pending wake-up covers this one too.
             let _ = call_relief.try_send(());
         });
         let driver = Arc::new_cyclic(|me| Driver {
@@ -247,7 +271,8 @@ impl Driver {
         Ok((driver, proposed))
     }
 
-    /// Asks for something on behalf of a client; `react` is called once, on any thread, and must neither wait nor ask again.
+    /// Submits a client request. `callback` is called once, on any thread. It must not block or
+    /// submit another request.
     pub fn request(
         &self,
         keyspace: KeyspaceId,
@@ -259,7 +284,11 @@ impl Driver {
         }
     }
 
-    /// The same for one of several. If it is true, the node may hear of it only at the next [`Driver::take_turn`], which the caller owes before he waits for anything.
+    /// Like [`Driver::request`], but only queues the request, so that several can be batched.
+    ///
+    /// Returns true if the request was queued. The caller must then call [`Driver::process_inbox`]
+    /// before it waits for anything. Returns false if the request was rejected, in which case
+    /// `callback` has already been called.
     #[must_use]
     pub fn put_request(
         &self,
@@ -285,27 +314,28 @@ impl Driver {
         }
     }
 
-    /// Asks for something and waits for the answer.
+    /// Submits a client request and waits for its response.
     pub async fn ask(&self, keyspace: KeyspaceId, request: Request) -> Answer {
         let (sender, answer) = tokio::sync::oneshot::channel();
-        // The node may end before it answers.
+        // The error to return if the node shuts down before it responds.
         let unanswered = match &request {
             Request::Write(write) => {
                 Refusal::Unknown { operation: write.operation, acknowledged: 0 }
             }
             Request::Read(_) => Refusal::Overloaded { retry_after_ms: RETRY_MS },
         };
-        // Who has gone away needs no answer.
+        // Sending fails only if the caller has stopped waiting.
         self.request(keyspace, request, move |answer| drop(sender.send(answer)));
         answer.await.unwrap_or(Answer::Refused(unanswered))
     }
 
-    /// Tells the node that something has happened.
+    /// Delivers an event to the state machine.
     pub fn tell(&self, event: Event) {
         self.submit([Input::Event(event)]);
     }
 
-    /// Messages of another node. They may be lost, and are if too much waits.
+    /// Delivers messages from the peer `from`. Drops them if the inbox is full, which the protocols
+    /// tolerate.
     pub fn receive(&self, from: NodeId, messages: Vec<bytes::Bytes>) {
         let waiting_bytes = self.received_bytes.load(Ordering::Relaxed);
         if self.turns.waiting_count() >= WAITING_COUNT_MAX || waiting_bytes >= RECEIVED_BYTES_MAX {
@@ -317,7 +347,7 @@ impl Driver {
         self.submit(messages.into_iter().map(event));
     }
 
-    /// Looks at the node between two steps.
+    /// Calls `inspect` with the state machine between two batches. Blocks until the lock is free.
     pub fn look<T>(&self, look: impl FnOnce(&Node) -> T) -> T {
         let seen = self.turns.look(|running| look(&running.node));
         self.take_turn();
@@ -328,17 +358,18 @@ impl Driver {
         &self.admission
     }
 
-    /// The store under the node.
+    /// Returns the node's local store.
     pub fn store(&self) -> &Arc<LsmStore> {
         &self.store
     }
 
-    /// Takes no more requests of clients, and waits until those that are in work were answered.
+    /// Rejects new client requests, and waits up to `timeout` for those in flight to complete.
     pub async fn drain(&self, patience: Duration) {
         self.is_draining.store(true, Ordering::Relaxed);
         let until = self.clock.elapsed() + patience;
         loop {
-            // In this order: what has left the inbox is answered, or has a reaction.
+            // The order of the checks matters: a request that has left the inbox has either
+            // completed or registered its callback.
             let is_done = self.turns.waiting_count() == 0
                 && self.turns.look(|running| running.reactions.is_empty());
             self.take_turn();
@@ -349,7 +380,7 @@ impl Driver {
         }
     }
 
-    /// True once it takes no more requests.
+    /// Returns true once [`Driver::drain`] has been called.
     pub fn is_draining(&self) -> bool {
         self.is_draining.load(Ordering::Relaxed)
     }
@@ -363,7 +394,8 @@ impl Driver {
         self.take_turn();
     }
 
-    /// Sees to it that what waits is worked on, by this thread if it may.
+    /// Ensures that the queued inputs get processed. The calling thread processes them, unless
+    /// another thread holds the lock or the storage engine is throttling writes.
     pub fn take_turn(&self) {
         match self.is_slowed() {
             true => self.turns.leave(),
@@ -371,7 +403,7 @@ impl Driver {
         }
     }
 
-    /// Tells the node what has happened, and does what it says.
+    /// Feeds `inputs` to the state machine in batches, and executes the resulting actions.
     fn work(&self, running: &mut Running, inputs: &mut VecDeque<Input>) {
         let guard = AbortOnPanic;
         for input in inputs.drain(..) {
@@ -410,7 +442,11 @@ impl Driver {
         std::mem::forget(guard);
     }
 
-    /// Steps the node until the store has nothing more to say at once. All events take their first step before any takes its second: the same code runs many times in a row, and the store gets like calls together.
+    /// Steps the state machine until no store call completes synchronously, and then sends the
+    /// outputs.
+    ///
+    /// Every event takes its first step before any takes its second. The same code thus runs many
+    /// times in a row, and the store receives similar calls together.
     fn settle(&self, running: &mut Running) {
         let mut actions = std::mem::take(&mut running.actions);
         while !running.events.is_empty() {
@@ -427,7 +463,10 @@ impl Driver {
         self.say(running);
     }
 
-    /// Lets go of what the node has said, once the store has all that it was asked before. The first message wakes the thread that sends it, so what follows at once leaves in the same packet, and what follows later in one of its own.
+    /// Sends the buffered outputs. All store calls that preceded them must have been started.
+    ///
+    /// The first message wakes the link's sender. Messages that follow immediately share its
+    /// packet, whereas later ones would need a packet of their own.
     fn say(&self, running: &mut Running) {
         running.message_bytes = 0;
         running.permits.clear();
@@ -438,15 +477,17 @@ impl Driver {
             react(answer);
         }
         for command in running.commands.drain(..) {
-            // The node says it again as long as it matters.
+            // If the queue is full, the state machine repeats the proposal while it is still
+            // needed.
             let _ = self.proposals.try_send(command);
         }
         if !running.unsynced.is_empty() {
-            // The thread ends with the driver.
+            // Sending cannot fail: the sync thread runs until the driver is dropped.
             let _ = self.syncs.send(std::mem::take(&mut running.unsynced));
         }
     }
 
+    /// Starts the buffered store calls. Those that complete immediately become new events.
     fn ask_store(&self, running: &mut Running) {
         let begun = self.store.begin_all(&running.calls);
         running.calls.clear();

@@ -1,4 +1,8 @@
-//! Memory that a client connection holds: its buffers, and responses that it has not received.
+//! Memory accounting for one client connection: its read buffers and its unsent responses.
+//!
+//! [`ResponseMemory`] charges unsent responses to both the connection and the node.
+//! [`MeteredConnection`] wraps the socket, and closes it if the client stops reading while response
+//! memory is scarce.
 
 use super::Admission;
 use crate::base::gate::{Gate, Permit};
@@ -10,21 +14,21 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-/// Unsent responses that every connection may have, however much memory others hold.
+/// Bytes of unsent responses that every connection may hold, even if the node's limit is reached.
 const ALLOWANCE_BYTES: usize = 32 << 10;
 /// While response memory is scarce, a connection that holds some of it must receive
 /// [`PROGRESS_BYTES`] within this time, or it is closed.
 const STALL_MAX: Duration = Duration::from_secs(10);
 const PROGRESS_BYTES: usize = 256 << 10;
 
-/// The unsent responses of one connection.
+/// Tracks the memory of one connection's unsent responses.
 #[derive(Debug)]
 pub(crate) struct Responses {
     node: Arc<Gate>,
     connection: Arc<Gate>,
 }
 
-/// Memory for responses, returned on drop.
+/// Reserved response memory. It is released on drop.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     node: Permit,
@@ -37,7 +41,8 @@ impl Responses {
         Arc::new(Responses { node, connection })
     }
 
-    /// Reserves memory for the result of a read, which can be rejected without harm.
+    /// Reserves memory for the result of a read. Returns `None` if the node's response memory is
+    /// exhausted; the caller then rejects the read, which is safe to retry.
     pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
         if self.connection.used() + bytes <= ALLOWANCE_BYTES {
             return Some(self.reserve(bytes));
@@ -46,15 +51,17 @@ impl Responses {
         Some(Reservation { node, connection: self.connection.force(bytes) })
     }
 
-    /// Like [`Responses::try_reserve`], for a stream. A client may leave streams unread while it
-    /// uses the connection for other calls, so they get less than would make memory scarce.
+    /// Like [`ResponseMemory::try_reserve`], but for a stream. A client may leave a stream unread
+    /// while it uses the connection for other calls. Large reservations therefore fail once the
+    /// connection holds 1/3 of the node's limit, which is below the scarcity threshold.
     pub(crate) fn try_reserve_for_stream(&self, bytes: usize) -> Option<Reservation> {
         let has_room =
             bytes <= ALLOWANCE_BYTES / 8 || self.connection.used() <= self.node.limit() / 3;
         if has_room { self.try_reserve(bytes) } else { None }
     }
 
-    /// Reserves memory for a response that must be sent, such as the receipt of a write.
+    /// Reserves memory regardless of the limit, for a response that must be sent, such as the
+    /// acknowledgement of a write.
     pub(crate) fn reserve(&self, bytes: usize) -> Reservation {
         Reservation { node: self.node.force(bytes), connection: self.connection.force(bytes) }
     }
@@ -70,14 +77,14 @@ impl Reservation {
         self.connection.bytes()
     }
 
-    /// Takes over another reservation of the same connection.
+    /// Adds another reservation of the same connection to this one.
     pub(crate) fn merge(&mut self, other: Reservation) {
         self.node.merge(other.node);
         self.connection.merge(other.connection);
     }
 }
 
-/// A client connection under admission control. Its requests carry its [`Responses`].
+/// A client connection under admission control. Its requests carry its [`ResponseMemory`].
 pub(crate) struct Metered<C> {
     inner: C,
     admission: Arc<Admission>,
@@ -88,13 +95,14 @@ pub(crate) struct Metered<C> {
     written_bytes: usize,
     /// Returns false once the client's certificate is no longer trusted.
     is_trusted: Box<dyn FnMut() -> bool + Send>,
-    /// When the connection was first seen to hold scarce memory without progress.
+    /// When the connection was first observed holding scarce memory without making progress.
     stalled_since: Option<Duration>,
     _slot: Permit,
 }
 
 impl<C> Metered<C> {
-    /// Returns `None`, which closes the connection, if the node has too many.
+    /// Wraps a new connection. Returns `None`, which closes it, if the node is at its connection
+    /// limit.
     pub(crate) fn new(
         inner: C,
         admission: &Arc<Admission>,
@@ -112,9 +120,9 @@ impl<C> Metered<C> {
         })
     }
 
-    /// Fails if the client has stopped receiving its responses and others need the memory. Only
-    /// closing the connection frees what HTTP/2 has queued. Keep-alive pings ensure that this
-    /// check also runs on a silent connection.
+    /// Fails if the client has stopped reading its responses while response memory is scarce. Only
+    /// closing the connection frees the data that HTTP/2 has queued. Keep-alive pings ensure that
+    /// this check also runs on an idle connection.
     fn check_stall(&mut self) -> io::Result<()> {
         let connection = &self.responses.connection;
         if connection.used() <= ALLOWANCE_BYTES
@@ -130,7 +138,7 @@ impl<C> Metered<C> {
         }
         tracing::warn!(
             unsent_bytes = connection.used(),
-            "closed a client connection that does not read its responses"
+            "closing a client connection that is not reading its responses"
         );
         Err(io::ErrorKind::TimedOut.into())
     }
@@ -155,8 +163,8 @@ impl<C: AsyncRead + Unpin> AsyncRead for Metered<C> {
             return Poll::Ready(Err(io::ErrorKind::PermissionDenied.into()));
         }
         this.check_stall()?;
-        // HTTP/2 would otherwise buffer a full window for every stream before any call could run
-        // and be admitted or rejected.
+        // Yield to other tasks. HTTP/2 would otherwise buffer a full window for every stream before
+        // any call could run and be admitted or rejected.
         if this.read_bytes >= 2 * this.admission.plan.frame_bytes {
             this.read_bytes = 0;
             context.waker().wake_by_ref();

@@ -8,7 +8,7 @@
 //! | calls | while the call is open | `OVERLOADED` |
 //! | messages | from the length prefix to the result | the stream waits |
 //! | in-flight [`Window`] | while the replication layer works on it | the stream waits |
-//! | [`Responses`] | until the response is written to the socket | a read gets `OVERLOADED` |
+//! | [`ResponseMemory`] | until the response is sent | a read gets `OVERLOADED` |
 //!
 //! A waiting stream is not read, so HTTP/2 flow control pushes back on its client. The client can
 //! still fill the stream's receive window, so waiting takes memory too. When that memory is
@@ -28,7 +28,7 @@ use axum::http::HeaderMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Larger messages have a pool of their own, so that they do not hold up the usual ones.
+/// Larger messages use a separate memory pool, so that they do not block smaller ones.
 const MEDIUM_BYTES_MAX: usize = 512 << 10;
 /// The overload warning is logged at most this often.
 const WARNING_INTERVAL_S: u64 = 10;
@@ -51,14 +51,15 @@ impl MessagePools {
     }
 }
 
-/// The limits of a node and their current use.
+/// A node's admission limits and their current usage.
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub(crate) plan: MemoryPlan,
     pub(crate) clock: Clock,
     /// Open calls of the `Kv` service.
     pub(crate) calls: Arc<Gate>,
-    /// Open calls of the other services: an operator can still reach an overloaded node.
+    /// Open calls of the other services. The separate limit keeps an overloaded node reachable for
+    /// operators.
     pub(crate) control_calls: Arc<Gate>,
     pub(crate) client_messages: MessagePools,
     pub(crate) peer_messages: MessagePools,
@@ -88,19 +89,20 @@ impl Admission {
         })
     }
 
-    /// Reserves the memory that a stream can take while it is not read. `unread_bytes` is what its
-    /// client may still send. Returns `None` if the stream must not wait.
+    /// Reserves the memory that a paused stream can accumulate in its receive window.
+    /// `unread_bytes` is how much its client may still send. Returns `None` if that memory is
+    /// exhausted, in which case the caller must reject the request instead of waiting.
     pub(crate) fn start_waiting(&self, unread_bytes: usize) -> Option<Permit> {
         self.waiting.try_acquire(unread_bytes.min(self.plan.stream_window_bytes))
     }
 
-    /// Returns the memory that the headers of a call take.
+    /// Estimates the memory used by the headers of a call.
     pub(crate) fn header_bytes(headers: &HeaderMap) -> usize {
         const ENTRY_BYTES: usize = 128;
         headers.iter().map(|(name, value)| ENTRY_BYTES + name.as_str().len() + value.len()).sum()
     }
 
-    /// Returns the response account for a new connection.
+    /// Creates the response memory tracker for a new connection.
     pub(crate) fn new_responses(&self) -> Arc<Responses> {
         Responses::new(&self.responses)
     }
@@ -111,7 +113,7 @@ impl Admission {
         let now_s = self.clock.elapsed().as_secs();
         let postpone = |next_s| (next_s <= now_s).then_some(now_s + WARNING_INTERVAL_S);
         if self.next_warning_s.fetch_update(Relaxed, Relaxed, postpone).is_ok() {
-            tracing::warn!(limit, total, "the node is overloaded and rejects requests");
+            tracing::warn!(limit, total, "the node is overloaded and is rejecting requests");
         }
     }
 

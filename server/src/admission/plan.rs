@@ -1,47 +1,49 @@
-//! How the `memory` setting is divided.
+//! Divides the `memory` setting between the storage engine and the server's buffers.
 
 use treering_replication::engine::VALUE_BYTES_MAX;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
-/// Room for one value of the largest size, with its key and options.
+/// Memory for one value of the maximum size, with its key and options.
 const LARGEST_PUT_BYTES: usize = VALUE_BYTES_MAX + MIB;
-/// The engine gets all of a smaller setting.
+/// The storage engine gets at least this much, or the whole setting if that is smaller.
 const ENGINE_BYTES_MIN: u64 = 32 << 20;
-/// The buffer limits are those of this setting at least, and of the next one at most. Below, a node
-/// could not handle the largest value; above, longer queues would add only latency.
+/// The `memory` setting is clamped to this range when buffer limits are derived from it. With less,
+/// a node could not handle the largest value. With more, longer queues would only add latency.
 const SCALE_BYTES_MIN: usize = 256 * MIB;
 const SCALE_BYTES_MAX: usize = 4096 * MIB;
 
-/// The limits that follow from the `memory` setting.
+/// The limits derived from the `memory` setting.
 ///
-/// No workload fills all buffers at once, so their sum may exceed what the engine leaves.
+/// No workload fills all buffers at once, so the buffer limits may add up to more than the memory
+/// that is left after the storage engine's share.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemoryPlan {
     /// `Options::memory_limit` of the storage engine.
     pub(crate) engine_bytes: u64,
-    /// Open client connections.
+    /// Maximum number of open client connections.
     pub(crate) connection_count: usize,
     /// HTTP/2 receive window of a client's stream.
     pub(crate) stream_window_bytes: usize,
     /// Largest HTTP/2 frame from a client. Each connection keeps a buffer of this size.
     pub(crate) frame_bytes: usize,
-    /// State of open calls.
+    /// Memory for the state of open calls.
     pub(crate) call_bytes: usize,
-    /// Receive windows of the streams that wait for admission.
+    /// Memory for the receive windows of streams that are waiting for admission.
     pub(crate) waiting_bytes: usize,
-    /// Each of the four pools for received messages: medium and large, of clients and of peers.
+    /// Size of each of the 4 pools for received messages (medium and large, for clients and for
+    /// peers).
     pub(crate) message_bytes: usize,
-    /// The largest request, after decoding.
+    /// Maximum size of a request after decoding.
     pub(crate) request_bytes_max: usize,
     /// Upper bound of the in-flight window.
     pub(crate) in_flight_bytes: usize,
-    /// Requests that the replication layer coordinates.
+    /// Memory for the requests that the replication layer is coordinating.
     pub(crate) replication_bytes: usize,
-    /// Send queues of all peer links together.
+    /// Total memory for the send queues of all peer links.
     pub(crate) link_bytes: usize,
-    /// Responses that clients have not received yet.
+    /// Memory for responses that clients have not received yet.
     pub(crate) response_bytes: usize,
 }
 
@@ -68,7 +70,7 @@ impl MemoryPlan {
 }
 
 impl Default for MemoryPlan {
-    /// The plan for components that a program starts without a `memory` setting.
+    /// Returns the plan for components that are started without a `memory` setting.
     fn default() -> MemoryPlan {
         MemoryPlan::new(SCALE_BYTES_MAX as u64)
     }

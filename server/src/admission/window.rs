@@ -1,9 +1,9 @@
-//! The in-flight window: how much work the node takes on at once.
+//! The in-flight window: an adaptive limit on the work that the node accepts at once.
 //!
-//! Work beyond what the node can finish soon only waits in its queues until it times out, and a
-//! write that times out has an unknown outcome. So the window follows the measured throughput: by
-//! Little's law, a window of throughput x [`TARGET_LATENCY`] keeps latency at that target. While
-//! latency is lower, the same rule makes the window grow.
+//! Work beyond what the node can finish soon would only wait in queues until it times out, and a
+//! write that times out has an unknown outcome. The window therefore follows the measured
+//! throughput: by Little's law, a window of throughput x [`TARGET_LATENCY`] keeps latency at that
+//! target. While latency is lower, the same rule makes the window grow.
 //!
 //! Work is measured in bytes: the payload, plus [`OPERATION_BYTES`] for each operation.
 
@@ -21,15 +21,16 @@ const OPERATION_BYTES: usize = 1 << 10;
 const TARGET_LATENCY: Duration = Duration::from_millis(200);
 /// The shortest interval over which throughput is measured.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Keeps a link with a long round trip busy: it is twice the link's HTTP/2 window.
+/// The minimum window. At twice the HTTP/2 window of a peer link, it keeps a link with a long round
+/// trip busy.
 const WINDOW_BYTES_MIN: usize = 2 << 20;
 
 /// The expected cost of an operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Cost {
-    /// A read of one key of this many bytes. Its result is estimated from recent ones.
+    /// A point read with a key of this many bytes. The result size is estimated from recent reads.
     Get(usize),
-    /// A page of a scan, estimated likewise.
+    /// One page of a scan. The result size is estimated from recent pages.
     Scan,
     /// A write of this many bytes.
     Write(usize),
@@ -39,7 +40,8 @@ pub(crate) enum Cost {
 #[derive(Debug)]
 pub(crate) struct Window {
     gate: Arc<Gate>,
-    /// Large operations queue separately, under the same limit, so that small ones pass them.
+    /// Large operations queue separately, under the same limit, so that small ones can overtake
+    /// them.
     large: Arc<Gate>,
     bytes_max: usize,
     clock: Clock,
@@ -70,7 +72,7 @@ impl Window {
         (self.gate.used() + self.large.used(), self.gate.limit())
     }
 
-    /// Returns the share of the window that an operation takes.
+    /// Returns how many bytes of the window an operation occupies.
     pub(crate) fn bytes_of(&self, cost: Cost) -> usize {
         OPERATION_BYTES
             + match cost {
@@ -85,15 +87,15 @@ impl Window {
         self.gate_for(bytes).try_acquire(bytes)
     }
 
-    /// Waits until `bytes()` of work fit. Cancel safe.
+    /// Waits until `bytes()` of work fit in the window. Cancel safe.
     pub(crate) async fn admit(&self, bytes: impl Fn() -> usize) -> Permit {
         self.resize(self.clock.elapsed());
         self.gate_for(bytes()).acquire_with(bytes).await
     }
 
-    /// Ends an operation.
+    /// Releases a finished operation's permit, and updates the throughput and size estimates.
     pub(crate) fn complete(&self, cost: Cost, permit: Permit, answer: &Answer) {
-        // A rejection is fast but is no throughput.
+        // Rejections are fast, but must not count as throughput.
         if !matches!(answer, Answer::Refused(_)) {
             self.completed_bytes.fetch_add(self.bytes_of(cost), Relaxed);
         }

@@ -1,19 +1,22 @@
-//! When the node is to be told of the time: one task sleeps until then, and whoever has stepped the node says whether that is too late now.
+//! Wakes the state machine when its next timer is due.
 //!
-//! Every step looks at the node's timers, so a busy node needs no alarm, and an idle one only that of its heartbeat.
+//! One task sleeps until the earliest timer. After stepping the state machine, the driver reports
+//! the new earliest timer, and the task is woken if it would oversleep.
+//!
+//! Every step also fires due timers, so a busy node does not need the alarm, and an idle node needs
+//! it only for heartbeats.
 
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A timer may be so late before the sleeper is woken for it: most are set anew long before.
+/// A timer may fire this late before the task is woken early for it. Most timers are reset long
+/// before they are due.
 const SLACK: Duration = Duration::from_millis(10);
-/// Shortest sleep.
 const SLEEP_MIN: Duration = Duration::from_millis(1);
-/// Longest sleep.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// See the head of the file. Times are those of the steady clock.
+/// A resettable deadline that one task sleeps on. All times are readings of the monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct Alarm {
     times: Mutex<Times>,
@@ -22,14 +25,14 @@ pub(super) struct Alarm {
 
 #[derive(Debug, Default)]
 struct Times {
-    /// The first timer of the node.
+    /// When the state machine's earliest timer is due.
     due: Duration,
-    /// When the sleeper wakes by itself; zero once it was woken.
+    /// When the task's current sleep ends. Zero once the task has been notified.
     waking: Duration,
 }
 
 impl Alarm {
-    /// Says when the first timer of the node is due, if it has one.
+    /// Sets the time of the earliest timer, or `None` if there is no timer.
     pub(super) fn set(&self, due_us: Option<u64>) {
         let mut times = self.times.lock();
         times.due = due_us.map_or(Duration::MAX, Duration::from_micros);
@@ -40,12 +43,12 @@ impl Alarm {
         }
     }
 
-    /// Ends when a timer is due, or before. One task at a time.
+    /// Sleeps until a timer is due. May return early. Only one task may wait at a time.
     pub(super) async fn wait(&self, now: Duration) {
         let _woken_or_due = tokio::time::timeout(self.plan(now), self.sooner.notified()).await;
     }
 
-    /// How long to sleep.
+    /// Returns how long to sleep, and records when that sleep ends.
     fn plan(&self, now: Duration) -> Duration {
         let mut times = self.times.lock();
         let sleep = times.due.saturating_sub(now).clamp(SLEEP_MIN, SLEEP_MAX);

@@ -1,4 +1,8 @@
-//! Makes the state machine's cluster time available to threads that do not hold the node.
+//! Publishes the state machine's estimate of the cluster time, so that other threads can read it
+//! without the lock.
+//!
+//! Cluster time is the wall-clock time that the nodes derive from each other's heartbeats. TTLs are
+//! measured against it.
 
 use super::Driver;
 use std::collections::BTreeMap;
@@ -34,7 +38,7 @@ impl AtomicClusterTime {
             ClusterTime::Local => LOCAL,
             ClusterTime::Offset(offset_ms) => offset_ms.max(LOCAL + 1),
         };
-        // It rarely changes, and a store would invalidate the cache line of every reading thread.
+        // The value rarely changes, and a store would invalidate every reading thread's cache line.
         if self.0.load(Ordering::Relaxed) != word {
             self.0.store(word, Ordering::Relaxed);
         }
@@ -58,7 +62,7 @@ impl Driver {
         Some(self.cluster_time.load().wall_us(steady_us, wall_us)? / 1000)
     }
 
-    /// Returns the time from which a new TTL counts: the latest that the cluster time may be.
+    /// Returns the time from which a new TTL counts: the upper bound of the cluster time estimate.
     pub(crate) fn ttl_start_ms(&self) -> Option<u64> {
         Some(self.cluster_time_ms()?.saturating_add(self.cluster_time.1.load(Ordering::Relaxed)))
     }

@@ -1,4 +1,8 @@
-//! Reads that this replica answers alone and out of memory, many at a time: they begin and end on the thread that they came in on, while others do the same.
+//! Direct reads: the fast path for point reads that the local replica can serve from memory on its
+//! own.
+//!
+//! Direct reads bypass the state machine and its lock. They run in batches on the thread that
+//! received them, concurrently with other threads.
 
 use super::Driver;
 use treering_replication::base::ids::KeyspaceId;
@@ -6,24 +10,28 @@ use treering_replication::engine::Level;
 use treering_replication::store::{Key, Table};
 use treering_replication::version::Glance;
 
-/// What is found here is copied. A larger record is left to the node, which hands it on where it lies.
+/// Maximum size of a record that is read directly. A direct read copies the record, so larger
+/// records go through the state machine, which passes them on without copying.
 pub const DIRECT_BYTES_MAX: usize = 8 << 10;
-/// Room that is made for a key before it is known.
+/// Estimated size of an encoded key, for preallocation.
 const KEY_BYTES: usize = 48;
 
-/// A read of one key.
+/// A point read.
 #[derive(Clone, Copy, Debug)]
 pub struct Get<'a> {
-    /// Where the entry lives.
+    /// The partition key.
     pub key: &'a [u8],
-    /// Which one it is there.
+    /// The sort key within the partition.
     pub sort: &'a [u8],
-    /// How many replicas are to be heard.
+    /// The consistency level.
     pub level: Level,
 }
 
 impl Driver {
-    /// Calls `answer` with the place of each read that needs no step of the node, and what it has found, in any order. For the others the node is to be asked, also for those that make no sense.
+    /// Serves those of `gets` that do not need the state machine.
+    ///
+    /// Calls `on_result` with the index and the record of each served read, in any order. The
+    /// caller must submit all other reads, including invalid ones, as normal requests.
     pub fn read_directly<'a>(
         &self,
         keyspace: KeyspaceId,
@@ -50,7 +58,8 @@ impl Driver {
             let (_, at, level, word) = begun[place];
             if record.is_none_or(|record| record.len() <= DIRECT_BYTES_MAX)
                 && let Some(glance) = &reads.end(word, keys[place], level, record, now_ms.unwrap_or(0))
-                // The node holds a read of a value with a TTL until the cluster time is known.
+                // If the cluster time is unknown, a value with a TTL is left to the state machine,
+                // which delays the read until the time is known.
                 && (now_ms.is_some() || glance.expires.is_none())
             {
                 answer(at, glance);

@@ -1,7 +1,7 @@
-//! Results of the store that were read from disk and wait in the inbox.
+//! Delivers the results of disk reads and scans to the driver's inbox, with backpressure.
 //!
-//! The size of a result is unknown until it has been read. So reading pauses while too many large
-//! results wait for the node; the engine bounds those that it has not handed over yet.
+//! The size of a result is unknown until it has been read, so reading pauses while the inbox holds
+//! too many large results. The storage engine bounds the results that it has not returned yet.
 
 use super::{Driver, Input};
 use crate::base::gate::{Gate, Permit};
@@ -13,14 +13,14 @@ use treering_replication::engine::Ticket;
 use treering_replication::node::Event;
 use treering_replication::store::{Reply, StoreError};
 
-/// Reading pauses while results of more than this size wait.
+/// Reading pauses while the results in the inbox exceed this size.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 /// Smaller results are not counted: the in-flight window bounds their number.
 const COUNTED_BYTES_MIN: usize = 16 << 10;
 
 type Stored = Result<Reply, StoreError>;
 
-/// Hands the results of slow store calls to the node.
+/// Passes the results of asynchronous store calls to the state machine.
 #[derive(Clone)]
 pub(super) struct Results {
     driver: Weak<Driver>,
@@ -37,7 +37,7 @@ impl Results {
         self.waiting.acquire(0).await;
     }
 
-    /// Completes an asynchronous read, polling it only while there is room for its result.
+    /// Completes an asynchronous read, polling it only while the inbox has capacity for its result.
     pub(super) async fn read(
         self,
         ticket: Ticket,

@@ -1,7 +1,10 @@
-//! The thread that syncs the log, for all writes that wait for it at once.
+//! Group commit: one thread syncs the WAL for all writes that are waiting for durability.
 //!
-//! Writes come in waves: most clients wait for an answer before they write again. So a sync waits until half as many writes have come as the larger of the last two syncs was for, but not for long. Two cores then take a sixth more writes of 8 or of 64 clients on
-//! one node, and a twentieth more on three nodes, than if each sync waited for as long as the last one took. Waiting for all of the last wave costs as much as it saves.
+//! Writes arrive in bursts, because most clients wait for a response before they write again. A
+//! sync therefore waits, for at most [`GROUP_WAIT_MAX`], until its group is half the size of the
+//! larger of the last two groups. Compared with waiting for as long as the last sync took, this
+//! raises write throughput on 2 cores by about 17% on 1 node (8 or 64 clients) and by 5% on 3
+//! nodes. Waiting for a full-size group costs as much as it saves.
 
 use super::{Driver, Input};
 use std::sync::Weak;
@@ -11,10 +14,11 @@ use treering_replication::engine::Ticket;
 use treering_replication::node::Event;
 use treering_replication::store::{Call, Store};
 
-/// A sync waits no longer for others to take part.
+/// The longest time that a sync waits for more writes to join its group.
 const GATHER_MAX: Duration = Duration::from_millis(1);
 
-/// Syncs whatever comes until the driver is gone.
+/// Syncs the writes received from `unsynced` and reports their completion, until the driver is
+/// dropped.
 pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Vec<Ticket>>) {
     let mut last_counts = [0; 2];
     while let Ok(mut tickets) = unsynced.recv() {
@@ -28,7 +32,7 @@ pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Vec<Ticket>>) {
         }
         tickets.extend(unsynced.try_iter().flatten());
         last_counts = [tickets.len(), last_counts[0]];
-        // Whatever was begun before this is in the log that is synced now.
+        // An empty synced write makes all earlier writes in the WAL durable.
         let reply = driver.store.carry_out(&Call::Write { changes: Vec::new(), is_synced: true });
         let stored = |ticket| Input::Event(Event::Stored { ticket, reply: reply.clone() });
         driver.submit(tickets.into_iter().map(stored));

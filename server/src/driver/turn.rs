@@ -1,43 +1,55 @@
-//! One state and many threads that have something for it: whoever gets it works for all, but not for ever.
+//! A combining lock: the thread that holds the lock processes the queued inputs of all threads.
 //!
-//! Who comes puts his inputs into the inbox and then tries to take the state. If somebody else has it, he goes on: that one will see them. Under full load there would always be more, so a passer-by leaves what
-//! is behind his [`TURN_COUNT_MAX`] inputs to the *relief*, a thread that has nothing else to do and works until the inbox is empty.
+//! A thread adds its inputs to the inbox and then tries to take the lock. If it succeeds, it
+//! becomes the *combiner* and processes the inbox. If it fails, it returns, and the lock holder
+//! processes its inputs. Under full load the inbox would never become empty, so a combiner stops
+//! after [`COMBINE_COUNT_MAX`] inputs. It hands the remainder to the *worker*, a dedicated thread
+//! that runs until the inbox is empty.
 //!
-//! Invariant: as long as the inbox holds something, somebody is bound to look at it later:
-//! 1. whoever has put something in and has not tried to take the state yet, or
-//! 2. whoever has the state, because he looks at the inbox after letting go of it, or
-//! 3. the relief, which was called and has not looked since: a call stays until it is heard.
+//! Invariant: while the inbox is not empty, at least one of these threads will check it later:
+//! 1. A thread that has enqueued inputs and has not tried to take the lock yet.
+//! 2. The lock holder, which checks the inbox after unlocking.
+//! 3. The worker, if it has a pending wake-up. Wake-ups are never lost.
 //!
-//! Who finds the state taken passes from 1 to 2. The one that he leaves it to has not looked yet: had he let go and looked before the inputs were there, then the lock of the inbox would have shown his letting go, too.
-//! Who lets go and sees inputs takes the state again, finds it taken (2), or calls the relief (3). Who has looked at the state for another reason is in case 2, and so must work afterwards.
+//! A thread that fails to take the lock passes the obligation from case 1 to case 2. The holder
+//! cannot have made its final check yet: if it had unlocked and checked before the inputs were
+//! enqueued, the inbox mutex would have made that unlock visible to the enqueuing thread.
+//!
+//! A thread that unlocks and then finds inputs either takes the lock again, finds it held (case 2),
+//! or wakes the worker (case 3). A thread that takes the lock only to inspect the state is also in
+//! case 2, so it must process the inbox afterwards.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 
-/// Inputs that a passer-by works on: a fraction of a millisecond.
+/// The number of inputs that a combiner processes before it hands off to the worker. They take a
+/// fraction of a millisecond.
 pub(super) const TURN_COUNT_MAX: usize = 256;
 
-/// A state with its inbox.
+/// A state `S` with an inbox of inputs `I`, which are processed by the thread that holds the lock.
 pub(super) struct Turns<S, I> {
     inbox: Mutex<VecDeque<I>>,
-    /// With what was taken out of the inbox: between two turns nothing.
+    /// The state, and a buffer for the batch being processed. The buffer is empty between batches.
     state: Mutex<(S, VecDeque<I>)>,
     call_relief: Box<dyn Fn() + Send + Sync>,
 }
 
 impl<S, I> Turns<S, I> {
-    /// After `call_relief` some thread must call [`Turns::relieve`], once or more often.
+    /// Creates the lock. After each call of `wake_worker`, some thread must call
+    /// [`CombiningLock::process_all`] at least once.
     pub(super) fn new(state: S, call_relief: impl Fn() + Send + Sync + 'static) -> Turns<S, I> {
         let (inbox, state) = (Mutex::default(), Mutex::new((state, VecDeque::new())));
         Turns { inbox, state, call_relief: Box::new(call_relief) }
     }
 
-    /// Puts inputs into the inbox. Whoever does must go on with one of the next three.
+    /// Adds inputs to the inbox. The caller must then call `try_process`, `hand_off` or
+    /// `process_all`.
     pub(super) fn put(&self, inputs: impl IntoIterator<Item = I>) {
         self.inbox.lock().extend(inputs);
     }
 
-    /// Puts an input into the inbox if fewer than so many wait there; otherwise gives it back.
+    /// Like `enqueue`, but returns the input as an error if the inbox already holds `count_max`
+    /// inputs.
     pub(super) fn put_below(&self, count_max: usize, input: I) -> Result<(), I> {
         let mut inbox = self.inbox.lock();
         if inbox.len() >= count_max {
@@ -47,40 +59,44 @@ impl<S, I> Turns<S, I> {
         Ok(())
     }
 
-    /// Inputs that wait.
+    /// Returns the number of inputs in the inbox.
     pub(super) fn waiting_count(&self) -> usize {
         self.inbox.lock().len()
     }
 
-    /// Works on what waits, if nobody else does; of much only on a part.
+    /// Processes up to [`COMBINE_COUNT_MAX`] inputs and hands the remainder to the worker. Does
+    /// nothing if another thread holds the lock.
     pub(super) fn pass_by(&self, work: impl FnMut(&mut S, &mut VecDeque<I>)) {
         self.work(TURN_COUNT_MAX, work);
     }
 
-    /// Leaves everything to the relief.
+    /// Wakes the worker to process the inbox.
     pub(super) fn leave(&self) {
         (self.call_relief)();
     }
 
-    /// Works until nothing waits any more, or somebody else does.
+    /// Processes inputs until the inbox is empty or another thread holds the lock.
     pub(super) fn relieve(&self, work: impl FnMut(&mut S, &mut VecDeque<I>)) {
         self.work(usize::MAX, work);
     }
 
-    /// Looks at the state between two turns. Somebody may have come by meanwhile, so whoever has looked must go on with one of the last three.
+    /// Calls `inspect` with the state between two batches, blocking until the lock is free.
+    ///
+    /// Other threads may fail to take the lock meanwhile, so the caller must then call
+    /// `try_process`, `hand_off` or `process_all`.
     pub(super) fn look<T>(&self, look: impl FnOnce(&S) -> T) -> T {
         look(&self.state.lock().0)
     }
 
     fn work(&self, mut left: usize, mut work: impl FnMut(&mut S, &mut VecDeque<I>)) {
         while let Some(mut taken) = self.state.try_lock() {
-            // Never all at once: what the state says is let go between two turns.
+            // Even the worker uses bounded batches, because outputs are sent between batches.
             while left > 0 && self.take(left.min(TURN_COUNT_MAX), &mut taken.1) {
                 let (state, inputs) = &mut *taken;
                 left -= inputs.len();
                 work(state, inputs);
                 debug_assert!(inputs.is_empty());
-                // Who wants to look at the state would wait for as long as there is more.
+                // Yield the lock, or a thread blocked in `inspect` would starve under load.
                 MutexGuard::bump(&mut taken);
             }
             drop(taken);
@@ -93,7 +109,7 @@ impl<S, I> Turns<S, I> {
         }
     }
 
-    /// Takes up to so many inputs out of the inbox; false if there are none.
+    /// Moves up to `count_max` inputs from the inbox to `inputs`. Returns false if there were none.
     fn take(&self, count_max: usize, inputs: &mut VecDeque<I>) -> bool {
         let mut inbox = self.inbox.lock();
         match inbox.len() <= count_max {
@@ -113,15 +129,15 @@ mod tests {
     const THREAD_COUNT: usize = 4;
     const ROUND_COUNT: usize = 500;
 
-    /// The promise: whatever was put in is worked on, once, although nobody comes by afterwards.
+    /// Every input is processed exactly once, even if no other thread arrives afterwards.
     #[test]
     fn nothing_is_left_behind_however_often_the_work_changes_hands() {
         let (sender, calls) = sync_channel(1);
         let sender = Arc::new(Mutex::new(Some(sender)));
         let caller = Arc::clone(&sender);
         let turns = Turns::new([0_usize; 2], move || {
-            // A call that was not heard yet counts for this one, too.
-            let _ = caller.lock().as_ref().expect("somebody is still at work").try_send(());
+            // If the channel is full, the pending wake-up covers this one too.
+            let _ = caller.lock().as_ref().expect("the wake-up channel is still open").try_send(());
         });
         let work = |by: usize| {
             move |done: &mut [usize; 2], inputs: &mut VecDeque<()>| {
@@ -139,7 +155,7 @@ mod tests {
                 .map(|_| {
                     scope.spawn(|| {
                         for round in 0..ROUND_COUNT {
-                            // Alone, and more than anybody takes in passing.
+                            // Mix single inputs with bursts that exceed a combiner's quota.
                             let count = if round % 8 == 0 { TURN_COUNT_MAX + 1 } else { 1 };
                             turns.put(std::iter::repeat_n((), count));
                             if round % 16 == 0 {
@@ -154,10 +170,11 @@ mod tests {
                 })
                 .collect();
             passers.into_iter().for_each(|passer| passer.join().unwrap());
-            // Nobody else comes by to take what this turn leaves.
+            // No other combiner follows, so the worker must process the remainder.
             turns.put(std::iter::repeat_n((), TURN_COUNT_MAX + 1));
             turns.pass_by(work(0));
-            // The relief hears every call that there was, and no other. Only passers-by call it.
+            // Closing the channel stops the worker after it has handled all pending wake-ups. Only
+            // combiners send them.
             sender.lock().take();
             relief.join().unwrap();
         });
@@ -165,7 +182,7 @@ mod tests {
         let large = ROUND_COUNT.div_ceil(8);
         let put = THREAD_COUNT * (ROUND_COUNT - large + large * (TURN_COUNT_MAX + 1));
         assert_eq!(passed + relieved, put + TURN_COUNT_MAX + 1);
-        assert!(relieved > 0, "nobody needed the relief: the test has shown nothing");
+        assert!(relieved > 0, "the worker processed no inputs, so the hand-off was not tested");
         assert_eq!(turns.waiting_count(), 0);
     }
 
@@ -176,14 +193,14 @@ mod tests {
             let _ = sender.try_send(());
         });
         turns.put(std::iter::repeat_n((), 3 * TURN_COUNT_MAX));
-        // More comes all the time.
+        // Refill the inbox, so that it never becomes empty.
         let mut work = |done: &mut usize, inputs: &mut VecDeque<()>| {
             *done += inputs.len();
             turns.put(inputs.drain(..));
         };
         turns.pass_by(&mut work);
         assert_eq!(turns.look(|done| *done), TURN_COUNT_MAX);
-        assert_eq!(calls.try_recv(), Ok(()), "somebody was told to go on");
+        assert_eq!(calls.try_recv(), Ok(()), "the worker was not woken");
         assert_eq!(turns.put_below(3 * TURN_COUNT_MAX, ()), Err(()));
         assert_eq!(turns.put_below(3 * TURN_COUNT_MAX + 1, ()), Ok(()));
     }

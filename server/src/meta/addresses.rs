@@ -1,7 +1,10 @@
-//! Where the nodes are, as far as anybody has told this one.
+//! The address book: the newest known address of each node.
 //!
-//! The log says it too, but needs a majority that finds each other. So nodes tell each other directly, each what it knows of all. A node counts its own moves, and of two addresses the one with more moves counts,
-//! whoever told it and in whatever order: old news never wins.
+//! The metadata log also records addresses, but it can commit a change only if a majority of the
+//! voters can already reach each other. Nodes therefore also gossip all the addresses that they
+//! know. Each node increments a version ([`Address::moves`]) when its own address changes. The
+//! higher version wins, regardless of the source or the order of arrival, so a stale address never
+//! replaces a newer one.
 
 use super::state::{Address, MetaState};
 use crate::base::wire::peer::Place;
@@ -11,11 +14,11 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use treering_replication::base::ids::NodeId;
 
-/// The addresses of all nodes.
+/// The addresses of all nodes, merged from the metadata log and from gossip.
 pub(super) struct Addresses {
-    /// By the log.
+    /// Holds the addresses committed to the metadata log.
     state: watch::Receiver<Arc<MetaState>>,
-    /// By other nodes.
+    /// Addresses received from other nodes.
     told: Mutex<BTreeMap<NodeId, Address>>,
 }
 
@@ -24,7 +27,8 @@ impl Addresses {
         Addresses { state, told: Mutex::default() }
     }
 
-    /// Somebody says that a node is there.
+    /// Records a gossiped address, unless one with the same or a higher version was already
+    /// received.
     pub(super) fn learn(&self, node: NodeId, address: Address) {
         let mut told = self.told.lock();
         if told.get(&node).is_none_or(|known| known.moves < address.moves) {
@@ -32,15 +36,15 @@ impl Addresses {
         }
     }
 
-    /// Where a node is.
+    /// Returns the newest known address of `node`.
     pub(super) fn of(&self, node: NodeId) -> Option<Address> {
         let logged = self.state.borrow().addresses.get(&node).cloned();
         let told = self.told.lock().get(&node).cloned();
-        // What the log says at last is the same for all.
+        // On equal versions the log wins, so that all nodes converge on the same address.
         told.into_iter().chain(logged).max_by_key(|address| address.moves)
     }
 
-    /// Where all nodes are that the log knows, and those that it may not know yet.
+    /// Returns the addresses of all nodes, including nodes that are known only from gossip.
     pub(super) fn all(&self) -> BTreeMap<NodeId, Address> {
         let mut nodes: Vec<NodeId> = self.state.borrow().addresses.keys().copied().collect();
         nodes.extend(self.told.lock().keys());

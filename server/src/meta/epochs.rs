@@ -1,4 +1,6 @@
-//! Asks other nodes which epoch they have reached.
+//! Tracks and queries the epoch (the version of the cluster metadata) that each node serves.
+//!
+//! Creating or dropping a keyspace uses this to wait until the change is visible on all live nodes.
 
 use super::Meta;
 use super::peers::Peers;
@@ -12,10 +14,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use treering_replication::base::ids::{Epoch, NodeId};
 
-/// How long a node holds a `Hello` that waits for an epoch.
+/// How long a node delays its response to a `Hello` that waits for an epoch.
 const HOLD: Duration = Duration::from_secs(1);
-/// A node that does not respond within this time is treated as down. It allows for [`HOLD`], a TLS
-/// handshake and the request at round trips of 500 ms.
+/// A node that does not respond within this time is treated as down. It allows for
+/// [`EPOCH_WAIT_MAX`], a TLS handshake and the request at round trips of 500 ms.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two requests to a node that is still behind.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -61,7 +63,7 @@ async fn await_node(peers: Arc<Peers>, node: NodeId, epoch: Epoch) {
     }
 }
 
-/// Returns the epoch that `node` serves after a short wait for `wanted`, or `None` if it is down.
+/// Returns the epoch that `node` serves after a short wait for `target`, or `None` if it is down.
 async fn served_epoch(peers: &Peers, node: NodeId, wanted: Epoch) -> Option<Epoch> {
     let request = HelloRequest { await_epoch: wanted.0, ..HelloRequest::default() };
     let call = peers.call(node, None, |mut client| async move { client.hello(request).await });

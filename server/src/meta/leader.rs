@@ -1,4 +1,4 @@
-//! The leader's side of a proposal: the checks before the commit, and the commit.
+//! The Raft leader's handling of proposals: checks them against the limits, and commits them.
 
 use super::log::Log;
 use super::peers::Peers;
@@ -22,12 +22,13 @@ pub(super) struct Leader {
     pub(super) log: Log,
     pub(super) peers: Arc<Peers>,
     pub(super) state: watch::Receiver<Arc<MetaState>>,
-    /// Held from a check to the commit that depends on it.
+    /// Held from a check until the commit that depends on it, so that no other checked change
+    /// intervenes.
     pub(super) exclusive: Mutex<()>,
 }
 
 impl Leader {
-    /// Commits and applies a proposal. Waits without bound if there is no quorum.
+    /// Commits and applies a proposal. Waits indefinitely if there is no quorum.
     pub(super) async fn commit(&self, payload: Payload) -> Committed {
         let change = match payload {
             Payload::Reports(reports) => return self.commit_reports(reports).await,
@@ -47,10 +48,11 @@ impl Leader {
         self.write(Payload::Change(change)).await
     }
 
-    /// Takes one step towards the membership that the state calls for.
+    /// Moves the Raft membership one step closer to the node list in the cluster metadata.
     pub(super) async fn maintain_membership(&self) -> Result<(), String> {
         if self.peers.take_rejected_batch() {
-            // A node that cannot decode the log catches up from a snapshot once the log is gone.
+            // An older node cannot decode a batched entry. Purging the log makes it catch up from a
+            // snapshot instead.
             let applied = self.raft.metrics().borrow().last_applied.map_or(0, |last| last.index);
             self.raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
             self.raft.trigger().purge_log(applied).await.map_err(|error| error.to_string())?;
@@ -64,8 +66,8 @@ impl Leader {
         Voters { own: self.node, raft: &self.raft, peers: &self.peers }
     }
 
-    /// Returns the state after every entry in this leader's log, including entries of earlier
-    /// leaders and of proposals whose callers have given up.
+    /// Returns the state after applying every entry in this leader's log, including entries of
+    /// earlier leaders and of proposals whose callers have timed out.
     async fn latest_state(&self) -> Result<Arc<MetaState>, MetaError> {
         // The query is queued behind earlier writes, so they are in the log when it returns.
         let leadership = || async {
@@ -86,8 +88,8 @@ impl Leader {
         }
     }
 
-    /// Takes a node's vote away before `removal` is committed. A removed node exits at once, and
-    /// the membership change may need its vote.
+    /// Demotes a voter to a learner before its `removal` is committed. A removed node exits
+    /// immediately, and the membership change may need its vote.
     async fn demote(
         &self,
         node: NodeId,
@@ -115,12 +117,13 @@ impl Leader {
     /// entry each.
     async fn commit_reports(&self, reports: Vec<Command>) -> Committed {
         if !reports.iter().all(Command::is_report) {
-            return Err(MetaError::Refused("a batch may hold only progress reports".to_owned()));
+            return Err(MetaError::Refused("a batched log entry may contain only progress reports".to_owned()));
         }
         if self.all_understand_batches() {
             return self.write(Payload::Reports(reports)).await;
         }
-        // Each entry is synced on its own. Writing them one by one leaves room for heartbeats.
+        // Each entry is synced separately. Writing them one at a time lets heartbeats go out in
+        // between.
         let mut committed = (Outcome::Done, 0);
         for report in reports {
             committed = self.write(Payload::Change(Change::Command(report))).await?;

@@ -10,7 +10,7 @@ use treering_replication::placement::NODE_COUNT_MAX;
 
 /// Keyspaces that exist at the same time.
 const KEYSPACE_COUNT_MAX: u64 = 256;
-/// Keyspaces ever created. Each uses 3 of the storage engine's 65,536 keyspace ids for good.
+/// Keyspaces ever created. Each permanently uses 3 of the storage engine's 65,536 keyspace ids.
 const CREATED_KEYSPACE_COUNT_MAX: u64 = 20_000;
 /// Tablets of all keyspaces. Each takes about 150 bytes per copy of the state.
 const TABLET_COUNT_MAX: u64 = 1 << 17;
@@ -18,7 +18,7 @@ const TABLET_COUNT_MAX: u64 = 1 << 17;
 const REPLICA_COUNT_MAX: u64 = 1 << 19;
 /// Tablets of one keyspace times nodes. Computing a placement takes about 40 bytes per pair.
 const PAIR_COUNT_MAX: u64 = 1 << 21;
-/// Names of keyspaces, engines, datacenters, racks and the cluster.
+/// Maximum length of the name of a keyspace, replication engine, datacenter, rack or cluster.
 const NAME_BYTES_MAX: usize = 128;
 /// The longest DNS name, a colon and a port.
 const ADDRESS_BYTES_MAX: usize = 253 + 1 + 5;
@@ -114,7 +114,8 @@ fn check_replicas(cluster: &Cluster, settings: &Settings, added: u32) -> Result<
 fn check_new_node(cluster: &Cluster) -> Result<(), String> {
     let count = cluster.nodes().count() as u64 + 1;
     check_count("nodes", count, NODE_COUNT_MAX as u64, "remove a node first")?;
-    // A keyspace that an earlier release let past the limit must not stop the cluster from growing.
+    // A keyspace that an earlier release allowed to exceed the limit must not stop the cluster from
+    // growing.
     let all = cluster.keyspaces().map(|(_, keyspace)| keyspace.settings());
     all.filter(|it| check_pairs(it, count - 1).is_ok()).try_for_each(|it| check_pairs(it, count))
 }
@@ -139,7 +140,7 @@ fn check_count(what: &str, count: u64, limit: u64, remedy: &str) -> Result<(), S
     Err(format!("the cluster would have {count} {what}, and the limit is {limit}; {remedy}"))
 }
 
-/// Names that a node already uses stay valid.
+/// Checks a datacenter and a rack name. Names that a node already uses are exempt.
 fn check_location(cluster: &Cluster, datacenter: &str, rack: &str) -> Result<(), String> {
     if cluster.nodes().all(|node| node.datacenter != datacenter) {
         check_name("datacenter", datacenter)?;

@@ -1,8 +1,12 @@
-//! The log of Raft in the engine: an entry a key, the vote, and up to where the log was purged.
+//! Raft log storage, kept in a keyspace of the storage engine.
 //!
-//! Entries and votes are synced before Raft hears that they are written; the engine keeps all writes in their order, so nothing that was written earlier can be missing then.
+//! The keyspace holds one key per log entry, the vote, and the id of the last purged entry. Entries
+//! and votes are synced before they are acknowledged to Raft. The storage engine preserves the
+//! order of writes, so all earlier writes are then durable too.
 //!
-//! Raft ends for good at the first write that fails, and the node with it. A full disk passes, though, and nodes tend to be full together: so it is waited out.
+//! Raft shuts down permanently at the first failed write, and the node with it. A full disk is
+//! usually temporary, however, and tends to affect several nodes at once. Writes are therefore
+//! retried until space is available.
 
 use super::{LogTypes, decode, encode};
 use openraft::storage::{LogFlushed, RaftLogStorage};
@@ -24,10 +28,11 @@ const ENTRY_PREFIX: &[u8] = b"log/";
 /// An `AppendEntries` request ends with the entry that takes it past this size.
 const APPEND_BYTES_MAX: usize = 512 << 10;
 
-/// A full disk is tried again after so long.
+/// The delay before a write is retried on a full disk.
 const ROOM_PAUSE: Duration = Duration::from_millis(500);
 
-/// Where writes wait for room on a full disk, and whether one does now: Raft hears nothing meanwhile, and what it is told would pile up.
+/// Retries writes while the disk is full, and exposes whether a write is currently blocked. Raft
+/// processes no messages during that time, so callers must not queue more for it.
 #[derive(Clone, Default)]
 pub(super) struct Room(Arc<AtomicBool>);
 
@@ -45,7 +50,7 @@ impl Room {
                 Err(Error::NoSpace { .. }) => {
                     if !self.0.swap(true, Ordering::Relaxed) {
                         tracing::warn!(
-                            "the disk is full: the cluster's log waits until there is room"
+                            "the disk is full; writes to the metadata log are blocked until space is freed"
                         );
                     }
                     tokio::time::sleep(ROOM_PAUSE).await;
@@ -59,7 +64,7 @@ impl Room {
     }
 }
 
-/// The log; clones are the same one.
+/// The Raft log. Clones refer to the same log.
 #[derive(Clone)]
 pub(super) struct Log {
     db: Db,
@@ -82,7 +87,7 @@ fn writing(error: impl std::error::Error + 'static) -> Failure {
 }
 
 fn newer(what: &str) -> Failure {
-    let error = AnyError::error(format!("the {what} was written by a newer version"));
+    let error = AnyError::error(format!("cannot decode the Raft {what}: it is corrupt or was written by a newer version"));
     StorageIOError::read_logs(error).into()
 }
 
@@ -108,7 +113,7 @@ impl Log {
         Ok(None)
     }
 
-    /// Reads entries until they take `bytes_max`.
+    /// Reads the entries in `keys`, stopping once their encoded size reaches `bytes_max`.
     fn entries(
         &self,
         keys: Range<Vec<u8>>,

@@ -14,8 +14,8 @@ use tokio::sync::watch;
 
 type Failure = StorageError<u64>;
 
-/// The state machine. Its state is in the database when `apply` returns, ahead of every later
-/// write, so a snapshot is simply the current state.
+/// The state machine of the metadata log. Its state is in the database when `apply` returns,
+/// ordered before every later write, so a snapshot is simply the current state.
 pub(super) struct Machine {
     stored: Stored,
     applied: Applied,
@@ -85,7 +85,7 @@ impl Machine {
 }
 
 /// Marks the stored state as a snapshot, which lets openraft purge the log. It encodes nothing:
-/// openraft sends only what [`Machine::get_current_snapshot`] returns.
+/// openraft sends only the data that [`StateMachine::get_current_snapshot`] returns.
 pub(super) struct Builder(SnapshotMeta<u64, BasicNode>);
 
 impl RaftSnapshotBuilder<LogTypes> for Builder {
@@ -127,14 +127,14 @@ impl RaftStateMachine<LogTypes> for Machine {
     ) -> Result<(), Failure> {
         let state = compute(move || decode::<MetaState>(snapshot.get_ref())).await?;
         let state = state.ok_or_else(|| {
-            let error = AnyError::error("the snapshot was written by a newer version");
+            let error = AnyError::error("cannot decode the Raft snapshot: it is corrupt or was written by a newer version");
             StorageIOError::read_snapshot(Some(meta.signature()), error)
         })?;
         let (last, membership) = (meta.last_log_id, meta.last_membership.clone());
         self.replace(Applied { last, membership, state: Arc::new(state) }).await
     }
 
-    /// The data is the state as JSON, which every version can install.
+    /// Returns the state as JSON, which every version can install.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<LogTypes>>, Failure> {
         if self.applied.last.is_none() {
             return Ok(None);

@@ -1,7 +1,12 @@
-//! Floor 6: what all nodes agree on, by a Raft log: the cluster of the replication, and where its nodes are.
+//! Cluster metadata (nodes, keyspaces, tablets and addresses), replicated by a Raft log.
 //!
-//! Up to five nodes vote, an odd number of them, spread over racks; the others learn. So every node hears every change, and the loss of a minority of the voters stops nothing. The loss of a majority stops changes
-//! of the cluster, and neither reads nor writes. Raft itself is the library openraft; its log and state lie in a keyspace of the engine.
+//! An odd number of nodes, at most 5 and spread over racks, are voters. All other nodes are
+//! learners, so every node receives every change. Losing a minority of the voters has no effect.
+//! Losing a majority blocks metadata changes, but not reads or writes.
+//!
+//! Raft is implemented by openraft. Its log and state are stored in a keyspace of the storage
+//! engine. The `protocol` numbers in this module are versions of the peer protocol: 0 is the first
+//! release, and 1 adds batched log entries.
 
 mod addresses;
 mod epochs;
@@ -51,14 +56,14 @@ use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::cluster::Command;
 
 openraft::declare_raft_types!(
-    /// The types of a log without batched entries, as nodes of protocol 0 read it.
+    /// The openraft types of a log without batched entries, as nodes of protocol 0 read it.
     pub TypeConfig:
         D = Change,
         R = Outcome,
 );
 
 openraft::declare_raft_types!(
-    /// The types of the log.
+    /// The openraft types of the metadata log.
     LogTypes:
         D = Payload,
         R = Outcome,
@@ -67,31 +72,32 @@ openraft::declare_raft_types!(
 /// The application data of a log entry.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 enum Payload {
-    /// Progress reports of moves, applied in order. Requires protocol 1 on every node.
+    /// Progress reports of tablet migrations, applied in order. Requires protocol 1 on every node.
     Reports(Vec<Command>),
     /// One change, encoded as in protocol 0.
     #[serde(untagged)]
     Change(Change),
 }
 
-/// The keyspace of the engine that all of this lies in.
+/// The storage engine keyspace that holds the Raft log and the applied state.
 const KEYSPACE: &str = "meta";
-/// Times that a change is passed on from one who takes another for the leader.
+/// How many times a proposal may be forwarded to a presumed leader.
 const HOPS_MAX: u32 = 3;
 /// A node with a full disk sends its proposals through the same peer for this long.
 const FORWARDER_TURN_S: u64 = 2;
-/// How long a change may take.
+/// Timeout of a metadata change.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Pause between two attempts to reach a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Interval between two checks of the voters.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(500);
-/// How long its end may take.
+/// Timeout for shutting down Raft.
 const STOP: Duration = Duration::from_secs(2);
-/// A leader that has not spoken for so long, or that no majority has answered, leads nobody.
+/// A leader is considered lost if it has sent no append, or has had no quorum acknowledgement, for
+/// this long.
 const LEADS_MS: u64 = 2000;
 
-/// The metadata log as one node sees it.
+/// A node's handle to the metadata Raft group.
 #[derive(Clone)]
 pub struct Meta {
     node: NodeId,
@@ -104,29 +110,29 @@ pub struct Meta {
     state: watch::Receiver<Arc<MetaState>>,
     addresses: Arc<Addresses>,
     room: Room,
-    /// When a leader spoke last, in ms of the clock; 0 for never.
+    /// When the last append from a leader arrived, as a value of `now_ms`. 0 means never.
     led_ms: Arc<AtomicU64>,
     clock: Clock,
     dialer: Dialer,
-    /// Keeps the thread of the log.
+    /// The Raft thread exits when the last clone of this sender is dropped.
     _end: Arc<oneshot::Sender<Infallible>>,
 }
 
-/// Why a change was not made.
+/// The error of a metadata change.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum MetaError {
-    /// It makes no sense.
+    /// The change is invalid and was rejected.
     #[error("{0}")]
     Refused(String),
-    /// Too few of the voters can be reached.
+    /// No leader is reachable, usually because a majority of the voters is down.
     #[error(
-        "changes of the cluster need a majority of its voters, and no leader can be reached: see which nodes are down, and try again"
+        "no metadata leader is reachable, and cluster changes require a majority of the voters; check which nodes are down, then retry"
     )]
     NoLeader,
 }
 
 impl Meta {
-    /// Starts with what the database holds.
+    /// Starts Raft on a dedicated thread, from the log and the state stored in `db`.
     pub async fn start(
         db: &Db,
         node: NodeId,
@@ -142,7 +148,7 @@ impl Meta {
             election_timeout_min: 1000,
             election_timeout_max: 2000,
             install_snapshot_timeout: CALL_TIMEOUT.as_millis() as u64,
-            // A chunk triples in JSON, and then still fits the HTTP/2 window of one round trip.
+            // A chunk triples in size as JSON, and still fits the HTTP/2 window of one round trip.
             snapshot_max_chunk_size: 256 << 10,
             // Snapshots cost nothing until they are sent. Frequent ones keep the log near the
             // 1,000 entries that are retained behind a snapshot.
@@ -165,18 +171,18 @@ impl Meta {
         let peers = Peers::new(cluster, clock, dialer.clone(), Arc::clone(&addresses), handle);
         let peers = Arc::new(peers);
         let (network, raft_log) = (Network(Arc::clone(&peers)), log.clone());
-        // The log is synced where it is written: only its own thread may wait for that.
+        // Log appends block on fsync, so Raft gets a thread of its own.
         let run = move || {
             runtime.block_on(async move {
                 let raft = Raft::new(node.0, config, network, raft_log, machine).await;
                 let _ = send_raft.send(raft);
-                // Comes as an error when the last handle is dropped.
+                // Resolves with an error when the last `Meta` handle is dropped.
                 let _ = ended.await;
             });
         };
         let thread = std::thread::Builder::new().name("treering-meta".to_owned()).spawn(run);
         thread.map_err(|error| error.to_string())?;
-        let raft = raft.await.map_err(|_| "the thread of the log ended at once".to_owned())?;
+        let raft = raft.await.map_err(|_| "the metadata Raft thread exited during startup".to_owned())?;
         let raft = raft.map_err(|error| error.to_string())?;
         let leader = Leader {
             node,
@@ -203,46 +209,46 @@ impl Meta {
         })
     }
 
-    /// Of which cluster this is.
+    /// Returns the cluster id.
     pub fn cluster(&self) -> u64 {
         self.cluster
     }
 
-    /// Begins a cluster of this node alone.
+    /// Initializes a new Raft group with this node as its only voter.
     pub async fn found(&self, address: &Address) -> Result<(), String> {
         let nodes = BTreeMap::from([(self.node.0, BasicNode::new(&address.peer))]);
         self.raft.initialize(nodes).await.map_err(|error| error.to_string())
     }
 
-    /// The state as it is now, and as it becomes.
+    /// Returns a receiver that holds the current state and is notified of every change.
     pub fn watch(&self) -> watch::Receiver<Arc<MetaState>> {
         self.state.clone()
     }
 
-    /// The state as it is now.
+    /// Returns the state that this node has applied so far.
     pub fn state(&self) -> Arc<MetaState> {
         self.state.borrow().clone()
     }
 
-    /// Where all nodes are: by the log, or by what `learn` was told since.
+    /// Returns the newest known address of every node, from the metadata log or from gossip.
     pub fn addresses(&self) -> BTreeMap<NodeId, Address> {
         self.addresses.all()
     }
 
-    /// Where a node says that it is.
+    /// Records the address that `node` reported, unless a newer one is known.
     pub fn learn_address(&self, node: NodeId, address: Address) {
         self.addresses.learn(node, address);
     }
 
-    /// The same as other nodes are told it.
+    /// Returns [`Meta::addresses`] in the form that is gossiped to other nodes.
     pub(crate) fn places(&self) -> Vec<Place> {
         self.addresses.all().into_iter().map(|(node, address)| Place::new(node, address)).collect()
     }
 
-    /// Where a node of this cluster knows nodes to be.
+    /// Merges addresses that another node of this cluster has gossiped.
     pub(crate) fn learn(&self, places: Vec<Place>) {
         for (node, address) in places.into_iter().map(Place::address) {
-            // Nobody else knows better where this one is.
+            // This node is the authority on its own address.
             if node != self.node {
                 self.addresses.learn(node, address);
             }
@@ -253,7 +259,8 @@ impl Meta {
         self.clock.elapsed().as_millis() as u64 + 1
     }
 
-    /// True if a leader has spoken lately, or this node leads a majority.
+    /// Returns true if this node has recently received an append from a leader, or is itself a
+    /// leader with a live quorum.
     pub fn is_led(&self) -> bool {
         let led_ms = self.led_ms.load(Ordering::Relaxed);
         if led_ms > 0 && self.now_ms() < led_ms + LEADS_MS {
@@ -265,7 +272,7 @@ impl Meta {
             && metrics.millis_since_quorum_ack.is_some_and(|ms| ms < LEADS_MS)
     }
 
-    /// Through whom changes go, if anybody has lately said that he leads, and who votes on them.
+    /// Returns the current leader, if it has been active recently, and the voters.
     pub fn leader_and_voters(&self) -> (Option<NodeId>, Vec<NodeId>) {
         let is_led = self.is_led();
         let metrics = self.raft.metrics();
@@ -274,10 +281,11 @@ impl Meta {
         (metrics.current_leader.filter(|_| is_led).map(NodeId), voters)
     }
 
-    /// Makes a change, wherever the leader is.
+    /// Proposes a change, forwarding it to the leader if necessary, and waits for it to commit.
     ///
     /// # Errors
-    /// [`MetaError::Refused`]: nothing was changed. [`MetaError::NoLeader`]: it may have been.
+    /// - [`MetaError::Refused`]: the change was rejected and had no effect.
+    /// - [`MetaError::NoLeader`]: the outcome is unknown; the change may have been committed.
     pub async fn propose(&self, change: Change) -> Result<Outcome, MetaError> {
         self.propose_until(Payload::Change(change)).await.map(|proposed| proposed.0)
     }
@@ -299,7 +307,7 @@ impl Meta {
     }
 
     /// Proposes the commands of the replication layer until `queue` is closed. Failed commands are
-    /// dropped, because the replication layer repeats them for as long as they matter.
+    /// dropped, because the replication layer repeats them while they are still needed.
     pub(crate) async fn propose_all(self, mut queue: mpsc::Receiver<Command>) {
         while let Some(commands) = reports::receive(&mut queue).await {
             let (reports, others): (Vec<_>, _) = commands.into_iter().partition(Command::is_report);
@@ -314,13 +322,13 @@ impl Meta {
                 match self.propose_until(payload).await {
                     Ok((_, index)) => last_index = index,
                     Err(error) => {
-                        tracing::debug!(%error, "cannot commit the progress of a move");
-                        // The rest may be outdated by now.
+                        tracing::debug!(%error, "cannot commit the progress of a tablet migration");
+                        // The remaining commands may be outdated by now.
                         break;
                     }
                 }
             }
-            // With the new state, the next batch leaves out repetitions of this one.
+            // Once this batch is applied, `coalesce` can drop its repetitions from the next one.
             self.await_applied(last_index).await;
         }
     }
@@ -335,10 +343,11 @@ impl Meta {
         self.raft.metrics().borrow().current_leader.map(NodeId)
     }
 
-    /// Returns the node that takes this node's proposals: the leader.
+    /// Returns the node to send proposals to, which is normally the leader.
     ///
-    /// On a full disk the local log stalls and learns of no elections. The other nodes then take
-    /// turns to forward the proposals, so that this node can still report its drain.
+    /// On a full disk the local log stalls, so this node does not learn of elections. It then
+    /// rotates through the other nodes, which forward its proposals, so that it can still report
+    /// the progress of its drain.
     fn proposal_target(&self) -> Option<NodeId> {
         if !self.room.is_awaited() {
             return self.current_leader();
@@ -389,7 +398,7 @@ impl Meta {
             return Err(MetaError::NoLeader);
         }
         if self.leader_protocol() == 0 {
-            // Such a leader checks no limits and cannot decode a batch.
+            // A leader of protocol 0 checks no limits and cannot decode a batch.
             let Payload::Change(change) = &payload else { return Err(MetaError::NoLeader) };
             limits::check(&self.state(), change).map_err(MetaError::Refused)?;
         }
@@ -405,10 +414,11 @@ impl Meta {
         outcome.into_result().map(|outcome| (outcome, answer.index))
     }
 
-    /// What only it has is lost with a node that is removed as dead, so one that lives is not taken for that by a slip.
+    /// Checks that `node` does not respond. Removing a node as dead loses the data that only it
+    /// holds, so this guards against naming a live node by mistake.
     ///
     /// # Errors
-    /// [`MetaError::Refused`] if it answers.
+    /// [`MetaError::Refused`] if the node responds.
     pub async fn check_dead(&self, node: NodeId) -> Result<(), MetaError> {
         let Some(address) = self.addresses.of(node).map(|address| address.peer) else {
             return Ok(());
@@ -416,7 +426,7 @@ impl Meta {
         match hello(&self.dialer, &address, HelloRequest::default()).await {
             Ok(answer) if (answer.node, answer.cluster) == (node.0, self.cluster) => {
                 Err(MetaError::Refused(format!(
-                    "node {} is not dead, it answers at {address}: look whether you mean another one; else drain it, or stop it for good first",
+                    "node {} is not dead: it responds at {address}; check the node id, or else drain the node or stop it permanently first",
                     node.0
                 )))
             }
@@ -424,7 +434,10 @@ impl Meta {
         }
     }
 
-    /// Another node passes a change on, or wants to join.
+    /// Handles a proposal that another node forwarded, or a new node's request to join.
+    ///
+    /// Returns `None` if the request is for another cluster or cannot be decoded, or if no leader
+    /// is reachable.
     pub async fn take_proposal(&self, request: &ProposeRequest) -> Option<ProposeResponse> {
         if request.cluster != self.cluster {
             return None;
@@ -432,7 +445,7 @@ impl Meta {
         let payload: Payload = decode(&request.change)?;
         if let Payload::Change(Change::Join { replaces: Some(dead), address, .. }) = &payload
             && request.hops == 0
-            // Where the new node is the old one cannot be.
+            // If the new node has the old node's address, the old node cannot be running there.
             && self.addresses.of(*dead).is_some_and(|known| known.peer != address.peer)
             && let Err(MetaError::Refused(why)) = self.check_dead(*dead).await
         {
@@ -454,7 +467,10 @@ impl Meta {
         request.target == self.node.0 && request.cluster == self.cluster && !self.room.is_awaited()
     }
 
-    /// A message of Raft from another node, and the result that it wants back. `None` for one that is meant for another node, or cannot be read.
+    /// Handles a Raft RPC from another node and returns the encoded result.
+    ///
+    /// Returns `None` if the request is for another node or cannot be decoded, or if the disk is
+    /// full.
     pub async fn take_raft(&self, request: RaftRequest) -> Option<Bytes> {
         if !self.accepts(&request) {
             return None;
@@ -466,7 +482,7 @@ impl Meta {
                 let sender = NodeId(append.vote.leader_id().node_id);
                 self.peers.update(sender, |contact| contact.protocol = request.protocol);
                 let appended = self.raft.append_entries(append).await;
-                // Who has an old vote leads nobody.
+                // A sender with an outdated vote is no longer the leader.
                 if !matches!(appended, Ok(AppendEntriesResponse::HigherVote(_)) | Err(_)) {
                     self.led_ms.store(self.now_ms(), Ordering::Relaxed);
                 }
@@ -479,7 +495,8 @@ impl Meta {
         Some(Bytes::from(result))
     }
 
-    /// As long as this node leads, sees to it that the right nodes vote and all others learn.
+    /// Keeps the Raft membership up to date whenever this node is the leader: chooses the voters,
+    /// and adds all other nodes as learners. Runs until Raft stops.
     pub async fn keep_voters(self) {
         let mut state = self.watch();
         loop {
@@ -490,25 +507,26 @@ impl Meta {
             // Without a quorum a membership change never returns.
             match tokio::time::timeout(PATIENCE, self.leader.maintain_membership()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::debug!(error, "voters not changed"),
+                Ok(Err(error)) => tracing::debug!(error, "cannot change the metadata voters"),
                 Err(_) => tracing::debug!("a membership change timed out"),
             }
         }
     }
 
-    /// Ends; nothing is lost without it.
+    /// Shuts down Raft. Skipping this call loses no data.
     pub async fn stop(&self) {
-        // It may wait for room on a full disk.
+        // The shutdown can hang while a write is blocked on a full disk.
         let _ = tokio::time::timeout(STOP, self.raft.shutdown()).await;
     }
 }
 
-/// As everything of the log is written, in the database and between nodes.
+/// Encodes a value as JSON, the format of the metadata log on disk and between nodes. The field and
+/// variant names of the encoded types are therefore part of that format.
 pub(crate) fn encode<T: serde::Serialize>(value: &T) -> Vec<u8> {
-    serde_json::to_vec(value).expect("what the log is made of can be encoded")
+    serde_json::to_vec(value).expect("metadata types serialize to JSON")
 }
 
-/// From [`encode`].
+/// Decodes the output of [`encode`]. Returns `None` if `bytes` is not a valid `T`.
 pub(crate) fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     serde_json::from_slice(bytes).ok()
 }

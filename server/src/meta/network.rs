@@ -1,9 +1,9 @@
-//! Raft's messages to other nodes, as calls.
+//! The Raft transport: sends openraft's RPCs to other nodes as gRPC calls.
 //!
 //! openraft cancels an `AppendEntries` call after one heartbeat interval and then repeats it, so on
-//! a slower link no call would ever complete. Calls therefore run as tasks of their own, and a
-//! repeated call waits for the one in flight. This keeps heartbeats and failover fast on a LAN and
-//! still works at round trips of several heartbeats.
+//! a slower link no call would ever complete. Each call therefore runs as a separate task, and a
+//! repeated call waits for the one in flight. This keeps heartbeats and failover fast on a LAN, and
+//! still works when a round trip takes several heartbeat intervals.
 
 use super::peers::{PROTOCOL, Peers};
 use super::{LogTypes, Payload, decode, encode};
@@ -31,14 +31,14 @@ type Failure<E> = RPCError<u64, BasicNode, E>;
 type Appended = Result<AppendEntriesResponse<u64>, Failure<RaftError<u64>>>;
 type Position = Option<LogId<u64>>;
 
-/// Creates a [`Target`] for each replication stream and election.
+/// Creates a [`RaftClient`] for each replication stream and election.
 pub(super) struct Network(pub(super) Arc<Peers>);
 
 /// Sends calls to one node.
 #[derive(Clone)]
 struct Caller {
     node: NodeId,
-    /// Where it was when it became a member.
+    /// The node's address when it joined the Raft group. Used if no newer address is known.
     first_address: String,
     peers: Arc<Peers>,
 }
@@ -52,7 +52,7 @@ struct Range {
     commit: Position,
 }
 
-/// The way to one node.
+/// openraft's client for one target node.
 pub(super) struct Target {
     caller: Caller,
     in_flight: Option<(Range, JoinHandle<Appended>)>,
@@ -71,7 +71,7 @@ impl RaftNetworkFactory<LogTypes> for Network {
 }
 
 impl Caller {
-    /// Returns the encoded result.
+    /// Sends one RPC and returns its encoded result.
     async fn send(&self, request: Request) -> Result<Bytes, Status> {
         let mut request = tonic::Request::new(RaftRequest {
             cluster: self.peers.cluster,
@@ -138,7 +138,8 @@ impl Range {
         self.last == self.previous
     }
 
-    /// Returns the response to this append that follows from the response to an `earlier` one.
+    /// Infers the response to this append from the response to an `earlier` one. Returns `None` if
+    /// the earlier response implies nothing about it.
     fn infer(
         &self,
         earlier: &Range,
@@ -190,7 +191,7 @@ impl RaftNetwork<LogTypes> for Target {
     ) -> Appended {
         let range = Range::of(&request);
         if !range.is_heartbeat() {
-            // Entries do not wait for a heartbeat. Its task runs on, detached.
+            // Do not delay entries behind an in-flight heartbeat. Its task continues, detached.
             self.in_flight.take_if(|(earlier, _)| earlier.is_heartbeat());
         }
         if let Some((earlier, appended)) = self.finish().await {

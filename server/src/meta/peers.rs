@@ -1,7 +1,8 @@
-//! Connections to the other members of the metadata group, and what their responses have shown.
+//! Connections to the other members of the metadata Raft group, with each member's protocol version
+//! and liveness.
 //!
 //! Connections outlive openraft's replication streams, which are rebuilt at every membership
-//! change. On a distant link a handshake takes longer than several heartbeats.
+//! change. On a high-latency link, a handshake takes longer than several heartbeat intervals.
 
 use super::addresses::Addresses;
 use crate::base::clock::Clock;
@@ -24,7 +25,7 @@ use treering_replication::base::ids::NodeId;
 /// - 1: adds batched log entries and the epochs in `Hello`.
 pub(crate) const PROTOCOL: u32 = 1;
 
-/// What is known about one peer. Times are readings of [`Clock::elapsed`].
+/// The protocol version and liveness of one peer. Times are readings of [`Clock::elapsed`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Contact {
     /// The protocol version in its last message; 0 if there was none.
@@ -69,7 +70,7 @@ impl Peers {
     pub(super) fn channel(&self, node: NodeId, fallback: Option<&str>) -> Result<Channel, Status> {
         let known = self.addresses.of(node).map(|address| address.peer);
         let address = known.or(fallback.map(str::to_owned));
-        let address = address.ok_or_else(|| Status::unavailable("the address is unknown"))?;
+        let address = address.ok_or_else(|| Status::unavailable("the address of the target node is unknown"))?;
         let mut peers = self.peers.lock();
         let connection = &mut peers.entry(node).or_default().connection;
         if let Some((_, channel)) = connection.as_ref().filter(|(old, _)| *old == address) {

@@ -1,12 +1,12 @@
-//! Collects a node's progress reports into batches, so that one log entry and one fsync cover the
-//! moves of all keyspaces.
+//! Batches a node's progress reports on tablet migrations, so that one log entry and one fsync
+//! cover the migrations of all keyspaces.
 
 use std::collections::BTreeMap;
 use tokio::sync::mpsc;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::cluster::{Cluster, Command};
 
-/// Commands that are taken from the queue for one batch: about 80 KB of JSON.
+/// Maximum number of commands in one batch. They encode to about 80 KB of JSON.
 const COMMAND_COUNT_MAX: usize = 1024;
 
 /// Waits for commands and returns those that are queued. Returns `None` when the queue is closed.

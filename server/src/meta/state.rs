@@ -1,4 +1,7 @@
-//! What the log makes: the cluster, and where its nodes can be reached.
+//! The replicated metadata state, and the changes that the Raft log applies to it.
+//!
+//! These types are stored and sent between nodes as JSON, so their field and variant names are part
+//! of the disk and wire formats.
 
 use super::MetaError;
 use serde::{Deserialize, Serialize};
@@ -9,81 +12,83 @@ use treering_replication::cluster::{self, Cluster, Command, RETRY_MS, Settings};
 use treering_replication::placement::Factor;
 use treering_replication::version::Conflict;
 
-/// The keyspace that every cluster has from the beginning.
+/// The name of the keyspace that is created together with the cluster.
 pub const DEFAULT_KEYSPACE: &str = "default";
-/// The keyspace that clients mean: the default one, if they name none.
+/// Resolves the keyspace name in a client request. An empty name means [`DEFAULT_KEYSPACE`].
 pub fn keyspace_name(named: &str) -> &str {
     if named.is_empty() { DEFAULT_KEYSPACE } else { named }
 }
 
-/// Replicas that a keyspace gets by itself, as soon as there are nodes for them.
+/// The replication factor that the default keyspace grows to as nodes join.
 const USUAL_FACTOR: u16 = 3;
 
-/// Where a node can be reached.
+/// The network addresses of a node.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Address {
-    /// By other nodes, `HOST:PORT`.
+    /// The `HOST:PORT` that other nodes connect to.
     pub peer: String,
-    /// By clients, `HOST:PORT`.
+    /// The `HOST:PORT` that clients connect to.
     pub client: String,
-    /// How often the node has moved: of two addresses the one with more is where it is. The node counts, and keeps the count.
+    /// The version of this address; the higher version wins. The node increments and persists it
+    /// whenever its address changes.
     #[serde(default)]
     pub moves: u64,
 }
 
-/// An entry of the log.
+/// A change to the cluster metadata, as recorded in the Raft log.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub enum Change {
-    /// The cluster begins.
+    /// Founds (bootstraps) the cluster. Has no effect if the cluster already has an id.
     Found {
-        /// Drawn at random: no two clusters have the same.
+        /// The cluster id, chosen at random so that it is unique.
         id: u64,
-        /// For people.
+        /// The human-readable cluster name.
         name: String,
     },
-    /// A new node.
+    /// Adds a node.
     Join {
-        /// Drawn by the node: joining again with the same one gives the same id.
+        /// A random idempotency token chosen by the node. Joining again with the same ticket
+        /// returns the same node id.
         ticket: u64,
-        /// Where it is.
+        /// The node's addresses.
         address: Address,
-        /// How much it should hold beside the others.
+        /// The node's share of the data, relative to the weights of the other nodes.
         weight: u32,
-        /// Where it stands.
+        /// The node's datacenter.
         datacenter: String,
-        /// Where in the datacenter.
+        /// The node's rack within the datacenter.
         rack: String,
-        /// It takes the place of this one, which is gone for good.
+        /// A permanently dead node that the new node replaces.
         replaces: Option<NodeId>,
     },
-    /// A node has moved.
+    /// Updates the address of a node.
     Readdress {
-        /// Which.
+        /// The node whose address changed.
         node: NodeId,
-        /// To where.
+        /// The new address. It is ignored if the recorded address has a higher version.
         address: Address,
     },
-    /// A command of the replication.
+    /// A command of the replication layer.
     Command(Command),
 }
 
-/// What came of a change.
+/// The result of applying a [`Change`].
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub enum Outcome {
-    /// It was made.
+    /// The change was applied.
     Done,
-    /// It made a node.
+    /// The change added this node.
     Node(NodeId),
-    /// It made a keyspace.
+    /// The change created this keyspace.
     Keyspace(KeyspaceId),
-    /// It makes no sense, and nothing was changed.
+    /// The change is invalid for the given reason, and had no effect.
     Refused(String),
-    /// The first node of the cluster is not in it yet: nothing was changed, and in a moment it will be possible.
+    /// The join had no effect, because the founding node has not joined yet. Retry shortly.
     TooSoon,
 }
 
 impl Outcome {
-    /// What was refused as an error.
+    /// Converts [`Outcome::Refused`] to an error, and returns any other outcome unchanged.
     pub fn into_result(self) -> Result<Outcome, MetaError> {
         match self {
             Outcome::Refused(why) => Err(MetaError::Refused(why)),
@@ -92,21 +97,21 @@ impl Outcome {
     }
 }
 
-/// Everything that all nodes agree on.
+/// The cluster metadata that the Raft log replicates to every node.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub struct MetaState {
-    /// Tells it from all other clusters; 0 before it began.
+    /// The unique cluster id, or 0 before the cluster is founded.
     pub id: u64,
-    /// For people.
+    /// The human-readable cluster name.
     pub name: String,
     /// Nodes, keyspaces and tablets.
     #[serde(with = "cluster_bytes")]
     pub cluster: Cluster,
-    /// Where the nodes are.
+    /// The address of each node.
     pub addresses: BTreeMap<NodeId, Address>,
-    /// Which node a ticket was given.
+    /// The node id that was assigned to each join ticket.
     pub tickets: BTreeMap<u64, NodeId>,
-    /// The node that came last, also if it is gone again.
+    /// The id of the node that joined most recently, even if it has since been removed.
     #[serde(default)]
     pub last_node: u64,
 }
@@ -125,18 +130,20 @@ mod cluster_bytes {
 }
 
 impl MetaState {
-    /// True if this is the one node of the cluster; false while it has not heard that it is in it.
+    /// Returns true if `node` is the only node in the cluster. Returns false until its join has
+    /// been applied.
     pub fn is_alone(&self, node: NodeId) -> bool {
         self.addresses.keys().eq([&node])
     }
 
-    /// True if a node was in the cluster and is no more. A state that has not heard of its coming yet does not say so.
+    /// Returns true if `node` has been removed from the cluster. Returns false if this state
+    /// predates the node's join.
     pub fn was_removed(&self, node: NodeId) -> bool {
         let newest = self.cluster.nodes().map(|node| node.id.0).max().unwrap_or(0);
         self.cluster.node(node).is_none() && node.0 <= newest.max(self.last_node)
     }
 
-    /// Makes the whole change, or none of it.
+    /// Applies `change` atomically. A rejected change leaves the state unmodified.
     pub fn apply(&mut self, change: &Change) -> Outcome {
         let mut next = self.clone();
         match next.make(change) {
@@ -160,7 +167,8 @@ impl MetaState {
                 if let Some(node) = self.tickets.get(ticket) {
                     return Ok(Outcome::Node(*node));
                 }
-                // The first node is the founder, which takes itself for that.
+                // The founder must join first, because it assumes the first node id. Its ticket is
+                // the cluster id.
                 if self.addresses.is_empty() && *ticket != self.id {
                     return Ok(Outcome::TooSoon);
                 }
@@ -168,7 +176,7 @@ impl MetaState {
                 let before = self.holder_count();
                 let (datacenter, rack) = (datacenter.clone(), rack.clone());
                 let node = self.command(&Command::AddNode { weight: *weight, datacenter, rack })?;
-                let Outcome::Node(node) = node else { return Err("it made no node".to_owned()) };
+                let Outcome::Node(node) = node else { return Err("internal error: adding a node did not return a node id".to_owned()) };
                 self.addresses.insert(node, address.clone());
                 self.tickets.insert(*ticket, node);
                 self.last_node = node.0;
@@ -181,7 +189,8 @@ impl MetaState {
                 Ok(Outcome::Node(node))
             }
             Change::Readdress { node, address } => {
-                // It may be where another one was: two that have changed places would wait for each other for ever.
+                // The address may still be registered to another node. Rejecting that would
+                // deadlock two nodes that have swapped addresses.
                 match self.addresses.get_mut(node) {
                     Some(known) if known.moves > address.moves => {}
                     Some(known) => *known = address.clone(),
@@ -198,7 +207,7 @@ impl MetaState {
         match others.find(|(_, other)| other.peer == address.peer) {
             None => Ok(()),
             Some((node, _)) => Err(format!(
-                "{} is the address of node {node}: start that node with its own data directory, or, if its data are gone for good, the new one with --replace {}",
+                "address {} belongs to node {node}; start that node with its own data directory or, if its data is permanently lost, start the new node with --replace {}",
                 address.peer, node.0
             )),
         }
@@ -216,12 +225,13 @@ impl MetaState {
         })
     }
 
-    /// Nodes that hold data.
+    /// Returns the number of nodes with a nonzero weight.
     fn holder_count(&self) -> u16 {
         self.cluster.nodes().filter(|node| node.weight > 0).count() as u16
     }
 
-    /// The first node brings the default keyspace. As long as that has a replica on every node, each node that comes on top brings another one, up to three.
+    /// Creates the default keyspace when the first node joins. While that keyspace has a replica on
+    /// every data node, each additional data node raises its replication factor by 1, up to 3.
     fn grow(&mut self) -> Result<(), String> {
         let nodes = self.holder_count();
         let Ok(id) = self.cluster.find_keyspace(DEFAULT_KEYSPACE) else {
@@ -242,13 +252,13 @@ impl MetaState {
     }
 }
 
-/// What a keyspace is made with, unless somebody wants something else.
+/// Returns the default settings for a keyspace with the given name and replication factor.
 pub fn usual_settings(name: &str, replicas: u16) -> Settings {
     Settings {
         name: name.to_owned(),
         engine: "quorum".to_owned(),
         factor: Factor::Total(replicas),
-        tablets: Tablets::new(256).expect("it is a power of two"),
+        tablets: Tablets::new(256).expect("256 is a power of two"),
         conflict: Conflict::Siblings,
         retry_ms: RETRY_MS,
     }
@@ -284,7 +294,7 @@ mod tests {
 
     #[test]
     fn nobody_joins_before_the_founder_has() {
-        // Guards: a node that is started right behind the first one was refused for good.
+        // A node that starts right after the founder must be able to retry its join.
         let mut state = MetaState::default();
         state.apply(&Change::Found { id: 7, name: "forest".to_owned() });
         let join = |ticket| join(ticket, None);
@@ -297,7 +307,7 @@ mod tests {
 
     #[test]
     fn who_replaces_a_node_brings_no_replica_on_top() {
-        // Guards: a factor that somebody had lowered rose again with the next replacement.
+        // Replacing a node must not raise a replication factor that an operator has lowered.
         let mut state = MetaState::default();
         state.apply(&Change::Found { id: 7, name: "forest".to_owned() });
         let mut factor_with = |ticket, replaces| {
@@ -334,8 +344,8 @@ mod tests {
             state.addresses[&NodeId(node)].clone()
         };
         assert_eq!(move_to(1, address(30, 3)), address(30, 3));
-        assert_eq!(move_to(1, address(40, 2)), address(30, 3), "it was there before");
-        // Two nodes that have changed places.
+        assert_eq!(move_to(1, address(40, 2)), address(30, 3), "a stale address replaced a newer one");
+        // Two nodes may swap addresses.
         assert_eq!(move_to(2, address(30, 2)), address(30, 2));
         assert_eq!(move_to(1, address(20, 4)), address(20, 4));
     }

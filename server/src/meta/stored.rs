@@ -1,4 +1,4 @@
-//! The applied state in the database: a checkpoint, followed by one delta per applied batch.
+//! Persists the applied metadata state as a checkpoint followed by one delta per applied batch.
 //!
 //! ```text
 //! "state"                     -> record with `Cluster::encode`
@@ -7,10 +7,12 @@
 //! record: version u8 = 2 | header length u32 LE | header as JSON | cluster bytes
 //! ```
 //!
-//! A new checkpoint replaces the deltas, in one atomic batch, once they outgrow the old one.
+//! Once the deltas are larger than the checkpoint, one atomic batch replaces them all with a new
+//! checkpoint.
 //!
-//! Version 1 kept the whole [`Applied`] as JSON under "state" and had no deltas. It is still read,
-//! and the first write replaces it with a checkpoint. Older builds refuse to open version 2.
+//! Version 1 stored the whole [`AppliedState`] as JSON under "state" and had no deltas. It is still
+//! readable, and the first write replaces it with a checkpoint. Older builds refuse to open
+//! version 2.
 
 use super::log::Room;
 use super::state::{Address, MetaState};

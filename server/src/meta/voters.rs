@@ -1,4 +1,7 @@
-//! Who votes: an odd number of up to five nodes, spread over datacenters and racks, those that vote already first.
+//! Chooses the voters of the metadata Raft group, and applies membership changes.
+//!
+//! The group has 1, 3 or 5 voters, spread over datacenters and racks. Current voters are preferred
+//! over equally suitable learners.
 
 use super::LogTypes;
 use super::peers::Peers;
@@ -10,7 +13,7 @@ use std::time::Duration;
 use treering_replication::base::ids::NodeId;
 use treering_replication::placement::Node;
 
-/// More voters make changes slower and hardly safer.
+/// More voters would slow down changes and add little fault tolerance.
 const VOTER_COUNT_MAX: usize = 5;
 /// A learner can be promoted if it is at most this many entries behind.
 const LAG_MAX: u64 = 100;
@@ -26,7 +29,7 @@ fn choose(nodes: &[&Node], voting: &BTreeSet<u64>, live: &BTreeSet<u64>) -> BTre
     let is_eligible = |node: &&Node| voting.contains(&node.id.0) || live.contains(&node.id.0);
     let nodes: Vec<&Node> = nodes.iter().copied().filter(is_eligible).collect();
     let live_count = nodes.iter().filter(|node| live.contains(&node.id.0)).count();
-    // An odd number, because one more voter would tolerate no more failures.
+    // The count is odd, because one more voter would not tolerate any more failures.
     let count = [VOTER_COUNT_MAX, 3, 1].into_iter();
     let count = count.filter(|count| *count <= nodes.len() && 2 * live_count > *count).max();
     let mut chosen: Vec<&Node> = Vec::new();
@@ -39,7 +42,8 @@ fn choose(nodes: &[&Node], voting: &BTreeSet<u64>, live: &BTreeSet<u64>) -> BTre
             let datacenter = same(|node| (&node.datacenter, ""));
             let rack = same(|node| (&node.datacenter, &node.rack));
             let (is_dead, is_learner) = (!live.contains(&node.id.0), !voting.contains(&node.id.0));
-            // Who is on his way out must not be the only one who can let himself go.
+            // Avoid draining nodes (weight 0): a node must not be the only voter when its own
+            // removal is committed.
             (is_dead, node.weight == 0, datacenter, rack, is_learner, node.id)
         });
         chosen.extend(best);
@@ -65,7 +69,7 @@ impl Voters<'_> {
         let leader = self.raft.metrics().borrow().current_leader;
         let known: BTreeSet<u64> = self.membership().nodes().map(|(id, _)| *id).collect();
         self.peers.retain(|node| known.contains(&node.0) || state.addresses.contains_key(&node));
-        // At the very beginning the founder is a voter before it is a node.
+        // During bootstrap, the founder is a voter before it appears in the node list.
         if leader != Some(self.own.0) || state.addresses.is_empty() {
             return Ok(());
         }
@@ -91,7 +95,7 @@ impl Voters<'_> {
     /// Probes the members and makes the best live nodes of `state` the voters.
     ///
     /// A membership takes effect when it is appended, so one that cannot commit blocks the group
-    /// for good. It is proposed only if both the old and the new voters have a live majority.
+    /// permanently. It is proposed only if both the old and the new voters have a live majority.
     pub(super) async fn reconfigure(&self, state: &MetaState) -> Result<(), String> {
         let live = self.probe().await?;
         let chosen = self.choose(state, &live);
@@ -111,7 +115,8 @@ impl Voters<'_> {
         Arc::clone(&self.raft.metrics().borrow().membership_config)
     }
 
-    /// A joint configuration is never current: an interrupted change must be completed.
+    /// Returns whether `voters` is the current configuration. A joint configuration never is, so
+    /// that an interrupted change gets completed.
     fn is_current(&self, voters: &BTreeSet<u64>) -> bool {
         self.membership().membership().get_joint_config()[..] == *std::slice::from_ref(voters)
     }
@@ -171,7 +176,7 @@ mod tests {
                     let chosen = choose(&nodes, &voting, &live);
                     assert!(2 * chosen.intersection(&live).count() > chosen.len());
                     assert!(chosen.difference(&voting).all(|id| live.contains(id)));
-                    assert_eq!(choose(&nodes, &chosen, &live), chosen, "the choice is stable");
+                    assert_eq!(choose(&nodes, &chosen, &live), chosen, "choosing again changed the voters");
                 }
             }
         }
@@ -194,7 +199,8 @@ mod tests {
 
     #[test]
     fn a_node_that_is_drained_hands_on_its_vote() {
-        // Guards: the only voter was removed before another one voted, and nothing could be changed any more.
+        // If the only voter were removed before another node is promoted, no further change could
+        // commit.
         let [drained, other] =
             [(1, 0), (2, 100)].map(|(id, weight)| Node::new(NodeId(id), weight, "east", "a"));
         assert_eq!(choose_live(&[&drained, &other], &BTreeSet::from([1])), BTreeSet::from([2]));

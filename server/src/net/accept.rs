@@ -1,7 +1,9 @@
-//! Connections that come in, dealt out to the threads that serve them.
+//! Accepts incoming connections and distributes them to the serving threads.
 //!
-//! One thread accepts; each connection then belongs to one of the others for good, which runs a runtime of its own. That costs 40 % less time a call than a runtime in which threads steal work from each other, and
-//! deals connections out evenly, which a socket shared by the threads would not.
+//! One thread accepts, and assigns each connection permanently to a serving thread with its own
+//! single-threaded runtime. A call then takes 40% less time than on a work-stealing runtime.
+//! Connections are also spread evenly, which a listening socket shared by the threads would not
+//! achieve.
 
 use crate::base::error::{Error, Result};
 use crate::net::tls::Certificates;
@@ -17,45 +19,45 @@ use tokio::sync::mpsc;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-/// Who does not show a certificate in this time is sent away.
+/// A connection is closed if its TLS handshake takes longer than this.
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Connections that a thread has not taken yet.
+/// Capacity of a serving thread's queue of new connections.
 const QUEUE_COUNT_MAX: usize = 1024;
 
-/// A connection, plain or under TLS.
+/// An accepted connection, with or without TLS.
 #[derive(Debug)]
 pub enum Connection {
-    /// As it comes.
+    /// An unencrypted connection.
     Plain(TcpStream),
-    /// Encrypted.
+    /// A connection that has completed its TLS handshake.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// The connections of one thread.
+/// The queue of connections that are ready for one thread to serve.
 pub type Connections = mpsc::Receiver<io::Result<Connection>>;
 
-/// Where the threads get their connections from.
+/// Sends accepted sockets to one serving thread.
 pub type Deal = mpsc::Sender<std::net::TcpStream>;
 
-/// Takes an address.
+/// Binds a listening socket to `address`.
 pub async fn listen(address: SocketAddr) -> Result<TcpListener> {
     TcpListener::bind(address).await.map_err(|source| Error::Listen { address, source })
 }
 
-/// Accepts for ever, and deals out to these threads by turns.
+/// Accepts connections and assigns them to `threads` round-robin, until one of the threads exits.
 pub async fn accept(listener: TcpListener, threads: Vec<Deal>) {
     for thread in threads.iter().cycle() {
         let connection = loop {
             match listener.accept().await {
                 Ok((connection, _)) => break connection,
                 Err(error) => {
-                    // Too many open files, say: it may pass.
-                    tracing::warn!(%error, "no connection accepted");
+                    // The error may be temporary, such as running out of file descriptors.
+                    tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
         };
-        // Without this each small answer could wait 40 ms for the next one.
+        // Nagle's algorithm could delay each small response by 40 ms.
         let prepared = connection.set_nodelay(true).and_then(|()| connection.into_std());
         if let Ok(connection) = prepared
             && thread.send(connection).await.is_err()
@@ -65,7 +67,10 @@ pub async fn accept(listener: TcpListener, threads: Vec<Deal>) {
     }
 }
 
-/// On the thread that serves: takes what is dealt, and shakes hands where there is TLS.
+/// Spawns a task on the current serving thread that receives accepted sockets and, if
+/// `certificates` is set, performs their TLS handshakes.
+///
+/// Returns the sender to pass to [`accept`], and the queue of ready connections.
 pub fn take(certificates: Option<Arc<Certificates>>) -> (Deal, Connections) {
     let (deal, mut dealt) = mpsc::channel(QUEUE_COUNT_MAX);
     let (ready, connections) = mpsc::channel(QUEUE_COUNT_MAX);
@@ -84,8 +89,8 @@ pub fn take(certificates: Option<Arc<Certificates>>) -> (Deal, Connections) {
                     Ok(Ok(connection)) => {
                         let _ = ready.send(Ok(Connection::Tls(Box::new(connection)))).await;
                     }
-                    Ok(Err(error)) => tracing::debug!(%error, "no TLS with a caller"),
-                    Err(_) => tracing::debug!("a caller did not finish the handshake of TLS"),
+                    Ok(Err(error)) => tracing::debug!(%error, "TLS handshake of an incoming connection failed"),
+                    Err(_) => tracing::debug!("TLS handshake of an incoming connection timed out"),
                 }
             });
         }

@@ -1,4 +1,4 @@
-//! Asking a node who it is.
+//! The client side of the `Hello` RPC, which returns a node's id, cluster and version.
 
 use super::dial::Dialer;
 use crate::base::wire::peer::peer_client::PeerClient;
@@ -6,10 +6,9 @@ use crate::base::wire::peer::{HelloRequest, HelloResponse};
 use std::time::Duration;
 use tonic::Code;
 
-/// It has so long to say so.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Asks a node who it is.
+/// Sends `Hello` to the peer port at `address`. On failure, returns a message for the operator.
 pub(crate) async fn hello(
     dialer: &Dialer,
     address: &str,
@@ -21,9 +20,9 @@ pub(crate) async fn hello(
     match answer {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            Err("that is the port for clients: the one for nodes is usually the next".to_owned())
+            Err("this is a client port; use the node's peer port, which is usually the next port number".to_owned())
         }
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no answer in {} s", PATIENCE.as_secs())),
+        Err(_) => Err(format!("no response within {} s", PATIENCE.as_secs())),
     }
 }

@@ -1,10 +1,12 @@
-//! The sending end of the links between nodes: streams of packets of protocol messages.
+//! The sending end of the peer links. A link is a gRPC stream of packets, each of which holds
+//! replication messages for one other node.
 //!
-//! All messages that are ready go into one packet, so a busy link costs a fraction of a call for
-//! each. Messages may be lost, and losing them is better than delaying them: they are dropped while
-//! there is no connection and when the queue is full. The protocols retransmit what matters.
+//! All queued messages are batched into one packet, so a message on a busy link costs a fraction of
+//! a call. Delivery is best effort, and dropping a message is better than delaying it: messages are
+//! dropped while there is no connection and when the queue is full. The replication protocols
+//! retransmit them as needed.
 //!
-//! Large messages take a second connection, which is opened on first use, so that heartbeats and
+//! Large messages use a second connection, which is opened on first use, so that heartbeats and
 //! acknowledgements do not wait behind them.
 
 use crate::admission::MemoryPlan;
@@ -30,7 +32,7 @@ use tonic::transport::Channel;
 use treering_replication::base::coding::put_varint;
 use treering_replication::base::ids::NodeId;
 
-/// Messages that wait for a connection that is there but slow.
+/// Maximum number of messages queued for a slow connection.
 const QUEUE_COUNT_MAX: usize = 16 << 10;
 /// Bounds of a queue's share of the node's link memory. A queue below its limit accepts a message
 /// of any size.
@@ -38,21 +40,22 @@ const QUEUE_BYTES_MIN: usize = 4 << 20;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Messages of up to this size, such as heartbeats, are limited by count alone.
 const TINY_BYTES_MAX: usize = 256;
-/// Larger messages take the bulk connection, and are sent without being copied.
+/// Larger messages use the bulk connection, and are sent without being copied.
 const SMALL_BYTES_MAX: usize = 384 << 10;
-/// Messages of one packet.
+/// Maximum number of messages in one packet.
 const PACKET_COUNT_MAX: usize = 64;
 /// A packet ends once it has this many bytes.
 const PACKET_BYTES_MAX: usize = 96 << 10;
 /// The protobuf tag of `Packet::messages`.
 const MESSAGES_TAG: u8 = 0x0a;
-/// Time between two tries to connect.
+/// Delay between connection attempts.
 const RETRY: Duration = Duration::from_millis(200);
-/// The header that says who speaks.
+/// The header that holds the id of the sending node.
 pub const NODE_HEADER: &str = "treering-node";
-/// The header that says to whom: a new node may stand where another one was.
+/// The header that holds the id of the intended receiver. A different node may have taken over its
+/// address.
 pub const TARGET_HEADER: &str = "treering-target";
-/// The header that says of which cluster.
+/// The header that holds the cluster id.
 pub const CLUSTER_HEADER: &str = "treering-cluster";
 /// The path of the `Link` call.
 pub(crate) const LINK_PATH: &str = "/treering.peer.v1.Peer/Link";
@@ -60,7 +63,7 @@ pub(crate) const LINK_PATH: &str = "/treering.peer.v1.Peer/Link";
 /// The sending side of a queue.
 struct Sender {
     messages: mpsc::Sender<Bytes>,
-    /// Of those in the queue.
+    /// Total size of the queued messages.
     bytes: Arc<AtomicUsize>,
 }
 
@@ -68,7 +71,8 @@ impl Sender {
     fn send(&self, message: Bytes, queue_bytes_max: usize) {
         let length = message.len();
         if length <= TINY_BYTES_MAX || self.bytes.load(Ordering::Relaxed) < queue_bytes_max {
-            // Before it can be taken out.
+            // Count the bytes first, so that the receiver never subtracts them before they are
+            // added.
             self.bytes.fetch_add(length, Ordering::Relaxed);
             if self.messages.try_send(message).is_err() {
                 self.bytes.fetch_sub(length, Ordering::Relaxed);
@@ -113,19 +117,19 @@ struct Link {
     bulk: Sender,
 }
 
-/// The links of a node.
+/// A node's outgoing links to all other nodes.
 pub struct Links {
     from: NodeId,
     cluster: u64,
     dialer: Dialer,
     runtime: Handle,
-    /// Shared by the queues of all links.
+    /// The memory budget shared by the queues of all links.
     memory_bytes: usize,
     links: RwLock<HashMap<NodeId, Link>>,
 }
 
 impl Links {
-    /// No links yet; they will run there.
+    /// Creates an empty set of links for the node `from`. Their tasks will run on `runtime`.
     pub fn new(from: NodeId, cluster: u64, dialer: Dialer, runtime: Handle) -> Links {
         let memory_bytes = MemoryPlan::default().link_bytes;
         Links { from, cluster, dialer, runtime, memory_bytes, links: RwLock::default() }
@@ -136,7 +140,8 @@ impl Links {
         Links { memory_bytes: plan.link_bytes, ..self }
     }
 
-    /// Sends a message, or drops it.
+    /// Queues a message for `to` without blocking. Drops it if the node is unknown or its queue is
+    /// full.
     pub fn send(&self, to: NodeId, message: Bytes) {
         let links = self.links.read();
         let Some(link) = links.get(&to) else { return };
@@ -145,7 +150,7 @@ impl Links {
         sender.send(message, share);
     }
 
-    /// From now on these are the others and their addresses.
+    /// Replaces the set of peers and their addresses. Links whose address is unchanged stay open.
     pub fn set(&self, addresses: impl IntoIterator<Item = (NodeId, String)>) {
         let mut links = self.links.write();
         let mut old = std::mem::take(&mut *links);
@@ -182,7 +187,7 @@ impl Links {
     }
 }
 
-/// How a queue reaches its peer.
+/// The parameters for connecting one queue to its peer.
 struct Connection {
     dialer: Dialer,
     address: String,
@@ -191,7 +196,8 @@ struct Connection {
 }
 
 impl Connection {
-    /// Connects and sends until the connection breaks. Returns `None` once the link is closed.
+    /// Connects and sends until the connection breaks. Returns the queue for the next attempt, or
+    /// `None` once the link is closed.
     async fn run(&self, mut queue: Queue) -> Option<Queue> {
         let connect = async { self.dialer.endpoint(&self.address).ok()?.connect().await.ok() };
         let (first, channel) = match self.is_bulk {
@@ -202,7 +208,7 @@ impl Connection {
             let (give_back, back) = oneshot::channel();
             let packets = Packets { queue: Some((queue, give_back)), next: first, payload: None };
             let ended = self.call(channel, packets).await;
-            tracing::debug!(to = self.address, ?ended, "link ended");
+            tracing::debug!(to = self.address, ?ended, "peer link closed");
             queue = back.await.ok()?;
         }
         queue.discard_during(tokio::time::sleep(RETRY)).await?;
@@ -231,7 +237,7 @@ impl Connection {
 /// A queue as the body of a `Link` call. tonic's encoder would copy each message, and keep a buffer
 /// of the largest one for as long as the link lives.
 struct Packets {
-    /// The queue is given back when the connection drops its body.
+    /// The queue, and the channel that returns it when the connection drops this body.
     queue: Option<(Queue, oneshot::Sender<Queue>)>,
     /// A message that was taken from the queue before the connection was made.
     next: Option<Bytes>,

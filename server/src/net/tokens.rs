@@ -1,14 +1,15 @@
-//! Who may do what: tokens of clients, by a file.
+//! Client authentication and authorization with bearer tokens, which are listed in a TOML file.
 //!
 //! ```toml
 //! [[token]]
-//! name = "shop"                       # for the log
+//! name = "shop"                       # shown in error messages
 //! sha256 = "5e884898da28047151d0e56f8dc6292773603d0d6aabbdd62a11ef721d1542d8"
-//! rights = "write"                    # read, write (and read), admin (everything)
-//! keyspaces = ["orders", "carts"]     # left out: all
+//! rights = "write"                    # read, write (includes read) or admin (everything)
+//! keyspaces = ["orders", "carts"]     # omit to allow all keyspaces
 //! ```
 //!
-//! The file holds hashes (`treering token` makes both), so reading it opens nothing. It is read again like certificates are.
+//! The file holds only hashes, so reading it does not grant access. `treering token` generates a
+//! token and its hash. Like the TLS certificates, the file is reloaded on SIGHUP.
 
 use crate::base::error::{Error, Result};
 use crate::net::dial::read;
@@ -22,15 +23,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 use tonic::metadata::MetadataMap;
 
-/// What a call needs; each includes those before it.
+/// A permission level. Each level includes the ones before it.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd)]
 #[serde(rename_all = "lowercase")]
 pub enum Right {
-    /// Get and scan.
+    /// Allows gets and scans.
     Read,
-    /// Put and delete.
+    /// Also allows puts and deletes.
     Write,
-    /// Change the cluster.
+    /// Also allows cluster administration.
     Admin,
 }
 
@@ -50,36 +51,36 @@ struct Token {
     keyspaces: Option<Vec<String>>,
 }
 
-/// Why a call is not let through.
+/// The reason why a call was denied.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Denial {
-    /// No token, or one that nobody knows.
-    #[error("this node wants a token: send it as `authorization: Bearer TOKEN`, or with --token")]
+    /// The token is missing or unknown.
+    #[error("this node requires a valid token; send it as `authorization: Bearer TOKEN`, or pass --token")]
     Unknown,
-    /// It may not do that.
-    #[error("the token {name:?} has no right to {wanted} here")]
+    /// The token lacks the required permission.
+    #[error("token {name:?} lacks the required permission ({wanted}); check its entry in the token file")]
     NotAllowed {
-        /// Whose token it is.
+        /// The name of the token.
         name: String,
-        /// What was wanted.
+        /// The required permission and, if there is one, the keyspace.
         wanted: String,
     },
 }
 
-/// The tokens of a node.
+/// The tokens that a node accepts.
 pub struct Tokens {
     path: PathBuf,
     known: RwLock<HashMap<[u8; 32], Arc<Token>>>,
-    /// How often they were read.
+    /// The number of successful reloads.
     version: AtomicU64,
     reloaded: Notify,
 }
 
-/// What somebody who showed a token may do.
+/// The permissions of an authenticated caller.
 #[derive(Clone, Debug)]
 pub struct Grant(Arc<Token>);
 
-/// A token as the file has it.
+/// Returns the SHA-256 hash of `token` in hexadecimal, as the token file stores it.
 pub fn hash(token: &str) -> String {
     Sha256::digest(token.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -94,7 +95,7 @@ fn parse(path: &Path) -> Result<HashMap<[u8; 32], Arc<Token>>> {
             bytes.filter(|_| token.sha256.len() == 64).and_then(|it| <[u8; 32]>::try_from(it).ok());
         let hash = hash.ok_or_else(|| {
             refuse(format!(
-                "sha256 of {:?}: 64 hexadecimal digits are wanted; `treering token` makes them",
+                "the sha256 of token {:?} must be 64 hexadecimal digits; generate it with `treering token`",
                 token.name
             ))
         })?;
@@ -104,14 +105,14 @@ fn parse(path: &Path) -> Result<HashMap<[u8; 32], Arc<Token>>> {
 }
 
 impl Tokens {
-    /// Reads the file.
+    /// Loads the token file at `path`.
     pub fn load(path: &Path) -> Result<Tokens> {
         let known = RwLock::new(parse(path)?);
         let (version, reloaded) = (AtomicU64::new(0), Notify::new());
         Ok(Tokens { path: path.to_owned(), known, version, reloaded })
     }
 
-    /// Reads it again.
+    /// Reloads the token file. On an error, the previous tokens stay in effect.
     pub fn reload(&self) -> Result<()> {
         *self.known.write() = parse(&self.path)?;
         self.version.fetch_add(1, Ordering::Release);
@@ -119,8 +120,8 @@ impl Tokens {
         Ok(())
     }
 
-    /// Resolves once the sender of `headers` no longer has `right` in `keyspace`. Streams use it
-    /// to end together with their permission.
+    /// Resolves once the token in `headers` no longer grants `right` in `keyspace`. Streams use
+    /// this to end when their permission is revoked.
     pub async fn revoked(
         &self,
         headers: &MetadataMap,
@@ -147,24 +148,28 @@ impl Tokens {
         }
     }
 
-    /// Grows whenever the file was read: then old grants may be worth nothing.
+    /// Returns a counter that increases with every reload. A [`Grant`] from before a reload may be
+    /// outdated.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// What the sender of these headers may do.
+    /// Authenticates the bearer token in `headers` and returns its permissions.
     pub fn grant(&self, headers: &MetadataMap) -> std::result::Result<Grant, Denial> {
         let header = headers.get("authorization").and_then(|value| value.to_str().ok());
         let token =
             header.and_then(|value| value.strip_prefix("Bearer ")).ok_or(Denial::Unknown)?;
-        // Found by its hash: how long that takes says nothing about other tokens.
+        // The lookup is by hash, so its timing reveals nothing about valid tokens.
         let hash: [u8; 32] = Sha256::digest(token.trim().as_bytes()).into();
         self.known.read().get(&hash).cloned().map(Grant).ok_or(Denial::Unknown)
     }
 }
 
 impl Grant {
-    /// Lets a call through, or says why not. `keyspace` is `None` where the call concerns the whole cluster.
+    /// Checks that the token grants `right` in `keyspace`.
+    ///
+    /// Pass `None` for a cluster-wide call, which requires a token that is not restricted to
+    /// keyspaces.
     pub fn check(&self, right: Right, keyspace: Option<&str>) -> std::result::Result<(), Denial> {
         let Grant(token) = self;
         let has_keyspace = match (&token.keyspaces, keyspace) {
@@ -175,7 +180,7 @@ impl Grant {
         if token.rights >= right && has_keyspace {
             return Ok(());
         }
-        // The name comes from the caller and may be of any length.
+        // Truncate the name, which comes from the caller and may have any length.
         let place =
             keyspace.map(|it| format!(" in {:?}", format!("{it:.256}"))).unwrap_or_default();
         let wanted = format!("{}{place}", format!("{right:?}").to_lowercase());

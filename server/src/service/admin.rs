@@ -1,4 +1,4 @@
-//! The service `Admin`: how the cluster is, and what operators change.
+//! The `Admin` gRPC service: cluster status, keyspace and node management, checkpoints and backups.
 
 mod until_revoked;
 
@@ -40,31 +40,31 @@ use until_revoked::UntilRevoked;
 
 /// The timeout for a peer's status. It covers a new TLS connection at 500 ms round trips.
 const STATUS_PATIENCE: Duration = Duration::from_secs(3);
-/// And for so long what their replicas hold.
+/// The timeout for a peer's status if it includes the Merkle roots of the peer's tablets.
 const ROOTS_PATIENCE: Duration = Duration::from_secs(30);
 
-/// The service of a node.
+/// A node's implementation of the `Admin` service.
 #[derive(Clone)]
 pub struct AdminService {
-    /// Runs the node.
+    /// The driver of the replication state machine.
     pub driver: Arc<Driver>,
-    /// What all nodes agree on.
+    /// The cluster metadata.
     pub meta: Meta,
-    /// Reaches the others.
+    /// Opens connections to other nodes.
     pub dialer: Dialer,
-    /// Since when the process has been running.
+    /// The clock, which started with the process and so gives the uptime.
     pub clock: Clock,
-    /// Which node this is.
+    /// The id of this node.
     pub node: NodeId,
-    /// Where checkpoints go.
+    /// The directory in which checkpoints are created.
     pub checkpoints: PathBuf,
-    /// Sends one of them elsewhere.
+    /// The backup streamer, which sends a checkpoint to a client.
     pub mover: Mover,
-    /// How fast tablets move.
+    /// Estimates the remaining time of tablet migrations.
     pub moves: Arc<Moves>,
-    /// Who may call; `None`: everyone who gets here.
+    /// The accepted tokens. `None` disables token authentication.
     pub tokens: Option<Arc<Tokens>>,
-    /// Other nodes ask here how this one is, and nothing else.
+    /// True for the instance on the peer port, which serves only `Status`.
     pub is_for_nodes: bool,
 }
 
@@ -77,7 +77,7 @@ fn store_failed(why: impl ToString) -> Status {
 }
 
 fn factor(replicas: u32, datacenters: HashMap<String, u32>) -> Result<Option<Factor>, Status> {
-    // Whatever does not fit is too much, which the placement says better.
+    // Saturate. Placement rejects an excessive count with a better error message.
     let count = |replicas: u32| u16::try_from(replicas).unwrap_or(u16::MAX);
     match (replicas, datacenters.is_empty()) {
         (0, true) => Ok(None),
@@ -86,16 +86,16 @@ fn factor(replicas: u32, datacenters: HashMap<String, u32>) -> Result<Option<Fac
             let each = datacenters.into_iter().map(|(name, replicas)| (name, count(replicas)));
             Ok(Some(Factor::PerDatacenter(each.collect())))
         }
-        _ => Err(invalid("either one number of replicas, or one for each datacenter")),
+        _ => Err(invalid("specify either a total replica count or a count for each datacenter, not both")),
     }
 }
 
 impl AdminService {
-    /// Lets a caller through, or says why not.
+    /// Checks that the caller has the cluster-wide permission `right`.
     fn allow<T>(&self, request: &Request<T>, right: Right) -> Result<(), Status> {
         if self.is_for_nodes && right != Right::Read {
             return Err(Status::permission_denied(
-                "this is the port for nodes: ask at the one for clients",
+                "this call is not available on the peer port; connect to the client port",
             ));
         }
         let Some(tokens) = &self.tokens else { return Ok(()) };
@@ -143,7 +143,7 @@ impl AdminService {
         })
     }
 
-    /// What this node knows of itself.
+    /// Returns this node's status, including its storage statistics and gauges.
     fn own_status(&self) -> NodeStatus {
         let state = self.meta.state();
         let stats = self.driver.store().db().stats();
@@ -169,7 +169,7 @@ impl AdminService {
         }
     }
 
-    /// What all nodes know of one.
+    /// Returns the part of a node's status that comes from the cluster metadata.
     fn known_status(&self, state: &MetaState, id: NodeId) -> NodeStatus {
         let address = state.addresses.get(&id).cloned().unwrap_or_default();
         let (_, voters) = self.meta.leader_and_voters();
@@ -186,10 +186,11 @@ impl AdminService {
         }
     }
 
-    /// The same, and what its replicas hold if that is wanted. Of a keyspace that cannot be read nothing is said.
+    /// Returns this node's status and, if `with_roots` is set, the Merkle root of each tablet.
+    /// Keyspaces whose roots cannot be read are omitted.
     async fn full_status(&self, with_roots: bool) -> NodeStatus {
         let service = self.clone();
-        // The engine's figures may have to wait until a manifest is written.
+        // Reading the storage engine's statistics can block on a manifest write.
         let own = tokio::task::spawn_blocking(move || service.own_status()).await;
         let mut status = own.unwrap_or_default();
         if with_roots {
@@ -206,12 +207,13 @@ impl AdminService {
         status
     }
 
-    /// Builds the response to `Status`, after waiting for rebalancing if the request asks for that.
+    /// Builds the response to `Status`. If the request sets `at_rest`, first waits for rebalancing
+    /// to finish.
     async fn cluster_status(&self, request: &StatusRequest) -> Result<StatusResponse, Status> {
         if request.at_rest {
             let mut states = self.meta.watch();
             let rests = states.wait_for(|state| !state.cluster.is_moving()).await;
-            rests.map_err(|_| Status::unavailable("the node is going down"))?;
+            rests.map_err(|_| Status::unavailable("the node is shutting down"))?;
         }
         let state = self.meta.state();
         let (leader, _) = self.meta.leader_and_voters();
@@ -254,7 +256,8 @@ impl AdminService {
         Ok(response)
     }
 
-    /// Fills in this node's measurements, which also cover peers that run an older version.
+    /// Fills in the clock skews that this node measured. They also cover peers that run an older
+    /// version.
     fn set_clock_skews(&self, nodes: &mut [NodeStatus]) {
         let skews_ms = self.driver.clock_skews_ms();
         for node in nodes {
@@ -262,7 +265,7 @@ impl AdminService {
         }
     }
 
-    /// What another node says of itself, if it says anything.
+    /// Fetches the status of the node at `address`. Returns `None` if the call fails or times out.
     async fn ask_status(&self, address: String, with_roots: bool) -> Option<NodeStatus> {
         let channel = self.dialer.dial(&address).ok()?;
         let asking = async move {
@@ -337,7 +340,7 @@ impl Admin for AdminService {
             if treering_replication::node::make_engine(&request.engine).is_none() {
                 let engine = request.engine;
                 let message = format!(
-                    "there is no replication engine {engine:?}: quorum and local are there"
+                    "unknown replication engine {engine:?}; use quorum or local"
                 );
                 return Err(invalid(message));
             }
@@ -372,7 +375,7 @@ impl Admin for AdminService {
         let request = request.into_inner();
         let keyspace = self.keyspace(&request.name)?;
         let factor = factor(request.replicas, request.datacenters)?;
-        let factor = factor.ok_or_else(|| invalid("0 replicas wanted; 1 or more are possible"))?;
+        let factor = factor.ok_or_else(|| invalid("the replication factor must be at least 1"))?;
         self.change(Command::SetFactor { keyspace, factor }).await?;
         Ok(Response::new(SetFactorResponse {}))
     }
@@ -427,13 +430,13 @@ impl Admin for AdminService {
             && !name.starts_with('.');
         if !is_plain {
             return Err(invalid(format!(
-                "the name {name:?}: letters, digits, -, _ and . are possible"
+                "invalid checkpoint name {name:?}; use 1 to 100 ASCII letters, digits, '-', '_' or '.', and do not start with '.'"
             )));
         }
         let (store, path) = (Arc::clone(self.driver.store()), self.checkpoints.join(name));
         let made = {
             let (path, is_alone) = (path.clone(), self.meta.state().is_alone(self.node));
-            // It syncs, which takes a while.
+            // Creating a checkpoint blocks on fsync.
             let making = tokio::task::spawn_blocking(move || {
                 checkpoint::make_whole(store.db(), &path, is_alone)
             });
@@ -454,7 +457,7 @@ impl Admin for AdminService {
         let pieces =
             self.mover.begin(db, self.meta.state().is_alone(self.node)).map_err(store_failed)?;
         let pieces = pieces.ok_or_else(|| {
-            let message = "another backup of this node is under way: wait for its end";
+            let message = "another backup of this node is in progress; retry when it has finished";
             status(error(Code::ResourceExhausted, ErrorReason::Overloaded, message))
         })?;
         let pieces = ReceiverStream::new(pieces).map(|it| it.map_err(store_failed));

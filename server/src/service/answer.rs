@@ -1,4 +1,5 @@
-//! Answers of the node as messages, and its refusals as errors that programs can tell apart.
+//! Converts the replication layer's responses to protobuf messages, and its errors to gRPC errors
+//! with a machine-readable reason.
 
 use crate::admission::Admission;
 use crate::base::wire::v1::{Error, ErrorReason, GetResponse, Value, WriteResponse};
@@ -10,12 +11,13 @@ use tonic_types::{ErrorDetails, StatusExt};
 use treering_replication::engine::{self, Answer, Found, Page, Receipt, Refusal};
 use treering_replication::version::{Glance, Seen};
 
-/// Where the reasons of errors are defined.
+/// The `domain` of the `google.rpc.ErrorInfo` that is attached to errors.
 const DOMAIN: &str = "treering";
-/// Room for a context: mostly it is of one life and one operation.
+/// Initial capacity for an encoded causal context, which usually holds one incarnation and one
+/// operation id.
 const CONTEXT_BYTES: usize = 48;
 
-/// An error with a reason.
+/// Creates an error without a retry delay.
 pub(super) fn error(code: Code, reason: ErrorReason, message: impl Into<String>) -> Error {
     let (code, reason) = (code as i32, reason as i32);
     Error { code, reason, message: message.into(), retry_after_ms: 0 }
@@ -33,16 +35,15 @@ pub(super) fn overloaded(admission: &Admission, limit: &str) -> Error {
     }
 }
 
-/// The error for a record that does not fit in a message.
+/// Returns the error for a key whose siblings do not fit in one response.
 pub(super) fn too_many_siblings(bytes: usize) -> Error {
     let message = format!(
-        "the values of this key take {bytes} bytes, which exceeds the size of a response; \
-         overwrite the key to replace them"
+        "the values of this key total {bytes} bytes, which exceeds the response size limit; overwrite the key to replace them"
     );
     error(Code::FailedPrecondition, ErrorReason::TooManySiblings, message)
 }
 
-/// The error as the status of a call.
+/// Converts an error to a gRPC status, with its reason and retry delay as details.
 pub(super) fn status(error: Error) -> Status {
     let mut details = ErrorDetails::new();
     let reason = error.reason().as_str_name().trim_start_matches("ERROR_REASON_");
@@ -54,7 +55,7 @@ pub(super) fn status(error: Error) -> Status {
     Status::with_error_details(Code::from(error.code), error.message, details)
 }
 
-/// Why the node did not do what it was asked.
+/// Maps an error of the replication layer to a gRPC code, a reason and a retry delay.
 pub(super) fn refused(refusal: &Refusal) -> Error {
     let (code, reason, retry_after_ms) = match refusal {
         Refusal::Unknown { .. } => (Code::DeadlineExceeded, ErrorReason::UnknownOutcome, 50),
@@ -79,7 +80,7 @@ pub(super) fn refused(refusal: &Refusal) -> Error {
     Error { retry_after_ms, ..error(code, reason, refusal.to_string()) }
 }
 
-/// Why a caller is not let through.
+/// Converts an authentication or authorization failure to an error.
 pub(super) fn denied(denial: &Denial) -> Error {
     let code = match denial {
         Denial::Unknown => Code::Unauthenticated,
@@ -88,13 +89,13 @@ pub(super) fn denied(denial: &Denial) -> Error {
     error(code, ErrorReason::NotAllowed, denial.to_string())
 }
 
-/// A context as clients carry it.
+/// Encodes a causal context as the opaque bytes that clients pass back with a write.
 pub(super) fn context(seen: &Seen) -> Bytes {
     let bytes = postcard::to_extend(seen, Vec::with_capacity(CONTEXT_BYTES));
-    Bytes::from(bytes.expect("a context can be encoded"))
+    Bytes::from(bytes.expect("a causal context is serializable"))
 }
 
-/// A value as clients see it.
+/// Converts a value to its protobuf message.
 pub(super) fn value(value: engine::Value) -> Value {
     let expires_ms = value.expires.unwrap_or(0);
     Value { value: value.value, written_ms: value.time.millis(), expires_ms }
@@ -110,7 +111,7 @@ fn found(found: Found, replica_count: u8) -> GetResponse {
     }
 }
 
-/// What this replica has found alone.
+/// Builds the response to a direct read, which only the local replica served.
 pub(super) fn glanced(glance: &Glance<'_>) -> GetResponse {
     let Glance { time, expires, .. } = *glance;
     let copy = |bytes| value(engine::Value { value: Bytes::copy_from_slice(bytes), time, expires });
@@ -126,17 +127,17 @@ pub(super) fn glanced(glance: &Glance<'_>) -> GetResponse {
 }
 
 fn unexpected() -> Error {
-    error(Code::Internal, ErrorReason::Unspecified, "the node gave an answer to another question")
+    error(Code::Internal, ErrorReason::Unspecified, "internal error: the response does not match the type of the request")
 }
 
-/// What a read of one key ended with.
+/// Converts the result of a point read.
 pub(super) fn get(answer: Answer) -> Result<GetResponse, Error> {
     let page = page(answer)?;
     let entry = page.entries.into_iter().next().ok_or_else(unexpected)?;
     Ok(found(entry, page.replica_count))
 }
 
-/// What a scan ended with.
+/// Extracts the page from the result of a read or scan.
 pub(super) fn page(answer: Answer) -> Result<Page, Error> {
     match answer {
         Answer::Read(page) => Ok(page),
@@ -145,7 +146,7 @@ pub(super) fn page(answer: Answer) -> Result<Page, Error> {
     }
 }
 
-/// What a write ended with.
+/// Converts the result of a write.
 pub(super) fn write(answer: Answer) -> Result<WriteResponse, Error> {
     match answer {
         Answer::Written(receipt) => Ok(written(&receipt)),

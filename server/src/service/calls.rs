@@ -1,7 +1,8 @@
-//! The routes of the `Kv` calls that have one request message.
+//! HTTP routes for the `Kv` calls that have a single request message: the unary calls and `Scan`.
 //!
-//! The server that tonic generates allocates for a message as soon as it has read the length, and
-//! gives no notice when a response has left. These routes reserve memory for both.
+//! They replace tonic's generated server, which allocates a message buffer as soon as it has read
+//! the length prefix, and does not report when a response has been sent. These routes reserve
+//! memory for both the request and the response.
 
 use super::answer::{denied, overloaded, status};
 use super::framing::{self, Bursts, Next};
@@ -76,7 +77,8 @@ impl KvService {
         router.route(&path("Scan"), post(scan))
     }
 
-    /// Admits a call that needs `bytes` besides its headers, and finds its connection's account.
+    /// Admits a call that needs `bytes` of memory in addition to its headers. Returns its permit
+    /// and the response memory tracker of its connection.
     pub(super) fn open_call(
         &self,
         head: &http::request::Parts,
@@ -123,7 +125,7 @@ impl KvService {
         Ok(Received { request, state, slot, message: permit })
     }
 
-    /// Reserves memory for a message of `bytes`. Returns how long that took.
+    /// Reserves memory for a message of `bytes`. Returns the permit and the time spent waiting.
     async fn reserve_message(
         &self,
         bytes: usize,
@@ -156,7 +158,8 @@ impl KvService {
         let Received::<ScanRequest> { request, state, mut slot, message } =
             self.receive(request, |_| Ok(())).await?;
         if message.is_some() {
-            // The scan keeps its bounds, but must not keep the pool that writes need.
+            // A long-running scan must not hold memory from the message pool, which writes need.
+            // Charge its key bounds to the call instead.
             let bounds = self.admission().calls.try_acquire(request.get_ref().encoded_len());
             slot.merge(bounds.ok_or_else(|| status(overloaded(self.admission(), "open calls")))?);
         }
@@ -181,7 +184,7 @@ fn respond<U: Message>(
     framing::response(Body::new(body))
 }
 
-/// One message, then the status OK.
+/// A response body that consists of one message followed by an OK status.
 struct UnaryBody {
     message: Option<Bytes>,
     is_done: bool,

@@ -1,10 +1,12 @@
-//! The messages of a gRPC stream, many at a time.
+//! gRPC message framing. Reads the messages of a stream in *bursts*: runs of small messages that
+//! share one buffer.
 //!
 //! ```text
 //! | compressed u8 = 0 | length u32, big-endian | message |  ...
 //! ```
 //!
-//! tonic hands over each message by itself, in a buffer of its own: with it that was a tenth of the samples in a profile of reads on `Pipe`.
+//! tonic's decoder returns each message separately, in its own buffer, which took 10% of the CPU
+//! time of reads on `Pipe`.
 
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use axum::body::Body;
@@ -18,16 +20,16 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 
-/// What stands before a message.
+/// Length of the prefix before each message.
 pub(super) const PREFIX_BYTES: usize = 5;
-/// Messages that are taken off a stream at once.
+/// Maximum number of messages in one burst.
 pub(super) const BURST_COUNT_MAX: usize = 256;
-/// With so many bytes there, no more are fetched, unless the first message needs them.
+/// Reading stops once this many bytes are buffered, unless the first message is still incomplete.
 const BURST_BYTES: usize = 64 << 10;
 /// A sender that holds reserved memory must send [`PROGRESS_BYTES`] within this time.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_BYTES: usize = 1 << 20;
-/// [`Bursts::skip_large`] returns this much of a message: enough for a tag and a varint.
+/// [`MessageReader::skip_large`] returns this much of a message: enough for a tag and a varint.
 const HEAD_BYTES: usize = 11;
 
 /// Returns a gRPC response with this body.
@@ -38,18 +40,18 @@ pub(super) fn response(body: Body) -> http::Response<Body> {
     response
 }
 
-/// The prefix of a message of so many bytes.
+/// Returns the prefix for a message of `length` bytes.
 pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
     let [a, b, c, d] = (length as u32).to_be_bytes();
     [0, a, b, c, d]
 }
 
-/// Appends a message.
+/// Appends `message` and its prefix to `bytes`.
 pub(super) fn put(bytes: &mut Vec<u8>, message: &impl Message) {
     let length = message.encoded_len();
     bytes.reserve(PREFIX_BYTES + length);
     bytes.extend_from_slice(&prefix(length));
-    message.encode(bytes).expect("a vector grows");
+    message.encode(bytes).expect("encoding into a Vec cannot fail");
 }
 
 /// Returns the complete, uncompressed messages at the front of `bytes`.
@@ -66,27 +68,27 @@ pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// The next part of a stream.
 pub(super) enum Next {
-    /// One or more small messages, for [`messages`].
+    /// One or more small messages. Iterate over them with [`messages`].
     Burst(Bytes),
     /// A message of this length, for which no memory has been allocated. The caller must continue
-    /// with [`Bursts::read_large`] or [`Bursts::skip_large`].
+    /// with [`MessageReader::read_large`] or [`MessageReader::skip_large`].
     Large(usize),
     End,
 }
 
 /// Reads the messages of a request body.
 pub(super) struct Bursts<B> {
-    /// `None` once it has ended.
+    /// `None` once the body has ended or failed.
     body: Option<B>,
     bytes: BytesMut,
-    /// Why it has ended, if it broke off.
+    /// The error that ended the body, if any.
     failure: Option<Status>,
     small_bytes_max: usize,
     message_bytes_max: usize,
 }
 
 impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> Bursts<B> {
-    /// Messages of more than `small_bytes_max` are announced by [`Next::Large`].
+    /// Creates a reader that reports messages of more than `small_bytes_max` as [`Next::Large`].
     pub(super) fn new(body: B, small_bytes_max: usize) -> Bursts<B> {
         let (bytes, message_bytes_max) = (BytesMut::new(), MESSAGE_BYTES_MAX);
         Bursts { body: Some(body), bytes, failure: None, small_bytes_max, message_bytes_max }
@@ -130,18 +132,18 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> Bursts<B> {
         Poll::Ready(Ok(Next::Burst(self.bytes.split_to(length).freeze())))
     }
 
-    /// Like [`Bursts::poll_next`], for a sender that must not stay silent.
+    /// Like [`MessageReader::poll_next`], but fails after [`PROGRESS_TIMEOUT`].
     pub(super) async fn next_soon(&mut self) -> Result<Next, Status> {
         let next = tokio::time::timeout(PROGRESS_TIMEOUT, poll_fn(|it| self.poll_next(it)));
         next.await.unwrap_or_else(|_| Err(too_slow()))
     }
 
-    /// Reads an announced message into a buffer of its own.
+    /// Reads the message reported by [`Next::Large`] into a separate buffer.
     pub(super) async fn read_large(&mut self, length: usize) -> Result<Vec<u8>, Status> {
         self.consume(length, length).await
     }
 
-    /// Discards an announced message, and returns its first bytes.
+    /// Discards the message reported by [`Next::Large`], and returns its first bytes.
     pub(super) async fn skip_large(&mut self, length: usize) -> Result<Vec<u8>, Status> {
         self.consume(length, HEAD_BYTES.min(length)).await
     }
@@ -220,7 +222,7 @@ mod tests {
     use http_body::Frame;
     use tonic::Code;
 
-    /// Gives its bytes in pieces of a size, and is not ready between them.
+    /// A body that yields its bytes in chunks of a fixed size, and is pending between chunks.
     struct Pieces(Bytes, usize, bool);
 
     impl http_body::Body for Pieces {
@@ -276,7 +278,7 @@ mod tests {
                     Err(status) => break status.code(),
                 }
             };
-            assert!(code == wanted && received == sent, "{code} for {end:?} in pieces of {size}");
+            assert!(code == wanted && received == sent, "{code} for {end:?} in chunks of {size}");
         }
     }
 }

@@ -1,9 +1,12 @@
-//! Reads on a stream and their answers, as the bytes of their messages.
+//! A specialized protobuf codec for gets on the `Pipe` stream.
 //!
-//! Making a `PipeRequest` of bytes, and bytes of a `PipeResponse`, costs more than the read between them. So the usual read is understood where it lies, and its answer written from where the engine has it. The numbers of
-//! the fields are those of `kv.proto`; the tests hold both directions against prost.
+//! Decoding a `PipeRequest` and encoding a `PipeResponse` with prost costs more than the cached
+//! read between them. This module parses a typical get in place, and encodes its response directly
+//! from the storage engine's buffer. The field numbers are those of `kv.proto`, and the tests check
+//! both directions against prost.
 //!
-//! Promise: what is understood here means the same to prost. Whatever else protobuf allows (fields in another order, twice, or unknown) is left to it.
+//! Guarantees: every message that this parser accepts has the same meaning to prost. All other
+//! valid encodings (reordered, repeated or unknown fields) fall back to prost.
 
 use super::{framing, question};
 use crate::base::wire::v1::ReadOptions;
@@ -11,22 +14,23 @@ use crate::driver::{DIRECT_BYTES_MAX, Get};
 use treering_replication::base::coding::{take_bytes, take_varint, varint_front};
 use treering_replication::version::{Glance, OperationId};
 
-/// Wire types of protobuf, the low bits of a field's first byte.
+/// Protobuf wire types, which are the low 3 bits of a field's tag.
 const VARINT: u8 = 0;
 const FIXED_64: u8 = 1;
 const DELIMITED: u8 = 2;
 
-/// A `PipeRequest` that reads.
+/// A `PipeRequest` that holds a get, borrowed from the encoded message.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PipeGet<'a> {
     pub(super) id: u64,
-    /// Nobody has looked whether it is text.
+    /// The keyspace name. It has not been validated as UTF-8.
     pub(super) keyspace: &'a [u8],
     pub(super) get: Get<'a>,
 }
 
 impl<'a> PipeGet<'a> {
-    /// `None` for any other message.
+    /// Parses an encoded `PipeRequest`. Returns `None` unless it is a get in the canonical
+    /// encoding.
     #[inline(always)]
     pub(super) fn take(message: &'a [u8]) -> Option<PipeGet<'a>> {
         let mut request = Fields(message);
@@ -43,7 +47,8 @@ impl<'a> PipeGet<'a> {
         is_all.then_some(PipeGet { id, keyspace, get: Get { key, sort, level } })
     }
 
-    /// True if both name the same keyspace. Two words cover most names, which are too short for a call of memcmp.
+    /// Returns true if both gets name the same keyspace. Most names are too short to justify a call
+    /// to `memcmp`, so names of 4 to 8 bytes are compared as 2 overlapping words.
     #[inline(always)]
     pub(super) fn has_keyspace_of(&self, other: &PipeGet<'_>) -> bool {
         let (one, other) = (self.keyspace, other.keyspace);
@@ -59,7 +64,8 @@ impl<'a> PipeGet<'a> {
     }
 }
 
-/// What is left of a message. A field that does not come next has its default.
+/// The unparsed remainder of a message. A requested field that is not the next one yields its
+/// default value.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -79,29 +85,33 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Answers to reads that this replica has answered alone, as they go on the wire.
+/// Encodes the responses to direct reads as framed gRPC messages.
 ///
-/// Each is written in one pass. Lengths come last, into two bytes that were left for them: a varint may be longer than it must be (Perfetto's protozero does the same).
+/// Each response is written in one pass. Field lengths are filled in afterwards, into 2 reserved
+/// bytes. This is valid because a varint need not have its shortest encoding (Perfetto's protozero
+/// does the same).
 #[derive(Debug)]
 pub(super) struct FoundBytes {
-    /// Zeros from `end` on, or what a varint has left there.
+    /// The output up to `end`. The bytes after it are zeros, or scratch bytes from writing a
+    /// varint.
     bytes: Vec<u8>,
     end: usize,
-    /// How many may come.
+    /// The maximum number of responses, for preallocation.
     count_max: usize,
 }
 
-/// Room that is made for an answer before it is known.
+/// Estimated size of a response, for preallocation.
 const FOUND_BYTES: usize = 256;
-/// It is filled with zeros in such pieces, which are still in the CPU's first cache when they are written.
+/// The buffer is zeroed in chunks of this size, which are still in the L1 cache when they are
+/// overwritten.
 const ZEROED_BYTES: usize = 4 << 10;
-/// More than an answer takes beside value and context.
+/// Upper bound on the size of a response, excluding its value and causal context.
 const FRAME_BYTES: usize = 96;
-// Two bytes are enough for every length.
+// Every field length must fit in a 2-byte varint.
 const _: () = assert!(DIRECT_BYTES_MAX + FRAME_BYTES < 1 << 14);
 
 impl FoundBytes {
-    /// Takes no memory before the first answer.
+    /// Creates an encoder for up to `count_max` responses. Allocates nothing until the first one.
     pub(super) fn new(count_max: usize) -> FoundBytes {
         FoundBytes { bytes: Vec::new(), end: 0, count_max }
     }
@@ -118,7 +128,7 @@ impl FoundBytes {
         let left = room.0.len();
         let prefix = room.take();
         let found = room.begin(2);
-        // One replica was heard; then the time.
+        // `replicas` = 1, followed by the tag of `time`.
         *room.take() = [3 << 3 | VARINT, 1, 5 << 3 | FIXED_64];
         *room.take() = time.0.to_le_bytes();
         if let Some(value) = value {
@@ -129,7 +139,7 @@ impl FoundBytes {
             room.number(3, expires.unwrap_or(0));
             room.end(sibling);
         }
-        // As `Glance::put_seen` has it.
+        // The causal context, in the same encoding as `response::context`.
         let seen = room.begin(2);
         room.varint(context.len() as u64);
         room.put(context);
@@ -160,13 +170,14 @@ impl FoundBytes {
     }
 }
 
-/// What is left of the room that was made for a message. It stays in registers, which the length of a vector does not.
+/// The unwritten part of a response's buffer. Unlike the length of a `Vec`, this slice stays in
+/// registers.
 struct Room<'a>(&'a mut [u8]);
 
-/// A field whose length is not known yet.
+/// A length-delimited field whose length has not been filled in yet.
 struct Begun<'a> {
     length: &'a mut [u8; 2],
-    /// Of the room, where its bytes begin.
+    /// The writer's remaining capacity at the start of the field's contents.
     left: usize,
 }
 
@@ -174,7 +185,7 @@ impl<'a> Room<'a> {
     #[inline(always)]
     fn take<const BYTES: usize>(&mut self) -> &'a mut [u8; BYTES] {
         let (front, rest) =
-            std::mem::take(&mut self.0).split_first_chunk_mut().expect("room was made");
+            std::mem::take(&mut self.0).split_first_chunk_mut().expect("the buffer was sized for the response");
         self.0 = rest;
         front
     }
@@ -186,7 +197,7 @@ impl<'a> Room<'a> {
         self.0 = rest;
     }
 
-    /// May write up to 5 bytes beyond its end.
+    /// Writes a varint. May overwrite up to 5 bytes beyond its end.
     #[inline(always)]
     fn varint(&mut self, mut number: u64) {
         if number >= 1 << 14 {
@@ -225,7 +236,7 @@ impl<'a> Room<'a> {
     }
 }
 
-/// A varint of this length, however small the number.
+/// Encodes `number` as a varint of exactly 2 bytes, even if it would fit in 1.
 #[inline(always)]
 fn two_bytes(number: usize) -> [u8; 2] {
     debug_assert!(number < 1 << 14);
@@ -242,7 +253,8 @@ mod tests {
     use prost::Message;
     use treering_replication::base::time::Timestamp;
 
-    /// True if it is understood; then it is as prost reads it.
+    /// Returns true if the parser accepts `message`, and asserts that the result then matches
+    /// prost's.
     fn is_understood(message: &[u8]) -> bool {
         let taken = PipeGet::take(message).filter(|it| str::from_utf8(it.keyspace).is_ok());
         let Some(PipeGet { id, keyspace, get }) = taken else { return false };

@@ -35,9 +35,10 @@ use treering_replication::base::token::Tablets;
 use treering_replication::engine::{Answer, Refusal};
 use treering_replication::version::{Glance, OperationId};
 
-/// Bytes of what one `MultiGet` finds: its answer is one message.
+/// Limit on the total size of the results of one `MultiGet`, which must fit in one message.
 const FOUND_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
-/// A unary call waits this long for admission at most, and for no more than half of its timeout.
+/// The longest that a unary call waits for admission. It also waits no more than half of its
+/// timeout.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
 /// Errors quote at most this many characters of a keyspace name.
 const QUOTED_NAME_LENGTH_MAX: usize = 256;
@@ -79,7 +80,8 @@ impl CallState {
         Timing { waited, timeout_ms: timeout_ms.saturating_sub(waited.as_millis() as u32).max(1) }
     }
 
-    /// Reserves memory for a result as soon as it exists, or drops it.
+    /// Reserves response memory for a read result. Drops the result and fails if the call's results
+    /// would exceed `bytes_max`, or if no memory is available.
     fn keep(
         &self,
         found: GetResponse,
@@ -103,7 +105,7 @@ impl CallState {
     }
 }
 
-/// What all calls of clients need.
+/// A node's implementation of the `Kv` service.
 #[derive(Clone)]
 pub struct KvService {
     pub(super) driver: Arc<Driver>,
@@ -111,12 +113,12 @@ pub struct KvService {
     pub(super) clock: Clock,
     pub(super) tokens: Option<Arc<Tokens>>,
     pub(super) metrics: Arc<Metrics>,
-    /// Which cluster it is of.
+    /// The cluster id.
     cluster: u64,
 }
 
 impl KvService {
-    /// The service of a node.
+    /// Creates the service. If `tokens` is `None`, calls need no token.
     pub fn new(
         driver: Arc<Driver>,
         names: Arc<Names>,
@@ -132,19 +134,21 @@ impl KvService {
         self.driver.admission()
     }
 
-    /// Resolves with the status of a stream whose deadline, a time of the node's clock, has passed.
+    /// Resolves to a `DEADLINE_EXCEEDED` status at `deadline`, a reading of the node's clock. Never
+    /// resolves for `None`.
     pub(super) async fn expire(&self, deadline: Option<Duration>) -> Status {
         let Some(deadline) = deadline else { return std::future::pending().await };
         tokio::time::sleep(deadline.saturating_sub(self.clock.elapsed())).await;
-        Status::deadline_exceeded("the deadline of the stream has passed")
+        Status::deadline_exceeded("the stream's deadline was exceeded")
     }
 
-    /// Sends away who means another cluster, which was here before.
+    /// Rejects a request that is addressed to another cluster, such as one that used this address
+    /// before.
     pub(super) fn check_cluster(&self, headers: &MetadataMap) -> Result<(), Status> {
         if number(headers, CLUSTER_HEADER).is_none_or(|meant| meant == self.cluster) {
             return Ok(());
         }
-        let message = "this node is of another cluster now: ask the other nodes where keys live";
+        let message = "this node belongs to a different cluster; refresh the routing table from another node";
         Err(status(error(Code::FailedPrecondition, ErrorReason::OtherCluster, message)))
     }
 
@@ -162,7 +166,7 @@ impl KvService {
             let allowed = grant.and_then(|it| it.check(right, Some(keyspace)));
             allowed.map_err(|denial| status(answer::denied(&denial)))?;
         }
-        // Only the node's own routes provide the state.
+        // The state is missing if the call did not come through `KvService::routes`.
         let call = request.extensions().get().cloned().unwrap_or_else(|| {
             let timeout = question::deadline(request.metadata());
             Arc::new(CallState::new(self.admission().new_responses(), timeout, Duration::ZERO))
@@ -183,13 +187,14 @@ impl KvService {
             }
             let name: String = name.chars().take(QUOTED_NAME_LENGTH_MAX).collect();
             let message = format!(
-                "there is no keyspace {name:?}: check the name, or run `treering keyspace create`"
+                "keyspace {name:?} does not exist; check the name, or run `treering keyspace create`"
             );
             error(Code::NotFound, ErrorReason::NoSuchKeyspace, message)
         })
     }
 
-    /// The keyspace of a name, if reads there may be tried without the node.
+    /// Returns the id of the keyspace `name` for direct reads. Returns `None` if the name is
+    /// unknown or the node is draining.
     pub(super) fn readable(&self, name: &str) -> Option<KeyspaceId> {
         self.names.find(name).filter(|_| !self.driver.is_draining()).map(|(id, _)| id)
     }
@@ -228,7 +233,7 @@ impl KvService {
             if self.submit(keyspace, request, (cost, permit), react) {
                 self.driver.take_turn();
             }
-            // The node may shut down before it answers.
+            // The node may shut down before it responds.
             result.await.unwrap_or_else(|_| match method {
                 Method::Get => Err(draining()),
                 _ => Err(answer::refused(&Refusal::Unknown {
@@ -255,16 +260,16 @@ impl KvService {
 
 fn multi_get_too_large() -> Error {
     let message = format!(
-        "the values of all keys exceed {} MiB: request this key in another call",
+        "the values of the requested keys exceed {} MiB in total; request this key in a separate call",
         FOUND_BYTES_MAX >> 20
     );
     let error = error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
     Error { retry_after_ms: 1, ..error }
 }
 
-/// Why a node that goes down takes nothing new.
+/// Returns the error for a request that arrives while the node is shutting down.
 pub(super) fn draining() -> Error {
-    let message = "the node is going down: ask another one";
+    let message = "the node is shutting down; retry on another node";
     let error = error(Code::Unavailable, ErrorReason::Draining, message);
     Error { retry_after_ms: 1, ..error }
 }
@@ -319,7 +324,8 @@ impl Kv for KvService {
                 known[at] = Some(call.keep(found, FOUND_BYTES_MAX, self.admission()));
             });
         }
-        // As far as the window allows, all other keys are queued before the node takes a step.
+        // Queue as many of the remaining keys as the in-flight window allows before stepping the
+        // state machine, so that they form one batch.
         let (options, mut waited) = (request.options, Duration::ZERO);
         let timeout_ms = options.map_or(0, |it| it.timeout_ms);
         let mut turns = DeferredTurn::new(&self.driver);

@@ -1,7 +1,8 @@
-//! The receiving end of a peer link (`net::links` has the sending end).
+//! The receiving end of a peer link. `net::links` has the sending end.
 //!
-//! A packet is read only once there is memory for it, and keeps that memory until the replication
-//! layer has dropped its messages. A slow replica thus pushes back on its coordinators.
+//! A large packet is read only after memory has been reserved for it. The reservation lasts until
+//! the replication layer has dropped the packet's messages. A slow replica thus applies
+//! backpressure to its coordinators.
 
 use super::framing::{self, Bursts, Next};
 use super::peer::PeerService;
@@ -18,10 +19,11 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-/// Packets of up to this size never wait. The driver's inbox bounds them.
+/// Packets of up to this size need no reservation. The limits of the driver's inbox bound them.
 const SMALL_BYTES_MAX: usize = 4 << 10;
-/// A packet that finds no memory for this long is dropped, and the protocols retransmit it. The
-/// memory may be held by messages that wait for a later packet of the same link.
+/// A packet is dropped if no memory becomes available within this time, and its messages are
+/// retransmitted. Waiting longer could deadlock, because the memory may be held by messages that
+/// wait for a later packet on the same link.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl PeerService {

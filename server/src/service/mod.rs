@@ -1,4 +1,4 @@
-//! Floor 8: what a node answers to clients, operators and other nodes.
+//! A node's gRPC services: `Kv` for clients, `Admin` for operators and `Peer` for other nodes.
 
 mod admin;
 mod answer;

@@ -1,8 +1,8 @@
-//! One get, put, delete or batch, between decoding and the replication layer.
+//! Measures, admits and submits one get, put, delete or batch to the replication layer.
 //!
-//! A small message can decode to much more memory, so sizes are checked before each expansion:
-//! repeated fields are counted before they are decoded, and an operation is measured and admitted
-//! before its keys and contexts are built.
+//! A small message can decode to much more memory, so sizes are checked before each expansion.
+//! Repeated fields are counted before they are decoded, and an operation is measured and admitted
+//! before its keys and causal contexts are built.
 
 use super::answer::{error, overloaded};
 use super::kv::KvService;
@@ -27,14 +27,14 @@ const CONTEXT_EXPANSION: usize = 8;
 /// Memory of one decoded entry, without its key, value and context.
 const ENTRY_BYTES: usize = 256;
 
-/// A `WriteRequest` whose mutations are counted and not kept.
+/// The outline of a `WriteRequest`: decoding it counts the mutations without allocating them.
 #[derive(Message)]
 struct WriteOutline {
     #[prost(message, repeated, tag = "3")]
     mutations: Vec<()>,
 }
 
-/// The same for a `PipeRequest`.
+/// The outline of a `PipeRequest`.
 #[derive(Message)]
 struct PipeOutline {
     #[prost(uint64, tag = "1")]
@@ -43,7 +43,7 @@ struct PipeOutline {
     write: Option<WriteOutline>,
 }
 
-/// The same for the keys of a `MultiGetRequest`.
+/// The outline of a `MultiGetRequest`, which counts its keys.
 #[derive(Message)]
 struct MultiGetOutline {
     #[prost(message, repeated, tag = "2")]
@@ -79,13 +79,14 @@ pub(super) fn check_multi_get(message: &[u8]) -> Result<(), Error> {
     check_count(outline::<MultiGetOutline>(message).keys.len(), "keys")
 }
 
-/// Checks the number of mutations in an encoded `PipeRequest`. An error comes with its id.
+/// Checks the number of mutations in an encoded `PipeRequest`. On failure, also returns the request
+/// id.
 pub(super) fn check_pipe_request(message: &[u8]) -> Result<(), (u64, Error)> {
     let PipeOutline { id, write } = outline(message);
     check_count(write.map_or(0, |it| it.mutations.len()), "entries").map_err(|error| (id, error))
 }
 
-/// The error for a request that exceeds what the node's `memory` setting allows.
+/// Returns the error for a request that exceeds the limit derived from the `memory` setting.
 pub(super) fn too_large(bytes: usize, bytes_max: usize) -> Error {
     let message = format!(
         "the request needs {bytes} bytes of memory, and this node allows {bytes_max} for one \
@@ -127,8 +128,8 @@ pub(super) struct Timing {
     pub(super) timeout_ms: u32,
 }
 
-/// Defers the node's step while a task queues requests, so that they are processed, and sent to
-/// other nodes, as one batch. The step is taken before the task waits, and on drop.
+/// Defers [`Driver::process_inbox`] while a task queues requests, so that they are processed, and
+/// sent to other nodes, as one batch. The deferred call runs before the task waits, and on drop.
 pub(super) struct DeferredTurn<'a> {
     driver: &'a Driver,
     pub(super) is_owed: bool,
@@ -139,7 +140,7 @@ impl DeferredTurn<'_> {
         DeferredTurn { driver, is_owed: false }
     }
 
-    /// Awaits `work`, and takes the owed step if it is not ready.
+    /// Awaits `work`. If it is not ready, first processes the queued requests.
     pub(super) async fn wait<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         poll_fn(|context| {
@@ -166,7 +167,7 @@ impl Drop for DeferredTurn<'_> {
 }
 
 impl KvService {
-    /// Measures an operation.
+    /// Returns the cost of an operation in the in-flight window. Fails if a write is too large.
     pub(super) fn cost(&self, operation: &Operation) -> Result<Cost, Error> {
         let context = |it: &Option<Bytes>| it.as_ref().map_or(0, Bytes::len) * CONTEXT_EXPANSION;
         let bytes = match operation {
@@ -188,7 +189,8 @@ impl KvService {
         if bytes > bytes_max { Err(too_large(bytes, bytes_max)) } else { Ok(Cost::Write(bytes)) }
     }
 
-    /// Waits up to `patience` for room in the in-flight window. Returns how long that took.
+    /// Waits up to `max_wait` for capacity in the in-flight window. Returns the permit and the time
+    /// spent waiting.
     pub(super) async fn admit(
         &self,
         cost: Cost,
@@ -213,7 +215,7 @@ impl KvService {
             Operation::Delete(delete) => question::delete(&delete, timing.timeout_ms),
             Operation::Write(write) => question::batch(write, &self.driver, timing.timeout_ms),
         }?;
-        // Deduplication relies on the age of a retry.
+        // Deduplication relies on the age of a retry, so add the time spent waiting for admission.
         if let Request::Write(write) = &mut request
             && let Some(age_ms) = &mut write.age_ms
         {
@@ -222,8 +224,9 @@ impl KvService {
         Ok(request)
     }
 
-    /// Queues an admitted request. It keeps its place in the window until it is answered, even if
-    /// its client has gone. Returns true if the caller must then call `Driver::take_turn`.
+    /// Queues an admitted request. It holds its window permit until it completes, even if the
+    /// client has disconnected. Returns true if the caller must then call
+    /// [`Driver::process_inbox`].
     #[must_use]
     pub(super) fn submit(
         &self,

@@ -1,4 +1,7 @@
-//! The responses of a stream, from the moment they exist until they are written to the socket.
+//! The response queue of a streaming call.
+//!
+//! Each response holds a memory reservation from its creation until it is written to the socket.
+//! Producers pause while too many bytes are unsent.
 
 use super::framing::{self, PREFIX_BYTES};
 use crate::admission::{Reservation, Responses};
@@ -20,17 +23,17 @@ const CHUNK_BYTES: usize = 32 << 10;
 /// Memory of a queued [`PipeResponse`] beyond its encoded size.
 pub(super) const RESPONSE_OVERHEAD_BYTES: usize = PREFIX_BYTES + size_of::<Item>();
 
-/// The memory of some responses, counted for the stream, the connection and the node.
+/// The memory of unsent responses, charged to the stream, the connection and the node.
 struct Unsent {
     stream: Permit,
     shared: Reservation,
 }
 
 enum Item {
-    /// Encoded later, by the connection's thread and outside the node's lock.
+    /// Encoded later on the connection's thread, outside the driver's lock.
     Response(PipeResponse, Unsent),
     Encoded(Vec<u8>, Unsent),
-    /// The status of the stream. It is sent last, once all senders are gone.
+    /// The final status of the stream. It is sent last, after the `Outbox` is dropped.
     End(Status),
 }
 
@@ -43,14 +46,15 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    /// Returns an outbox and the HTTP response that drains it. The response keeps `slot`.
+    /// Returns an outbox and the HTTP response that drains it. The response body holds the call's
+    /// permit `slot`.
     pub(super) fn open(
         responses: Arc<Responses>,
         unsent_bytes_max: usize,
         slot: Permit,
     ) -> (Outbox, http::Response<Body>) {
         let (items, receiver) = mpsc::unbounded_channel();
-        let status = Some(Status::internal("the node did not finish this stream"));
+        let status = Some(Status::internal("internal error: the stream ended without a status"));
         let body = OutboxBody { receiver, status, _slot: slot };
         let outbox = Outbox { items, unsent: Gate::new(0), unsent_bytes_max, responses };
         (outbox, framing::response(Body::new(body)))
@@ -71,8 +75,8 @@ impl Outbox {
         self.queue(Item::End(result.err().unwrap_or(Status::ok(""))));
     }
 
-    /// Returns true if the stream may produce more responses. While the node is short of response
-    /// memory, that requires all earlier responses to have been sent.
+    /// Returns true if the stream may produce more responses. While response memory is scarce, all
+    /// earlier responses must have been sent first.
     pub(super) fn has_room(&self) -> bool {
         self.unsent.used() <= self.limit()
     }

@@ -1,4 +1,4 @@
-//! The service `Peer`: what other nodes say.
+//! The `Peer` gRPC service, which other nodes call for Raft RPCs, forwarded proposals and `Hello`.
 
 use crate::base::wire::peer::peer_server::Peer;
 use crate::base::wire::peer::{
@@ -12,19 +12,19 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use treering_replication::base::ids::{Epoch, NodeId};
 
-/// The service of a node.
+/// A node's implementation of the `Peer` service.
 #[derive(Clone)]
 pub struct PeerService {
     pub(super) driver: Arc<Driver>,
     meta: Meta,
     node: NodeId,
     cluster: u64,
-    /// Drawn when the process began.
+    /// A random number, chosen at startup, that identifies this run of the process.
     life: u64,
 }
 
 impl PeerService {
-    /// What other nodes reach.
+    /// Creates the service. `incarnation` identifies this run of the process.
     pub fn new(
         driver: Arc<Driver>,
         meta: Meta,
@@ -38,10 +38,10 @@ impl PeerService {
     /// Checks that a link is meant for this node, and returns the node that opened it.
     pub(super) fn link_sender(&self, headers: &MetadataMap) -> Result<NodeId, Status> {
         if number(headers, TARGET_HEADER) != Some(self.node.0) {
-            return Err(Status::permission_denied("another node was here before"));
+            return Err(Status::permission_denied("the link is addressed to a different node, which may have used this address before"));
         }
         if number(headers, CLUSTER_HEADER) != Some(self.cluster) {
-            return Err(Status::permission_denied("this node is of another cluster"));
+            return Err(Status::permission_denied("this node belongs to a different cluster"));
         }
         number(headers, NODE_HEADER).map(NodeId).ok_or_else(unreadable)
     }
@@ -53,14 +53,15 @@ pub(super) fn number(headers: &MetadataMap, name: &str) -> Option<u64> {
 
 fn unreadable() -> Status {
     Status::invalid_argument(
-        "a message that this version does not know: nodes of a cluster must be of neighbouring versions",
+        "cannot decode the peer message; all nodes of a cluster must run the same or adjacent minor versions",
     )
 }
 
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn raft(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
-        // The leader takes INVALID_ARGUMENT for a sign of an older version.
+        // Do not return INVALID_ARGUMENT here: the leader interprets it as a sign of an older
+        // version.
         if !self.meta.accepts(request.get_ref()) {
             return Err(Status::unavailable("this node is not the target, or its disk is full"));
         }
@@ -73,7 +74,7 @@ impl Peer for PeerService {
         request: Request<ProposeRequest>,
     ) -> Result<Response<ProposeResponse>, Status> {
         let proposed = self.meta.take_proposal(request.get_ref()).await;
-        let none = || Status::unavailable("no leader can be reached");
+        let none = || Status::unavailable("no metadata leader is reachable");
         proposed.map(Response::new).ok_or_else(none)
     }
 

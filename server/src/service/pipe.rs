@@ -1,9 +1,9 @@
-//! `Pipe`: many operations on one stream, answered in the order in which they are ready.
+//! The `Pipe` call: pipelines many operations on one stream, and responds in order of completion.
 //!
-//! The task that reads the stream takes all available operations at once. It answers reads of
-//! memory among them immediately and together; reads from disk or from other nodes do not hold up
-//! later operations. The task stops reading while the node has no room for more work or the client
-//! does not receive its responses, so HTTP/2 flow control pushes back on the client.
+//! The stream's reader task takes all available operations at once, as a burst. It serves the
+//! cached reads among them immediately, as one batch. Reads from disk or from other nodes do not
+//! block later operations. The task stops reading while the node is at capacity or the client is
+//! not reading its responses, so HTTP/2 flow control applies backpressure to the client.
 
 use super::answer::{self, error, overloaded, status};
 use super::framing::{self, BURST_COUNT_MAX, Bursts, Next};
@@ -34,28 +34,29 @@ use tonic::{Code, Status};
 use treering_replication::base::coding::take_varint;
 use treering_replication::base::ids::KeyspaceId;
 
-/// Where it is served.
+/// The HTTP path of the `Pipe` call.
 pub const PIPE_PATH: &str = "/treering.v1.Kv/Pipe";
 
 /// Memory of an open stream, including a partly received small message.
 const STREAM_BYTES: usize = 24 << 10;
 /// Larger messages are read only once memory has been reserved for them.
 const SMALL_BYTES_MAX: usize = 16 << 10;
-/// Upper bound of the unsent responses at which a stream is no longer read.
+/// Upper bound on the unsent response bytes at which the reader pauses.
 const UNSENT_BYTES_MAX: usize = 32 << 20;
-/// A stream takes up to this much of the in-flight window at once, so that its operations stay
-/// batched when several streams take turns.
+/// A stream reserves up to this much of the in-flight window at once, so that its operations stay
+/// batched when several streams compete for the window.
 const CREDIT_BYTES_MAX: usize = 256 << 10;
 /// A large message waits this long for memory, which slow senders may hold, before it is rejected.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(20);
-/// Memory of a task that waits for an unknown keyspace, without its operation.
+/// Memory of a task that waits for an unknown keyspace, excluding its operation.
 const TASK_BYTES: usize = 2 << 10;
-/// Hardly any read takes fewer bytes on the wire.
+/// A practical lower bound on the encoded size of a get, for preallocation.
 const GET_BYTES_MIN: usize = 16;
 /// The protobuf tag of `PipeRequest::id`.
 const ID_TAG: u8 = 0x08;
 
-/// Who sends the operations, and what they may do.
+/// The credentials of a stream's client, and its cached permissions. They are refreshed after the
+/// token file is reloaded.
 struct Caller {
     tokens: Option<Arc<Tokens>>,
     headers: MetadataMap,
@@ -87,12 +88,12 @@ impl Caller {
 struct Stream {
     service: KvService,
     outbox: Outbox,
-    /// From `grpc-timeout`, as a time of the node's clock.
+    /// The deadline from `grpc-timeout`, as a reading of the node's clock.
     deadline: Option<Duration>,
 }
 
 impl KvService {
-    /// What serves [`PIPE_PATH`].
+    /// Returns the handler for [`PIPE_PATH`].
     pub fn pipe_route(self) -> MethodRouter {
         axum::routing::post(move |request: http::Request<Body>| async move {
             open(self, request).unwrap_or_else(Status::into_http)
@@ -100,7 +101,7 @@ impl KvService {
     }
 }
 
-/// Starts to serve a stream.
+/// Admits and authenticates a stream, and spawns its reader task.
 fn open(service: KvService, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
     let (head, body) = request.into_parts();
     let (slot, responses) = service.open_call(&head, STREAM_BYTES)?;
@@ -121,7 +122,7 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
         };
         let turn = DeferredTurn::new(&service.driver);
         let mut reader = Reader { stream: &stream, caller, turn, credit: None };
-        // Operations in flight are completed and answered, however the stream ends.
+        // However the stream ends, operations in flight still complete and get a response.
         tokio::select! {
             biased;
             denial = removed => outbox.finish(Err(status(answer::denied(&denial)))),
@@ -133,13 +134,13 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
     Ok(response)
 }
 
-/// An operation that has not been answered yet.
+/// An operation that has not received its response yet.
 struct Pending {
     stream: Arc<Stream>,
     id: u64,
     is_read: bool,
     began: Duration,
-    /// Covers a large request message.
+    /// The memory reservation of a large request message.
     _memory: Option<Permit>,
 }
 
@@ -152,7 +153,7 @@ impl Pending {
         if let Some(Outcome::Found(_)) = response.outcome {
             let bytes = response.encoded_len();
             if bytes > MESSAGE_BYTES_MAX {
-                // It would break the stream, and so all that is on it.
+                // An oversized message would fail the stream and every operation on it.
                 response = respond(Outcome::Error(answer::too_many_siblings(bytes)));
             } else {
                 reservation =
@@ -163,7 +164,8 @@ impl Pending {
                 }
             }
         }
-        // Receipts are always sent: a client must not hear that a stored write was rejected.
+        // Write acknowledgements bypass the memory limit: a stored write must never be reported as
+        // rejected.
         let reservation = reservation.unwrap_or_else(|| {
             outbox.responses.reserve(RESPONSE_OVERHEAD_BYTES + response.encoded_len())
         });
@@ -176,7 +178,8 @@ impl Pending {
         outbox.send(response, reservation);
     }
 
-    /// Passes an admitted operation to the node. Returns true if the node is owed a turn.
+    /// Queues an admitted operation. Returns true if the caller must then call
+    /// `Driver::process_inbox`.
     #[must_use]
     fn submit(self, keyspace: KeyspaceId, operation: Operation, admitted: (Cost, Permit)) -> bool {
         let stream = Arc::clone(&self.stream);
@@ -205,7 +208,8 @@ impl Pending {
         }
     }
 
-    /// Waits for a keyspace that may be about to appear, without holding up the stream.
+    /// Waits in a separate task for a keyspace that may have just been created, so that the stream
+    /// is not blocked.
     fn await_keyspace(self, operation: Operation, cost: Cost) {
         let service = self.stream.service.clone();
         let admission = service.admission();
@@ -236,7 +240,7 @@ struct Reader<'a> {
     stream: &'a Arc<Stream>,
     caller: Caller,
     turn: DeferredTurn<'a>,
-    /// The part of the in-flight window that was taken for the rest of the current burst.
+    /// The part of the in-flight window that is reserved for the rest of the current burst.
     credit: Option<Permit>,
 }
 
@@ -305,7 +309,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Answers the reads that need no step of the node. Returns which messages are left.
+    /// Serves the gets in `burst` that can bypass the state machine. Returns, for each message,
+    /// whether it still has to be executed.
     fn read_directly(&mut self, burst: &[u8]) -> [bool; BURST_COUNT_MAX] {
         let Stream { service, outbox, .. } = &**self.stream;
         let mut is_left = [false; BURST_COUNT_MAX];
@@ -337,7 +342,7 @@ impl Reader<'_> {
                     service.metrics.count_direct_reads(count);
                     outbox.send_encoded(bytes, reservation);
                 }
-                // The node answers them one by one, as far as memory allows.
+                // Fall back to executing them individually, as far as memory allows.
                 None => gets.iter().for_each(|(_, at)| is_left[*at] = true),
             }
         }
@@ -348,7 +353,8 @@ impl Reader<'_> {
         Pending { stream: Arc::clone(self.stream), id, is_read, began, _memory: memory }
     }
 
-    /// Decodes, admits and submits one message. `left_count` includes it and the rest of its burst.
+    /// Decodes, admits and submits one message. `pending_count` counts it and the unexecuted rest
+    /// of its burst.
     async fn execute(
         &mut self,
         message: Bytes,
@@ -386,7 +392,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Takes room in the in-flight window, for up to `count` operations like this one.
+    /// Takes an in-flight permit for one operation from the stream's credit. If the credit is too
+    /// small, first reserves enough for up to `count` such operations.
     async fn admit(&mut self, cost: Cost, count: usize) -> Option<Permit> {
         let window = &self.stream.service.admission().window;
         if self.credit.as_ref().is_none_or(|credit| credit.bytes() < window.bytes_of(cost)) {
@@ -404,8 +411,9 @@ impl Reader<'_> {
     }
 }
 
-/// Returns the id of a `PipeRequest` of `bytes` from its first bytes. Encoders write the id first,
-/// and omit it if it is 0. For any other layout, only the whole stream can be rejected.
+/// Extracts the id of a `PipeRequest` of length `bytes` from its first bytes. Encoders write the id
+/// first, and omit it if it is 0. Returns `None` for any other layout, in which case the caller can
+/// only fail the whole stream.
 fn id_of(head: &[u8], bytes: usize) -> Option<u64> {
     let (tag, mut rest) = head.split_first()?;
     let number = take_varint(&mut rest)?;
@@ -414,6 +422,6 @@ fn id_of(head: &[u8], bytes: usize) -> Option<u64> {
 }
 
 fn unknown_operation() -> Error {
-    let message = "the message has no operation that this node knows; the client may be newer";
+    let message = "the request has no operation that this node supports; the client may be newer than the server";
     error(Code::InvalidArgument, ErrorReason::Invalid, message)
 }

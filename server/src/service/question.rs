@@ -1,4 +1,4 @@
-//! Messages of clients as requests to the node. What makes no sense is refused here, with what would.
+//! Validates clients' protobuf requests and converts them to requests of the replication layer.
 
 use super::answer::error;
 use crate::base::wire::v1::{
@@ -16,20 +16,21 @@ use treering_replication::engine::{Entry, Level, Read, Request, What, Write};
 use treering_replication::store::{Key, Span};
 use treering_replication::version::{OperationId, Seen};
 
-/// When an answer must be there, if nobody says.
+/// The timeout of an operation if the client sets neither a timeout nor a deadline.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Nobody waits longer.
+/// Longer timeouts are clamped to this value.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-/// Bytes of a page of a scan.
+/// Size limit of one page of a scan.
 const PAGE_BYTES: u32 = 1 << 20;
-/// Longer bounds of a scan are truncated. It exceeds the length of any key.
+/// Longer scan bounds are truncated to this length, which exceeds the length of any key.
 const BOUND_BYTES_MAX: usize = 64 << 10;
 
 fn invalid(message: impl Into<String>) -> Error {
     error(Code::InvalidArgument, ErrorReason::Invalid, message)
 }
 
-/// How long the caller waits, as gRPC says it: up to eight digits and a unit.
+/// Parses the `grpc-timeout` header: up to 8 digits and a unit. Returns `None` if it is missing or
+/// malformed.
 pub(super) fn deadline(headers: &MetadataMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -48,7 +49,7 @@ pub(super) fn deadline(headers: &MetadataMap) -> Option<Duration> {
 /// Returns the timeout of an operation from its options and the deadline of its call.
 pub(super) fn timeout_ms(asked: u32, deadline: Option<Duration>) -> u32 {
     let asked = (asked > 0).then(|| Duration::from_millis(asked.into()));
-    // The answer must still find its way home.
+    // Leave 10% of the deadline for the response to reach the client.
     let deadline = deadline.map(|deadline| deadline.mul_f64(0.9));
     let timeout = asked.into_iter().chain(deadline).min().unwrap_or(TIMEOUT);
     timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX).as_millis() as u32
@@ -73,8 +74,8 @@ fn known_level(level: i32, replicas: u32) -> Option<Level> {
 
 fn level(level: i32, replicas: u32) -> Result<Level, Error> {
     known_level(level, replicas).ok_or_else(|| match replicas {
-        0 => invalid(format!("there is no consistency level {level}")),
-        _ => invalid(format!("{replicas} replicas wanted; at most 255 are possible")),
+        0 => invalid(format!("unknown consistency level {level}")),
+        _ => invalid(format!("the request asks for {replicas} replicas; the maximum is 255")),
     })
 }
 
@@ -87,7 +88,7 @@ fn seen(context: Option<&Bytes>) -> Result<Option<Seen>, Error> {
         match bytes.is_empty() {
         true => Ok(Seen::NOTHING),
         false => postcard::from_bytes(bytes).map_err(|_| {
-            invalid("the context is none that a node gave out: pass back the bytes that came with the read")
+            invalid("invalid causal context; pass back the context bytes of a read unchanged")
         }),
     }
     };
@@ -100,7 +101,7 @@ fn expires(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
         return Ok(None);
     }
     let now_ms = driver.ttl_start_ms().ok_or_else(|| {
-        let message = "the node is starting and does not know the cluster time yet: retry";
+        let message = "the node is starting and does not know the cluster time yet; retry shortly";
         let starting = error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
         Error { retry_after_ms: 100, ..starting }
     })?;
@@ -131,20 +132,20 @@ fn write(
     }))
 }
 
-/// A read of one key.
+/// Converts a point read.
 pub(super) fn get(request: &GetRequest, timeout_ms: u32) -> Result<Request, Error> {
     let what = What::Keys(vec![key(&request.key, &request.sort)?]);
     read(what, request.options.as_ref(), timeout_ms)
 }
 
-/// The level of a read, if there is such a one.
+/// Returns the consistency level of a read, or `None` if the options are invalid.
 #[inline]
 pub(super) fn read_level(options: Option<ReadOptions>) -> Option<Level> {
     let options = options.unwrap_or_default();
     known_level(options.level, options.replicas)
 }
 
-/// A write of one value.
+/// Converts a put.
 pub(super) fn put(request: PutRequest, driver: &Driver, timeout_ms: u32) -> Result<Request, Error> {
     let entry = Entry {
         key: key(&request.key, &request.sort)?,
@@ -155,14 +156,14 @@ pub(super) fn put(request: PutRequest, driver: &Driver, timeout_ms: u32) -> Resu
     write(vec![entry], request.options.as_ref(), timeout_ms)
 }
 
-/// A deletion.
+/// Converts a delete.
 pub(super) fn delete(request: &DeleteRequest, timeout_ms: u32) -> Result<Request, Error> {
     let (key, seen) = (key(&request.key, &request.sort)?, seen(request.context.as_ref())?);
     let entry = Entry { key, value: None, seen, expires: None };
     write(vec![entry], request.options.as_ref(), timeout_ms)
 }
 
-/// A batch.
+/// Converts a batch of mutations to one partition.
 pub(super) fn batch(
     request: WriteRequest,
     driver: &Driver,
@@ -179,14 +180,15 @@ pub(super) fn batch(
     write(entries.collect::<Result<_, Error>>()?, request.options.as_ref(), timeout_ms)
 }
 
-/// What a scan goes over: a part of a partition, or one tablet after the other.
+/// Returns the key ranges of a scan: one range within a partition or, if the request has no
+/// partition key, the range of each tablet.
 pub(super) fn spans(
     request: &ScanRequest,
     tablets: Tablets,
 ) -> Result<Box<dyn Iterator<Item = Span> + Send + Sync>, Error> {
     if request.key.is_empty() {
         if !request.sort_from.is_empty() || !request.sort_to.is_empty() {
-            return Err(invalid("bounds of the sort part need the key whose entries they bound"));
+            return Err(invalid("sort key bounds require a partition key"));
         }
         return Ok(Box::new(tablets.all().map(move |tablet| Span::tablet(tablets, tablet))));
     }
@@ -204,7 +206,7 @@ pub(super) fn spans(
     Ok(Box::new((!is_empty).then_some(Span { start, end }).into_iter()))
 }
 
-/// The next page of a scan.
+/// Builds the request for the first page of `span`.
 pub(super) fn scan(span: Span, options: Option<ReadOptions>) -> Result<Request, Error> {
     // The deadline is for the whole stream; each page has its own timeout.
     let timeout_ms = timeout_ms(options.map_or(0, |it| it.timeout_ms), None);

@@ -1,4 +1,4 @@
-//! `Scan`: reads one page after another, no faster than the client receives them.
+//! The `Scan` call: reads and streams one page at a time, no faster than the client receives them.
 
 use super::answer::{self, denied, overloaded, status};
 use super::framing;
@@ -21,11 +21,12 @@ use treering_replication::base::ids::KeyspaceId;
 use treering_replication::engine::{Answer, Found, Page};
 use treering_replication::store::Span;
 
-/// A scan reads its next page while at most this much is unsent: about one page.
+/// A scan reads its next page only while at most this many bytes are unsent: about one page.
 pub(super) const UNSENT_BYTES_MAX: usize = 3 << 19;
 /// Memory of a scanned entry beyond its key and values.
 const ENTRY_BYTES: usize = 64;
-/// A scan is costly to restart, so it retries an overloaded page this often before it fails.
+/// How many times a page is retried after an overload rejection. Restarting the whole scan would be
+/// expensive.
 const RETRY_COUNT: u32 = 50;
 
 /// A scan in progress.
@@ -40,7 +41,7 @@ pub(super) struct Scanner {
     responses: Arc<Responses>,
 }
 
-/// What ends a scan early.
+/// The conditions that end a scan early: a revoked permission or an expired deadline.
 pub(super) struct Expiry {
     service: KvService,
     headers: MetadataMap,
@@ -49,7 +50,7 @@ pub(super) struct Expiry {
 }
 
 impl Expiry {
-    /// Runs `work` until it ends, the caller loses the right to read, or the deadline passes.
+    /// Runs `work` until it completes, the caller loses read permission, or the deadline passes.
     async fn limit(&self, work: impl Future<Output = Result<(), Error>>) -> Result<(), Status> {
         let revoked = async {
             let Some(tokens) = &self.service.tokens else { return std::future::pending().await };

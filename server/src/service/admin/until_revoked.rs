@@ -25,7 +25,8 @@ impl<T> Stream for UntilRevoked<T> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Some((items, revoked)) = &mut self.0 else { return Poll::Ready(None) };
-        // Checked first, so that items which were read ahead are not sent either.
+        // The revocation is checked first, so that items that are already buffered are not sent
+        // either.
         let Poll::Ready(denial) = revoked.as_mut().poll(context) else {
             return items.as_mut().poll_next(context);
         };
