@@ -1,74 +1,101 @@
-//! Treering's replication: a key-value store on many nodes after Amazon's Dynamo (DeCandia and others, SOSP 2007), as state machines.
+//! Treering's replication layer: a distributed key-value store modelled on Amazon's Dynamo
+//! (DeCandia et al., SOSP 2007), written as pure state machines.
 //!
-//! All of it is pure: time, chance, disk and network come in as values and go out as values, so that a whole cluster can run, and fail, and be
-//! replayed from a seed, in one thread. There is no server here; who wants one drives a [`Node`](node::Node) per process, as [`sim::MiniCluster`] does in memory:
+//! The protocols do no I/O. Time, randomness, disk and network are inputs and outputs, so a whole
+//! cluster can run in one thread, with injected faults, and be replayed from a seed. The crate
+//! contains no server. A server drives one [`Node`](node::Node) per process, as
+//! [`sim::MiniCluster`] does in memory:
 //!
 //! ```
 //! use treering_replication::base::ids::NodeId;
-//! use treering_replication::engine::{Answer, Entry, Level, Read, Write};
-//! use treering_replication::node::make_engine;
+//! use treering_replication::engine::{Entry, Level, Read, Response, Write};
+//! use treering_replication::node::create_engine;
 //! use treering_replication::sim::MiniCluster;
 //! use treering_replication::store::Key;
 //!
-//! let mut cluster = MiniCluster::new(make_engine, 3);
+//! let mut cluster = MiniCluster::new(create_engine, 3);
 //! let carts = cluster.create("quorum", 3, 8); // N = 3 replicas of each of 8 tablets
 //! let cart = Key::new(b"cart of ann", b"")?;
 //!
 //! let write = Write::new(vec![Entry::put(&cart, "tea")], Level::Quorum); // W = 2
-//! let Answer::Written(receipt) = cluster.ask(NodeId(1), carts, write) else { panic!() };
+//! let Response::Written(receipt) = cluster.ask(NodeId(1), carts, write) else { panic!() };
 //! assert!(receipt.replica_count >= 2);
 //!
-//! cluster.stop(NodeId(1), true, 0); // its power fails
+//! cluster.stop(NodeId(1), true, 0); // Simulate a power failure.
 //!
-//! let read = Read::keys(vec![cart.clone()], Level::Quorum); // R = 2, and so W + R > N
-//! let Answer::Read(page) = cluster.ask(NodeId(2), carts, read) else { panic!() };
+//! let read = Read::keys(vec![cart.clone()], Level::Quorum); // R = 2, so W + R > N
+//! let Response::Read(page) = cluster.ask(NodeId(2), carts, read) else { panic!() };
 //! let found = &page.entries[0];
 //! assert_eq!(found.values[0].value, "tea");
 //!
-//! // What was read goes back with the write that replaces it. Two who do so at a time both leave a value.
+//! // Pass the causal context back to replace the value that was read. If two clients do this
+//! // concurrently, both values are kept as siblings.
 //! let entry = Entry { seen: Some(found.seen.clone()), ..Entry::put(&cart, "tea, milk") };
-//! let answer = cluster.ask(NodeId(3), carts, Write::new(vec![entry], Level::Quorum));
-//! assert!(matches!(answer, Answer::Written(_)));
+//! let response = cluster.ask(NodeId(3), carts, Write::new(vec![entry], Level::Quorum));
+//! assert!(matches!(response, Response::Written(_)));
 //! # Ok::<(), treering_replication::Error>(())
 //! ```
 //!
-//! What each consistency level promises, how replicas heal and how tablets move is in `PROTOCOL.md`; how to write an engine of your own in [`engine`].
+//! `docs/consistency.md` describes the guarantees of each consistency level, and
+//! `docs/internals/replication.md` covers repair and tablet migration. To write a custom
+//! replication engine, see [`engine`].
 //!
-//! # For who knows the paper
+//! # Comparison with Dynamo
 //!
-//! | Dynamo | here | where it differs, and why |
-//! | --- | --- | --- |
-//! | N | [`Factor`](placement::Factor) of a keyspace | also one number per datacenter |
-//! | R, W | the [`Level`](engine::Level) of each request | not of the whole store: a cart and a password want different ones |
-//! | position on the ring, virtual node | [`Token`](base::token::Token), tablet ([`Tablets`](base::token::Tablets)) | equal tablets, fixed in number (the paper's strategy 3, section 6.2): a node that joins takes whole ones |
-//! | preference list | the [`Members`](cluster::Members) of a tablet | exactly N nodes, and all nodes agree which: a quorum must know of what |
-//! | coordinator | the member that gives a write its name; for a read the node that was asked | a node that is no member passes writes on to one, as in the paper |
-//! | sloppy quorum | [`Level::Any`](engine::Level::Any) only | elsewhere only members count. Stand-ins that count as replicas make W + R > N mean nothing |
-//! | hinted handoff | hints | the coordinator notes the key alone, no stand-in holds the value: what is delivered is the newest record |
-//! | vector clock | dot and context ([`version`]) | the context is a vector clock over all values of a key, and each value bears the dot of its own write besides. By the clock alone two clients who write through one node are one who writes twice, and a value is lost; and the paper cuts clocks that get long |
-//! | context | [`Seen`](version::Seen) | |
-//! | divergent versions, reconciliation | siblings; the client merges them | or the last writer wins, by [`Conflict`](version::Conflict) of the keyspace |
-//! | read repair | the same | before the answer, not after it: what was read once is never gone from the next read |
-//! | anti-entropy, Merkle tree | the same, a tree per tablet | kept up to date with each write, never built anew. A round that has met all members lets deletions be forgotten ([`Floor`](version::Floor)); the paper has none |
-//! | membership by gossip | a log of [`Command`](cluster::Command)s that makes a [`Cluster`](cluster::Cluster), numbered by [`Epoch`](base::ids::Epoch) | two opinions of who owns a key lose writes. Gossip says only who is up ([`membership`]) |
-//! | local persistence engine | [`Store`](store::Store) | |
+//! Each item starts with the paper's term.
 //!
-//! # Floors
+//! - **N** is the [`ReplicationFactor`](placement::ReplicationFactor) of a keyspace. It can also be
+//!   set per datacenter.
+//! - **R and W** are the consistency [`Level`](engine::Level). It is chosen per request, not per
+//!   store, because a shopping cart and a password need different guarantees.
+//! - **Ring positions and virtual nodes** are [`Token`](base::token::Token)s and *tablets*
+//!   ([`Tablets`](base::token::Tablets)). A keyspace has a fixed number of equal tablets (strategy
+//!   3 in section 6.2 of the paper), and a joining node takes over whole tablets.
+//! - **The preference list** is the [`ReplicaSet`](cluster::ReplicaSet) of a tablet. It has exactly
+//!   N nodes and all nodes agree on it, because quorums overlap only within a known set.
+//! - **The coordinator** of a write is the replica that assigns its dot. As in the paper, a node
+//!   that is not a replica forwards the write to one. Any node coordinates the reads it receives.
+//! - **Sloppy quorums** apply only to [`Level::Any`](engine::Level::Any). Other levels count only
+//!   true replicas, because W + R > N guarantees nothing if fallback nodes count.
+//! - **Hinted handoff** stores only the key, on the coordinator. No fallback node holds the value.
+//!   Delivering a hint sends the latest record.
+//! - **Vector clocks** are dotted version vectors ([`version`]). One version vector covers all
+//!   values of a key, and each value also has a *dot* that identifies its write. With a vector
+//!   clock alone, two clients that write through one node look like one client writing twice, and a
+//!   value is lost. The paper also truncates long clocks.
+//! - **The context** is a [`CausalContext`](version::CausalContext).
+//! - **Divergent versions** are *siblings*, which the client reconciles. A keyspace can use
+//!   last-writer-wins instead ([`Conflict`](version::Conflict)).
+//! - **Read repair** completes before the response is sent, so a value that one quorum read has
+//!   returned cannot disappear from the next.
+//! - **Anti-entropy** uses one Merkle tree per tablet, which is updated with each write and never
+//!   rebuilt. A repair round that includes all replicas advances the stable
+//!   [`Watermark`](version::Watermark), which allows tombstones to be purged. The paper has no
+//!   equivalent.
+//! - **Gossip-based membership** is replaced by a log of [`Command`](cluster::Command)s that
+//!   produces the [`Cluster`](cluster::Cluster) state, versioned by [`Epoch`](base::ids::Epoch),
+//!   because nodes that disagree on who owns a key can lose writes. Gossip only detects failures
+//!   ([`membership`]).
+//! - **The local persistence engine** is a [`Store`](store::Store).
 //!
-//! Bottom first; a file uses only floors below its own (`tests/layers.rs`). These are layers of the code; a [`Floor`](version::Floor) is something else: the writes that all replicas of a tablet have seen.
+//! # Layers
 //!
-//! | floor | what it knows |
+//! The modules are listed from the bottom up. Each depends only on those before it, which
+//! `tests/layers.rs` checks.
+//!
+//! | module | contents |
 //! | --- | --- |
-//! | [`base`] | ids, tokens, errors, limits |
-//! | [`version`] | the name of a write, what was seen of a key, which values are siblings |
-//! | [`placement`] | nodes, weights and zones; which nodes hold a tablet; what moves when they change |
-//! | [`cluster`] | what all nodes agree on: members, keyspaces, who holds which tablet, what is on the move |
-//! | [`store`] | what is asked of a storage engine, and how keys lie in it |
-//! | [`membership`] | who can be reached, and whose clock is off |
-//! | [`engine`] | what a replication engine is, what clients ask and are told |
-//! | [`quorum`], [`local`] | the engines: versions, quorums, hints, anti-entropy, moves; and none of these |
-//! | [`node`] | everything that one process does |
-//! | [`sim`] | a whole cluster in one thread, with everything that can go wrong |
+//! | [`base`] | ids, tokens, timestamps, errors and encoding |
+//! | [`version`] | dots, version vectors, records and siblings |
+//! | [`placement`] | assignment of tablets to nodes by weight, datacenter and rack |
+//! | [`cluster`] | the agreed cluster state: nodes, keyspaces, replica sets and migrations |
+//! | [`store`] | the storage interface and the key encoding |
+//! | [`membership`] | failure detection and clock skew |
+//! | [`engine`] | the replication engine interface, requests and responses |
+//! | [`quorum`] | the Dynamo-style engine: quorums, hints, anti-entropy and data transfer |
+//! | [`local`] | an engine without replication |
+//! | [`node`] | the state machine of one node, which hosts the engines |
+//! | [`sim`] | deterministic simulation of a cluster, with fault injection |
 
 pub mod base;
 pub mod cluster;

@@ -1,7 +1,9 @@
-//! Floor 7: the replication engine `local`: none.
+//! The `local` replication engine, which does not replicate.
 //!
-//! Each node has a map of its own, which no other node sees, and which neither moves nor heals: for caches, and for what only concerns the node. Values are stored as they are; the last write to reach the node wins, also one
-//! that is tried again. Requests cost one call of the store, and wait for it however long it takes.
+//! Each node has its own independent map, which is never migrated or repaired. It suits caches and
+//! node-specific data. Values are stored without versions, so the last write to reach the node
+//! wins, even if it is a retry. Each request makes one store call and waits for it without a
+//! timeout.
 
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::time::Timestamp;
@@ -16,26 +18,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// How often the node says that it has the tablets that come to it: there is nothing to copy.
+/// The interval at which incoming tablets are reported as copied. There is no data to copy.
 const ACCEPT_US: u64 = 500_000;
 
-/// The engine of one keyspace on one node.
+/// The `local` engine for one keyspace on one node.
 #[derive(Debug, Default)]
 pub struct Local {
     last_id: u64,
-    /// By the token of their call.
+    /// Requests in flight, by the token of their store call.
     open: BTreeMap<u64, (RequestId, Asked)>,
-    /// From the start on.
+    /// Set when the engine starts.
     direct: Option<Arc<Direct>>,
     /// The store reported a full disk. Writes are rejected until a probe succeeds.
     is_disk_full: bool,
     /// The token of the probe in flight.
     probe: Option<u64>,
-    /// Clients understand [`Refusal::UnknownNoSpace`].
+    /// Whether clients understand [`RequestError::UnknownNoSpace`].
     reports_full_disk: bool,
 }
 
-/// Reads without a step of the node: there is nothing to wait for.
+/// The fast path for reads. Reads never need coordination, so it only checks that the keyspace
+/// still exists.
 #[derive(Debug)]
 struct Direct {
     is_dropped: AtomicBool,
@@ -54,7 +57,7 @@ impl DirectReads for Direct {
         stored: Option<&'a [u8]>,
         _: u64,
     ) -> Option<Glance<'a>> {
-        // Looked at last: the store drops its records only after this was said.
+        // Check the flag after the store read. It is set before the keyspace's records are deleted.
         let is_there = !self.is_dropped.load(Ordering::Acquire);
         is_there.then_some(Glance::plain(stored))
     }
@@ -78,19 +81,19 @@ enum Asked {
 }
 
 impl Local {
-    /// A new engine; it keeps nothing but what is in the store.
+    /// Creates the engine. All of its data is in the store.
     pub fn new() -> Local {
         Local::default()
     }
 
-    /// Makes the engine return [`Refusal::UnknownNoSpace`] instead of [`Refusal::Unknown`] when a
-    /// full disk is the cause.
+    /// Makes the engine return [`RequestError::UnknownNoSpace`] instead of
+    /// [`RequestError::Unknown`] when a full disk is the cause.
     #[must_use]
     pub fn reporting_full_disks(self) -> Local {
         Local { reports_full_disk: true, ..self }
     }
 
-    /// The error for a write that met a full disk and may have been applied.
+    /// Returns the error for a write that hit a full disk and may have been applied.
     fn unknown_for_lack_of_space(&self, operation: OperationId) -> Refusal {
         match self.reports_full_disk {
             true => Refusal::UnknownNoSpace { operation, acknowledged: 0 },
@@ -127,7 +130,7 @@ impl Engine for Local {
             && count != 1
         {
             let detail = format!(
-                "{count} replicas wanted; the replication engine \"local\" has one replica"
+                "the consistency level requires {count} replicas, but the replication engine \"local\" has only 1"
             );
             return scope.refuse(id, Refusal::invalid(detail));
         }
@@ -135,7 +138,7 @@ impl Engine for Local {
         let (asked, call) = match request {
             Request::Write(write) => {
                 if write.entries.iter().any(|entry| entry.expires.is_some()) {
-                    let detail = "the replication engine \"local\" has no time to live";
+                    let detail = "the replication engine \"local\" does not support TTLs";
                     return scope.refuse(id, Refusal::invalid(detail));
                 }
                 if self.is_disk_full {
@@ -196,15 +199,15 @@ impl Engine for Local {
                 let entry = |(key, value)| Some((Key::from_stored(key).ok()?, Some(value)));
                 Answer::Read(Page { next, ..page(entries.into_iter().filter_map(entry)) })
             }
-            (Asked::Read(_), Ok(Reply::Written)) => unreachable!("nothing was written"),
-            // One that was to be synced may have been made before there was no room.
+            (Asked::Read(_), Ok(Reply::Written)) => unreachable!("the store returned a write reply to a read"),
+            // Excludes synced writes, which may have been applied before the sync ran out of space.
             (Asked::Read(_) | Asked::Write { is_synced: false, .. }, Err(StoreError::NoSpace)) => {
                 Answer::Refused(Refusal::NoSpace)
             }
             (Asked::Write { operation, .. }, Err(StoreError::NoSpace)) => {
                 Answer::Refused(self.unknown_for_lack_of_space(operation))
             }
-            // It may come to light when the store is opened again.
+            // The write may still appear when the store is reopened.
             (Asked::Write { operation, .. }, Err(_)) => {
                 Answer::Refused(Refusal::Unknown { operation, acknowledged: 0 })
             }

@@ -74,12 +74,12 @@ impl Drop for Charge {
 /// The budgets of a node.
 #[derive(Debug)]
 pub(crate) struct Budgets {
-    /// Writes that this node coordinates, until they are answered and stored locally.
+    /// Writes that this node coordinates, until the response is sent and they are stored locally.
     pub(crate) writes: Arc<Budget>,
     /// Writes forwarded to another coordinator. They have a budget of their own, so that nodes
     /// that forward to each other still have room to coordinate.
     pub(crate) forwards: Arc<Budget>,
-    /// Answered writes that a slow replica has not acknowledged yet.
+    /// Writes that were acknowledged to the client but not yet by a slow replica.
     pub(crate) stragglers: Arc<Budget>,
     /// Records that reads and read-modify-write steps hold.
     pub(crate) records: Arc<Budget>,
@@ -105,12 +105,13 @@ impl Budgets {
         delay_us(self.writes.used() + self.forwards.used())
     }
 
-    /// The same for a replica that lags behind.
+    /// Like `write_delay_us`, for a replica that lags behind.
     pub(crate) fn straggler_delay_us(&self) -> u64 {
         delay_us(self.writes.used() + self.stragglers.used())
     }
 
-    /// The same for reads. Writes do not count, so that reads still avoid a slow replica quickly.
+    /// Like `write_delay_us`, for reads. Writes do not count, so that reads still avoid a slow
+    /// replica quickly.
     pub(crate) fn read_delay_us(&self) -> u64 {
         delay_us(self.records.used())
     }

@@ -1,25 +1,30 @@
-//! Many short strings of bytes out of one piece of memory.
+//! An arena for short-lived byte strings.
 //!
-//! A write makes a dozen of them that live for microseconds: messages, records, keys of leaves. Each by itself would cost two allocations, one for the bytes and one to count who shares them. Here they are cut off a
-//! larger piece, which is used again when all of them have gone. So the last string of a piece keeps all of it: what stays for long is to be copied, as stores do.
+//! A write creates about a dozen byte strings that live for microseconds: messages, records and
+//! Merkle leaf keys. A separate `Bytes` would cost 2 allocations, one for the data and one for the
+//! reference count. The arena splits them off a shared chunk instead, and reuses the chunk once all
+//! of its strings are dropped.
+//!
+//! A single live string keeps its whole chunk allocated, so long-lived data must be copied, as the
+//! stores do.
 
 use bytes::{Bytes, BytesMut};
 
-/// A piece.
+/// Size of each shared allocation.
 const CHUNK_BYTES: usize = 16 << 10;
-/// Longer strings have memory of their own.
+/// Longer strings get their own allocation.
 const STRING_BYTES_MAX: usize = CHUNK_BYTES / 8;
 
-/// Where the next strings are cut off.
+/// Allocates short byte strings from shared chunks.
 #[derive(Debug, Default)]
 pub(crate) struct Chunk {
-    /// What is being written; kept for its memory.
+    /// Holds the string being built. Reused to avoid allocations.
     draft: Vec<u8>,
     rest: BytesMut,
 }
 
 impl Chunk {
-    /// The string that `write` appends to an empty one.
+    /// Calls `write` with an empty buffer and returns the bytes that it appended.
     pub(crate) fn cut(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
         write(&mut self.draft);
         if self.draft.len() > STRING_BYTES_MAX {
@@ -45,7 +50,7 @@ mod tests {
         for number in 0..5000 {
             let length = number * 7919 % (2 * STRING_BYTES_MAX);
             let string = chunk.cut(|bytes| bytes.resize(length, number as u8));
-            // Most go at once, so that their memory is used again under those that stay.
+            // Drop most strings at once, so that chunks are reused while other strings are live.
             if number % 50 == 0 {
                 kept.push((number, string));
             }

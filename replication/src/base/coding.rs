@@ -1,21 +1,26 @@
-//! Numbers and strings as bytes: LEB128 varints, little-endian words, strings behind their length.
+//! Encoding primitives: LEB128 varints, little-endian integers and length-prefixed byte strings.
 //!
-//! Taking is total: every function answers `None` where the bytes end or do not fit, and allocates nothing that was not there.
+//! The `put_*` functions append to a buffer. The `take_*` functions decode from the front of a
+//! slice and advance it. They never panic or allocate, and return `None` if the input is truncated
+//! or invalid.
 
-/// Set in every byte of a varint but the last.
+/// The top bit of each of 8 bytes. It is set in every byte of a varint except the last.
 const GOES_ON: u64 = 0x8080_8080_8080_8080;
 
-/// Appends 7 bits a byte, the lowest first.
+/// Appends `number` as a varint: 7 bits per byte, least significant first.
 #[inline]
 pub fn put_varint(bytes: &mut Vec<u8>, number: u64) {
-    // Most are small: counts, lengths, differences.
+    // Most numbers are small: counts, lengths and deltas.
     match number {
         0..0x80 => bytes.push(number as u8),
         _ => put_long_varint(bytes, number),
     }
 }
 
-/// The first 8 bytes of a varint, all at once, and how many of them belong to it. From 2^56 on the varint of `number >> 56` follows.
+/// Encodes up to the first 8 bytes of a varint without a loop, and returns them with the number of
+/// bytes used.
+///
+/// If `number` is at least 2^56, the caller must append the varint of `number >> 56`.
 #[inline(always)]
 pub fn varint_front(number: u64) -> ([u8; 8], usize) {
     let word = (number & 0x0fff_ffff) | ((number & 0x00ff_ffff_f000_0000) << 4);
@@ -38,7 +43,7 @@ fn put_long_varint(bytes: &mut Vec<u8>, number: u64) {
     }
 }
 
-/// Takes a varint off the front. One that is longer than it must be is refused, so that a number has one encoding.
+/// Decodes a varint. Overlong encodings are rejected, so each number has exactly one encoding.
 #[inline(always)]
 pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     if let [byte @ 0..0x80, rest @ ..] = *bytes {
@@ -50,7 +55,7 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
         return Some(u64::from(*low & 0x7f) | u64::from(*high) << 7);
     }
     match bytes.first_chunk::<8>().map(|word| u64::from_le_bytes(*word)) {
-        // Births, counters and lengths have up to 5 bytes: all at once.
+        // Incarnation numbers, counters and lengths take up to 5 bytes. Decode them without a loop.
         Some(word) if word & GOES_ON != GOES_ON => {
             let length = (!word & GOES_ON).trailing_zeros() as usize / 8 + 1;
             let word = word & (u64::MAX >> (64 - 8 * length));
@@ -63,14 +68,15 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
             Some((word & 0x0fff_ffff) | ((word & 0x0fff_ffff_0000_0000) >> 4))
         }
         _ => {
-            // By a copy: a slice whose address is handed on cannot stay in registers on the usual way, either.
+            // Pass a copy. If the address of `bytes` escaped, the compiler could not keep the slice
+            // in registers on the fast paths either.
             let mut rest = *bytes;
             take_long_varint(&mut rest).inspect(|_| *bytes = rest)
         }
     }
 }
 
-/// Byte by byte: more than 8 of them, or the last ones of a string.
+/// Decodes byte by byte. Used for varints longer than 8 bytes, and near the end of the input.
 fn take_long_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for (at, &byte) in bytes.iter().enumerate().take(10) {
@@ -90,7 +96,9 @@ fn take_long_varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Passes over `COUNT` varints, one at least. Only their ends are looked for, all at once, so nothing says that they are numbers.
+/// Skips `COUNT` varints, where `COUNT` is at least 1.
+///
+/// This only locates their final bytes and does not validate the encodings.
 #[inline(always)]
 pub fn skip_varints<const COUNT: usize>(bytes: &mut &[u8]) -> Option<()> {
     let word = bytes.first_chunk().map_or(u128::MAX, |word| u128::from_le_bytes(*word));
@@ -103,7 +111,7 @@ pub fn skip_varints<const COUNT: usize>(bytes: &mut &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Takes 8 bytes, little-endian.
+/// Decodes a little-endian `u64`.
 #[inline]
 pub fn take_u64(bytes: &mut &[u8]) -> Option<u64> {
     let (word, rest) = bytes.split_first_chunk::<8>()?;
@@ -111,7 +119,7 @@ pub fn take_u64(bytes: &mut &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*word))
 }
 
-/// Takes one byte.
+/// Decodes one byte.
 #[inline]
 pub fn take_u8(bytes: &mut &[u8]) -> Option<u8> {
     let (&byte, rest) = bytes.split_first()?;
@@ -119,14 +127,14 @@ pub fn take_u8(bytes: &mut &[u8]) -> Option<u8> {
     Some(byte)
 }
 
-/// Appends the length, then the bytes.
+/// Appends the length of `string` as a varint, followed by its bytes.
 #[inline]
 pub fn put_bytes(bytes: &mut Vec<u8>, string: &[u8]) {
     put_varint(bytes, string.len() as u64);
     bytes.extend_from_slice(string);
 }
 
-/// Takes what [`put_bytes`] wrote.
+/// Decodes a byte string written by [`put_bytes`].
 #[inline(always)]
 pub fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(take_varint(bytes)?).ok()?;
@@ -166,11 +174,11 @@ mod tests {
             let mut rest = &bytes[..];
             assert_eq!((take_varint(&mut rest), rest), (Some(number), &[0xff; 8][..]));
         }
-        assert_eq!(take_varint(&mut &[0x80, 0][..]), None, "longer than it must be");
+        assert_eq!(take_varint(&mut &[0x80, 0][..]), None, "overlong encoding");
         assert_eq!(
             take_varint(&mut &[0x80, 0, 1, 1, 1, 1, 1, 1][..]),
             None,
-            "and with more behind"
+            "overlong encoding followed by more bytes"
         );
         assert_eq!(take_varint(&mut &[0xff; 10][..]), None, "more than 64 bits");
         assert_eq!(take_bytes(&mut &[9, 1][..]), None);

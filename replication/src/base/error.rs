@@ -1,90 +1,91 @@
-//! The one error type of the crate.
+//! The crate's error type for invalid configuration, cluster changes and malformed data.
 //!
-//! A variant says what was given, what is possible, and what to do. Programmer errors panic; everything that an operator, a client or a peer can
-//! cause is a value of this type.
+//! Each message states what failed and, where possible, how to fix it. Programmer errors panic. Bad
+//! input from an operator, a client or a peer never does. Failed reads and writes are reported as
+//! `engine::RequestError`.
 
 use crate::base::ids::NodeId;
 
-/// The result of every fallible call of this crate.
+/// A result whose error is this crate's [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Everything that can go wrong, with what to do about it.
+/// An invalid setting, a rejected cluster change or malformed data.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A setting is out of range or contradicts another.
+    /// A setting is out of range or conflicts with another.
     #[error("{setting}: {detail}")]
     InvalidSetting {
         /// Name of the setting.
         setting: &'static str,
-        /// What was given and what is possible.
+        /// The rejected value and the allowed values.
         detail: String,
     },
-    /// Bytes from a peer or from disk are not what this crate writes.
+    /// Data from a peer or from disk could not be decoded.
     #[error("malformed {what}: {detail}")]
     Malformed {
-        /// Which structure.
+        /// The structure that was being decoded.
         what: &'static str,
-        /// What was expected and found.
+        /// Why decoding failed.
         detail: String,
     },
-    /// A replication factor that the nodes cannot hold on distinct ones.
+    /// There are too few nodes to put each replica on a different one.
     #[error(
-        "{wanted} replicas wanted in {place}, where {found} nodes have a weight: add nodes, give drained ones a weight, or lower the factor"
+        "{place} has {found} nodes with a nonzero weight, too few for {wanted} replicas; add nodes, give drained nodes a weight, or lower the replication factor"
     )]
     TooFewNodes {
-        /// The cluster or a datacenter.
+        /// Where nodes are missing: the whole cluster or one datacenter.
         place: String,
-        /// Replicas of each tablet.
+        /// The requested number of replicas per tablet.
         wanted: u32,
-        /// Nodes that could hold one.
+        /// The number of nodes that can hold a replica.
         found: u32,
     },
-    /// A node is in the list twice, so that two replicas could be one.
+    /// A node id appears twice in the node list, which could put two replicas on one node.
     #[error(
-        "node {node} is listed twice: an id belongs to one node for ever, give the other a new one"
+        "node {node} is listed twice; give each node its own id, and never reuse an id"
     )]
     NodeTwice {
-        /// Which one.
+        /// The duplicate id.
         node: NodeId,
     },
-    /// No node of this id is in the cluster.
-    #[error("there is no node {node} in the cluster; its status lists those that there are")]
+    /// The cluster has no node with this id.
+    #[error("node {node} is not in the cluster; see the cluster status for the list of nodes")]
     NoSuchNode {
-        /// Which was asked for.
+        /// The unknown id.
         node: NodeId,
     },
-    /// The node is still a member of tablets.
+    /// The node cannot be removed because it is still a replica of some tablets.
     #[error(
-        "node {node} still holds data: give it the weight 0 and wait until it is empty, or say that it is dead"
+        "node {node} still holds data; set its weight to 0 and wait until it is drained, or remove it as dead"
     )]
     NodeHoldsData {
-        /// Which one.
+        /// The node that was to be removed.
         node: NodeId,
     },
-    /// No keyspace of this name or id.
-    #[error("there is no keyspace {name:?}; make it first, or look for a slip in the name")]
+    /// No keyspace has this name or id.
+    #[error("keyspace {name:?} does not exist; check the name or create the keyspace")]
     NoSuchKeyspace {
-        /// What was asked for.
+        /// The name or id that was looked up.
         name: String,
     },
-    /// The name is taken.
+    /// A keyspace with this name already exists.
     #[error(
-        "there is a keyspace {name:?} already; its settings cannot be changed by making it again"
+        "keyspace {name:?} already exists; creating it again cannot change its settings"
     )]
     KeyspaceExists {
-        /// Which name.
+        /// The duplicate name.
         name: String,
     },
 }
 
 impl Error {
-    /// A setting that cannot be used.
+    /// Creates an [`Error::InvalidSetting`].
     pub fn invalid_setting(setting: &'static str, detail: impl Into<String>) -> Error {
         Error::InvalidSetting { setting, detail: detail.into() }
     }
 
-    /// Bytes that cannot be read.
+    /// Creates an [`Error::Malformed`].
     pub fn malformed(what: &'static str, detail: impl Into<String>) -> Error {
         Error::Malformed { what, detail: detail.into() }
     }

@@ -1,16 +1,24 @@
-//! A map by ids that are given out one after the other.
+//! A hash map for sequentially allocated ids, such as those of requests in flight.
 //!
-//! What is in work comes and goes by the hundred thousand a second, and is looked for by its id alone. An ordered map would make and drop a node of some kilobytes for every few of them; this one makes nothing once it
-//! has grown. What hashes them is next to nothing and no secret: the ids are our own, nobody can choose them so that they collide. Ids that follow each other lie side by side, so what is in work takes few lines of the
-//! cache; scattered by a multiplication it takes 2 % longer for a quorum write. Its order is the same in each run, but means nothing.
+//! Hundreds of thousands of entries per second are inserted, looked up by id and removed. A B-tree
+//! would allocate and free a node of several kilobytes for every few entries. This map stops
+//! allocating once it has grown.
+//!
+//! The hash is trivial and unkeyed. That is safe because the node allocates the ids itself, so an
+//! attacker cannot choose ids that collide. Consecutive ids use adjacent buckets and therefore few
+//! cache lines; a multiplicative hash makes a quorum write 2% slower. The iteration order is
+//! deterministic but otherwise unspecified.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// Values by id.
+/// A map from sequential ids to values.
 pub type IdMap<V> = HashMap<u64, V, BuildHasherDefault<IdHasher>>;
 
-/// The low bits of a hash say where an entry lies, the 7 highest are compared before its id is: so both are the low bits of the id.
+/// The hasher of [`IdMap`]. It supports only `u64` keys.
+///
+/// `HashMap` selects a bucket with the low bits of the hash, and compares the top 7 bits before it
+/// compares the key. This hasher fills both from the low bits of the id.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct IdHasher(u64);
 
@@ -21,7 +29,7 @@ impl Hasher for IdHasher {
     }
 
     fn write(&mut self, _: &[u8]) {
-        unreachable!("an id is a number");
+        unreachable!("IdHasher supports only u64 keys");
     }
 
     #[inline]

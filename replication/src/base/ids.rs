@@ -1,9 +1,10 @@
-//! Ids that could be swapped by mistake, each with a type of its own.
+//! Id types. Each is a newtype, so that one cannot be passed for another.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A node of the cluster. Given out once by the metadata log and never again, also not for a node that returns with empty disks.
+/// Identifies a node. The metadata log assigns ids and never reuses one, even for a node that
+/// rejoins with empty disks.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct NodeId(pub u64);
 
@@ -13,15 +14,16 @@ impl From<u64> for NodeId {
     }
 }
 
-/// A tablet of a keyspace: one of the equal pieces that the ring of tokens is cut into.
+/// Identifies a tablet within a keyspace. A tablet is one of the equal ranges of the token ring,
+/// and the unit of replication.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct TabletId(pub u32);
 
-/// A keyspace of the cluster. Given out once and never again.
+/// Identifies a keyspace. Ids are never reused.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct KeyspaceId(pub u32);
 
-/// A numbered state of placement, keyspaces and node list. Larger ones are newer.
+/// The version number of the cluster state (nodes, keyspaces and placement). Larger is newer.
 #[derive(
     Clone, Copy, Debug, Default, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize,
 )]

@@ -1,4 +1,5 @@
-//! Floor 0: names for things, and what can go wrong.
+//! Basic types and utilities that the rest of the crate uses: ids, tokens, timestamps, errors and
+//! encoding.
 
 pub(crate) mod budget;
 pub(crate) mod chunk;

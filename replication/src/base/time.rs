@@ -1,46 +1,52 @@
-//! Hybrid logical time: the wall clock where it can be believed, a counter where it cannot.
+//! Hybrid logical timestamps: wall-clock time combined with a logical counter.
 //!
-//! A [`Timestamp`] is 48 bits of milliseconds since 1970 and 16 bits that count within one (Kulkarni and others, "Logical Physical Clocks", OPODIS 2014); a clock that shows microseconds counts 64 in each. A write gets the
-//! time of its coordinator's wall clock, or [the next](Timestamp::next) after the latest that its record has seen or its client was told of, if that is later. So the counter lives in records and clients and not in the
-//! node: a clock that was ahead for a while dates nothing but what was written meanwhile.
+//! A [`Timestamp`] has 48 bits of milliseconds since the Unix epoch and a 16-bit counter (Kulkarni
+//! et al., "Logical Physical Clocks", OPODIS 2014). Each microsecond within the millisecond adds 64
+//! to the counter.
 //!
-//! Nothing here decides whether a clock is *right*: `Peers` in the membership floor does.
+//! The timestamp of a write is the later of the coordinator's wall-clock time and the
+//! [successor](Timestamp::next) of the latest timestamp that the record or the client has seen. The
+//! logical state is therefore kept in records and clients, not in the node. A clock that was
+//! temporarily ahead affects only the data written during that time.
+//!
+//! Clock skew is detected by `membership::Peers`, not here.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Bits that count within one millisecond.
+/// Width of the counter, which orders timestamps within one millisecond.
 const COUNTER_BITS: u32 = 16;
-/// A thousand of them are less than a millisecond.
+/// Counter steps per microsecond. 1000 times this value must fit in the counter.
 const COUNTS_PER_MICRO: u64 = 64;
 
-/// A moment of hybrid logical time; later ones are larger.
+/// A hybrid logical timestamp. Larger is later.
 #[derive(
     Clone, Copy, Debug, Default, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize,
 )]
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
-    /// The first moment of a millisecond since 1970. Beyond the year 10889 time stands still.
+    /// Returns the first timestamp of the given millisecond since the Unix epoch. Saturates in the
+    /// year 10889.
     #[inline]
     pub fn from_millis(millis: u64) -> Timestamp {
         Timestamp(millis.min(u64::MAX >> COUNTER_BITS) << COUNTER_BITS)
     }
 
-    /// The first moment of a microsecond since 1970.
+    /// Returns the first timestamp of the given microsecond since the Unix epoch.
     #[inline]
     pub fn from_micros(micros: u64) -> Timestamp {
         let Timestamp(millis) = Timestamp::from_millis(micros / 1000);
         Timestamp(millis + (micros % 1000) * COUNTS_PER_MICRO)
     }
 
-    /// The first one that is later; at the end of time the same.
+    /// Returns the next larger timestamp, saturating at the maximum.
     #[inline]
     pub fn next(self) -> Timestamp {
         Timestamp(self.0.saturating_add(1))
     }
 
-    /// Milliseconds since 1970.
+    /// Returns the milliseconds since the Unix epoch.
     #[inline]
     pub fn millis(self) -> u64 {
         self.0 >> COUNTER_BITS

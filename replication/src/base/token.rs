@@ -1,8 +1,11 @@
-//! Tokens: where on the ring a key lives, and the tablets that the ring is cut into.
+//! The token ring and its division into tablets.
 //!
-//! The token of a key is XXH3 (64 bits, seed 0) of its partition part. The ring, 0 to 2^64 - 1, is cut into a power of two of equal tablets, so the
-//! tablet of a token is its top bits: no table, no search, and a tablet is one contiguous range of tokens for ever (as "strategy 3" of Dynamo,
-//! DeCandia and others, SOSP 2007, section 6.2: fixed partitions, whose number does not depend on that of the nodes).
+//! A key's token is the XXH3 hash (64 bits, seed 0) of its partition key. The ring, 0 to 2^64 - 1,
+//! is divided into equal ranges called *tablets*. Their number is a power of two, so the top bits
+//! of a token give its tablet without a lookup, and a tablet's token range never changes.
+//!
+//! This is "strategy 3" of Dynamo (DeCandia et al., SOSP 2007, section 6.2): a fixed number of
+//! partitions that is independent of the number of nodes.
 
 use crate::base::error::{Error, Result};
 use crate::base::ids::TabletId;
@@ -10,28 +13,28 @@ use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Most tablets of a keyspace.
+/// Maximum number of tablets in a keyspace.
 pub const TABLET_COUNT_MAX: u32 = 1 << 16;
 
-/// A place on the ring.
+/// A position on the token ring.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Token(pub u64);
 
 impl Token {
-    /// The token of a key's partition part.
+    /// Returns the token of a partition key.
     #[inline]
     pub fn of(partition: &[u8]) -> Token {
         Token(xxh3_64(partition))
     }
 
-    /// As the first bytes of a stored key: they sort as the tokens do.
+    /// Returns the token as the prefix of a stored key. It is big-endian, so keys sort by token.
     #[inline]
     pub fn to_bytes(self) -> [u8; 8] {
         self.0.to_be_bytes()
     }
 }
 
-/// How the ring is cut.
+/// A division of the token ring into equal tablets.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct Tablets {
@@ -39,31 +42,31 @@ pub struct Tablets {
 }
 
 impl Tablets {
-    /// `count` equal tablets.
+    /// Divides the ring into `count` tablets.
     ///
     /// # Errors
-    /// [`Error::InvalidSetting`] unless it is a power of two from 1 to [`TABLET_COUNT_MAX`].
+    /// [`Error::InvalidSetting`] unless `count` is a power of two from 1 to [`TABLET_COUNT_MAX`].
     pub fn new(count: u32) -> Result<Tablets> {
         if !count.is_power_of_two() || count > TABLET_COUNT_MAX {
             let detail =
-                format!("{count} given; a power of two up to {TABLET_COUNT_MAX} is possible");
+                format!("must be a power of two up to {TABLET_COUNT_MAX}, got {count}");
             return Err(Error::invalid_setting("tablets", detail));
         }
         Ok(Tablets { count })
     }
 
-    /// How many there are.
+    /// Returns the number of tablets.
     #[inline]
     pub fn count(self) -> u32 {
         self.count
     }
 
-    /// All of them, in the order of the ring.
+    /// Returns all tablet ids in ring order.
     pub fn all(self) -> impl Iterator<Item = TabletId> {
         (0..self.count).map(TabletId)
     }
 
-    /// The tablet that a token lies in.
+    /// Returns the tablet that contains `token`.
     #[inline]
     pub fn of(self, token: Token) -> TabletId {
         match self.count.trailing_zeros() {
@@ -72,12 +75,12 @@ impl Tablets {
         }
     }
 
-    /// The tokens of a tablet.
+    /// Returns the token range of `tablet`.
     ///
     /// # Panics
-    /// If there is no such tablet.
+    /// If the tablet does not exist.
     pub fn tokens(self, tablet: TabletId) -> RangeInclusive<u64> {
-        assert!(tablet.0 < self.count, "{tablet} of {}", self.count);
+        assert!(tablet.0 < self.count, "tablet {tablet} is out of range for {} tablets", self.count);
         match self.count.trailing_zeros() {
             0 => 0..=u64::MAX,
             bits => {
@@ -113,12 +116,12 @@ mod tests {
             let mut next = Some(0);
             for tablet in tablets.all() {
                 let tokens = tablets.tokens(tablet);
-                assert_eq!(Some(*tokens.start()), next, "no gap and no overlap");
+                assert_eq!(Some(*tokens.start()), next, "tablets must be contiguous");
                 assert_eq!(tablets.of(Token(*tokens.start())), tablet);
                 assert_eq!(tablets.of(Token(*tokens.end())), tablet);
                 next = tokens.end().checked_add(1);
             }
-            assert_eq!(next, None, "the ring is closed");
+            assert_eq!(next, None, "tablets must cover the whole ring");
         }
     }
 
@@ -132,7 +135,8 @@ mod tests {
 
     #[test]
     fn the_token_of_a_key_never_changes() {
-        // Promise: it is on disk and on the wire; another hash would lose every key.
+        // Tokens are part of the disk and wire formats. With a different hash, no existing key
+        // would be found.
         assert_eq!(Token::of(b"").0, 0x2d06_8005_38d3_94c2);
         assert_eq!(Token::of(b"treering").to_bytes(), Token::of(b"treering").0.to_be_bytes());
     }

@@ -1,7 +1,8 @@
-//! What changes the cluster.
+//! The commands that change the cluster state, and the code that applies them.
 //!
-//! [`Cluster::apply`] either makes the whole change or answers an error and makes none. Commands that report progress are harmless when they come twice or too late, so that whoever is
-//! not sure sends them again.
+//! [`Cluster::apply`] is atomic: it either applies the whole command, or returns an error and
+//! changes nothing. Duplicate or late progress reports are harmless, so a node can always resend
+//! them.
 
 use super::keyspace::{Keyspace, Settings};
 use super::{Cluster, Phase};
@@ -12,92 +13,102 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// One entry of the metadata log.
+/// A change to the cluster state: one entry of the metadata log.
+///
+/// The variant and field names are part of the stored JSON format.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub enum Command {
-    /// A new node, which gets an id that nobody ever had. A node that comes back without its data is a new one.
+    /// Adds a node and assigns it a new id. A node that lost its data must join as a new node.
     AddNode {
-        /// How much it should hold beside the others, up to [`WEIGHT_MAX`]; only the ratio counts.
+        /// The node's share of the data relative to other nodes, at most [`WEIGHT_MAX`].
         weight: u32,
-        /// Where it stands.
+        /// The node's datacenter.
         datacenter: String,
-        /// Where in the datacenter.
+        /// The node's rack within that datacenter.
         rack: String,
     },
-    /// Another weight or place for a node. Weight 0 drains it.
+    /// Changes a node's weight, datacenter or rack. Weight 0 drains the node.
     ChangeNode(Node),
-    /// A node that holds nothing any more goes; or one that is dead and will never return, whatever it held.
+    /// Removes a node that is drained, or one that is permanently dead.
     RemoveNode {
-        /// Which.
+        /// The node to remove.
         node: NodeId,
-        /// It is known to be gone for good.
+        /// Whether the node is known to be permanently dead. If so, it is removed even if it holds
+        /// data.
         is_dead: bool,
     },
-    /// A new keyspace.
+    /// Creates a keyspace.
     CreateKeyspace(Settings),
-    /// A keyspace goes with all its data.
+    /// Drops a keyspace and all of its data.
     DropKeyspace(KeyspaceId),
-    /// Another number of replicas (N).
+    /// Changes the replication factor (N) of a keyspace.
     SetFactor {
-        /// Of which keyspace.
+        /// The keyspace to change.
         keyspace: KeyspaceId,
-        /// The new one.
+        /// The new replication factor.
         factor: Factor,
     },
-    /// Tablets that have not switched yet stay where they are, until the next change of nodes or factor. Only members that are gone for good are replaced. A factor that the tablets have not come to is taken back.
+    /// Stops rebalancing until the next change of the nodes or the replication factor.
+    ///
+    /// Tablets that have not reached [`Phase::Switched`] keep their current replicas, except that
+    /// removed nodes are still replaced. A change of the replication factor that has not taken
+    /// effect is reverted.
     StopMoves,
-    /// A new member has everything that it must have.
+    /// Reports that a new replica has finished copying a tablet.
     Copied {
-        /// Of which keyspace.
+        /// The tablet's keyspace.
         keyspace: KeyspaceId,
-        /// Which tablet.
+        /// The tablet that was copied.
         tablet: TabletId,
-        /// Who has it.
+        /// The new replica.
         node: NodeId,
-        /// Since which epoch the tablet was as the node saw it.
+        /// The epoch in which the copy began, as the node saw it. The report is ignored if the
+        /// tablet has changed since.
         since: Epoch,
     },
-    /// A node works under an epoch and refuses what older ones ask where that matters.
+    /// Reports that a node has adopted an epoch. It now rejects older requests for tablets whose
+    /// replica set has changed.
     Adopted {
-        /// Which.
+        /// The reporting node.
         node: NodeId,
-        /// The epoch.
+        /// The adopted epoch.
         epoch: Epoch,
     },
 }
 
 impl Command {
-    /// Returns whether this is a progress report of a move. Reports never fail and may be repeated.
+    /// Returns whether this is a progress report of a tablet migration. Reports never fail and may
+    /// be repeated.
     pub fn is_report(&self) -> bool {
         matches!(self, Command::Copied { .. } | Command::Adopted { .. })
     }
 }
 
-/// What a command made.
+/// The result of a successful command.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Outcome {
-    /// Nothing with a name.
+    /// The command created no node or keyspace.
     Done,
-    /// A node.
+    /// The id of the added node.
     Node(NodeId),
-    /// A keyspace.
+    /// The id of the created keyspace.
     Keyspace(KeyspaceId),
 }
 
 impl Cluster {
-    /// Carries out a command.
+    /// Applies a command.
     ///
     /// # Errors
-    /// Nothing was changed:
-    /// - [`Error::TooFewNodes`]: a factor could not be held any more;
-    /// - [`Error::NoSuchNode`], [`Error::NoSuchKeyspace`], [`Error::KeyspaceExists`];
-    /// - [`Error::NodeHoldsData`]: drain it first;
+    /// After an error the state is unchanged.
+    /// - [`Error::TooFewNodes`]: there would be too few nodes for a replication factor.
+    /// - [`Error::NoSuchNode`], [`Error::NoSuchKeyspace`], [`Error::KeyspaceExists`].
+    /// - [`Error::NodeHoldsData`]: the node must be drained first.
     /// - [`Error::InvalidSetting`].
     ///
     /// # Cost
-    /// A copy of each keyspace that changes; and a [`place`](crate::placement::place) for each
-    /// keyspace that nodes or factor concern, which takes a few ms for 256 tablets and seconds for
-    /// 65536.
+    /// Copies each keyspace that changes. A change of the nodes or the replication factor also
+    /// calls [`place`](crate::placement::place) for each affected keyspace, which takes a few
+    /// milliseconds for 256 tablets and seconds for 65536.
     pub fn apply(&mut self, command: &Command) -> Result<Outcome> {
         if command.is_report() {
             // Reports cannot fail, so there is nothing to roll back.
@@ -135,8 +146,8 @@ impl Cluster {
         let datacenter = |node: NodeId| nodes.get(&node).map(|node| &node.datacenter[..]);
         let mut is_moved = false;
         for (id, keyspace) in &mut self.keyspaces {
-            // Every command leaves all keyspaces without a possible step, so only those whose
-            // inputs this command changed can take one.
+            // Every command advances all keyspaces as far as possible, so only those whose inputs
+            // this command changed can advance further.
             let is_affected = match command {
                 Command::Copied { keyspace, .. } | Command::SetFactor { keyspace, .. } => {
                     keyspace == id
@@ -153,7 +164,7 @@ impl Cluster {
                 continue;
             }
             let keyspace = Keyspace::make_mut(keyspace);
-            // One step may be what the next one waited for. Nobody sees what lies between.
+            // One step may enable the next. The intermediate states are never visible.
             while keyspace.advance(adopted, datacenter, epoch) {
                 is_moved = true;
             }
@@ -164,7 +175,8 @@ impl Cluster {
         Ok(outcome)
     }
 
-    /// The change itself, and whether readers and writers must know.
+    /// Performs the change. Also returns whether it affects reads or writes, and therefore needs a
+    /// new epoch.
     fn carry_out(&mut self, command: &Command) -> Result<(Outcome, bool)> {
         match command {
             Command::AddNode { weight, datacenter, rack } => {
@@ -238,7 +250,7 @@ impl Cluster {
         }
     }
 
-    /// Late and repeated reports change nothing.
+    /// Records that `node` has copied the tablet. Late and duplicate reports are ignored.
     fn note_copied(&mut self, keyspace: KeyspaceId, tablet: TabletId, node: NodeId, since: Epoch) {
         if self.awaits_copy(keyspace, tablet, node, since)
             && let Some(keyspace) = self.keyspaces.get_mut(&keyspace)
@@ -277,7 +289,7 @@ impl Cluster {
     }
 }
 
-/// Returns the newest epoch that `node` is known to work under.
+/// Returns the newest epoch that `node` is known to have adopted.
 pub(super) fn adopted_epoch(
     nodes: &BTreeMap<NodeId, Node>,
     adopted: &BTreeMap<NodeId, Epoch>,
@@ -292,7 +304,7 @@ pub(super) fn adopted_epoch(
 
 fn check_weight(node: &Node) -> Result<()> {
     if node.weight > WEIGHT_MAX {
-        let detail = format!("{} given; 0 to {WEIGHT_MAX} is possible", node.weight);
+        let detail = format!("must be 0 to {WEIGHT_MAX}, got {}", node.weight);
         return Err(Error::invalid_setting("weight", detail));
     }
     Ok(())

@@ -61,7 +61,7 @@ impl Cluster {
             adopted: diff_map(&base.adopted, &self.adopted),
             keyspaces: dropped.chain(changed).collect(),
         };
-        let mut bytes = postcard::to_extend(&delta, vec![VERSION]).expect("a delta is encodable");
+        let mut bytes = postcard::to_extend(&delta, vec![VERSION]).expect("encoding a delta into memory cannot fail");
         let checksum = xxh3_64(&bytes);
         bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes
@@ -76,7 +76,7 @@ impl Cluster {
         let (body, _) = bytes
             .split_last_chunk::<8>()
             .filter(|(body, checksum)| xxh3_64(body).to_le_bytes() == **checksum)
-            .ok_or_else(|| malformed("the checksum does not match"))?;
+            .ok_or_else(|| malformed("checksum mismatch"))?;
         let Some((&VERSION, body)) = body.split_first() else {
             return Err(malformed("unknown format version; upgrade this node"));
         };

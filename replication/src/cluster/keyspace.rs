@@ -1,4 +1,8 @@
-//! A keyspace: its settings, where its tablets are, and where they should be.
+//! The state of one keyspace: its settings, the current replicas of each tablet, and the target
+//! placement (the *goal*).
+//!
+//! [`Keyspace::advance`] migrates the tablets towards the goal. The parent module describes the
+//! phases of a migration.
 
 use super::tablet::{Phase, Tablet};
 use crate::base::error::{Error, Result};
@@ -11,48 +15,53 @@ use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
-/// Longest name of a keyspace.
+/// Maximum length of a keyspace name.
 pub const NAME_BYTES_MAX: usize = 128;
-/// The usual [`Settings::retry_ms`].
+/// The default for [`Settings::retry_ms`].
 pub const RETRY_MS: u32 = 60_000;
-/// The least [`Settings::retry_ms`]: no request may take longer.
+/// The minimum for [`Settings::retry_ms`], which also caps the timeout of every request.
 const RETRY_MS_MIN: u32 = 1000;
-/// Tablets that one node copies at a time. More would finish none earlier, and each keeps deletions from being forgotten.
+/// Maximum number of tablets of a keyspace that one node copies concurrently. More would not finish
+/// sooner, and each copy delays tombstone garbage collection.
 const COPIES_AT_ONCE: usize = 4;
 
-/// What a keyspace is made with. Only the factor can be changed.
+/// The settings of a keyspace. Only the replication factor can change after creation.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Settings {
-    /// Its name, 1 to [`NAME_BYTES_MAX`] bytes.
+    /// The keyspace name, 1 to [`NAME_BYTES_MAX`] bytes.
     pub name: String,
-    /// The name of the replication engine that serves it: `quorum`, `local`, or one of your own.
+    /// The name of the replication engine: `quorum`, `local` or a custom engine.
     pub engine: String,
-    /// Replicas of each tablet (N).
+    /// The number of replicas of each tablet (N).
     pub factor: Factor,
-    /// How the ring is cut. 256 is right unless there will be more than 50 nodes.
+    /// The number of tablets. 256 suits clusters of up to 50 nodes.
     pub tablets: Tablets,
-    /// What becomes of concurrent writes.
+    /// How concurrent writes are resolved.
     pub conflict: Conflict,
-    /// For so long after its first try a write may be tried again, and so long a request may take, a second at least; [`RETRY_MS`] is right unless clients are more patient. Deleted keys are kept for as long, because a
-    /// replica that has forgotten a key cannot know that a write of it was there.
+    /// How long after its first attempt a write may be retried, and the maximum timeout of a
+    /// request. At least 1000. Use [`RETRY_MS`] unless clients retry for longer.
+    ///
+    /// Tombstones are kept for this long too, because a replica that has purged a key cannot
+    /// recognize a retried write to it.
     pub retry_ms: u32,
 }
 
-/// A keyspace as all nodes agree on it.
+/// The replicated metadata of a keyspace: its settings and the replicas of its tablets.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Keyspace {
     pub(super) settings: Settings,
-    /// Where the tablets should be.
+    /// The target placement.
     pub(super) goal: Arc<Placement>,
-    /// Where they are, in the order of the ring.
+    /// The current state of each tablet, in ring order.
     pub(super) tablets: Vec<Tablet>,
-    /// The factor before it was changed, until all tablets are where the new one wants them.
+    /// The previous replication factor, kept after a change until all tablets have reached the
+    /// goal.
     pub(super) old_factor: Option<Factor>,
     #[serde(skip)]
     progress: ProgressCache,
 }
 
-/// A summary of the keyspace's moves, derived from its tablets.
+/// A summary of the keyspace's migrations, derived from its tablets.
 struct Progress {
     /// Tablets that are not settled.
     moving: Vec<TabletId>,
@@ -95,11 +104,11 @@ impl Keyspace {
     pub(super) fn new(settings: Settings, nodes: &[Node], epoch: Epoch) -> Result<Keyspace> {
         let name = &settings.name;
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
-            let detail = format!("{} bytes; 1 to {NAME_BYTES_MAX} are possible", name.len());
-            return Err(Error::invalid_setting("name of the keyspace", detail));
+            let detail = format!("must be 1 to {NAME_BYTES_MAX} bytes long, got {}", name.len());
+            return Err(Error::invalid_setting("keyspace name", detail));
         }
         if settings.retry_ms < RETRY_MS_MIN {
-            let detail = format!("{} given; from {RETRY_MS_MIN} on", settings.retry_ms);
+            let detail = format!("must be at least {RETRY_MS_MIN}, got {}", settings.retry_ms);
             return Err(Error::invalid_setting("retry_ms", detail));
         }
         let (factor, tablets) = (&settings.factor, settings.tablets);
@@ -110,7 +119,8 @@ impl Keyspace {
         Ok(Keyspace { settings, goal, tablets, old_factor: None, progress })
     }
 
-    /// False for what no command makes.
+    /// Returns whether the keyspace satisfies the invariants that commands maintain. Used to
+    /// validate decoded data.
     pub(super) fn is_sound(&self) -> bool {
         self.has_matching_counts() && self.tablets.iter().all(Tablet::is_sound)
     }
@@ -121,42 +131,42 @@ impl Keyspace {
         self.tablets.len() == count as usize && self.goal.tablets().count() == count
     }
 
-    /// What it was made with.
+    /// Returns the keyspace's settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Where the tablets should be.
+    /// Returns the target placement, which the tablets migrate towards.
     pub fn goal(&self) -> &Placement {
         &self.goal
     }
 
-    /// The tablet that a token lies in.
+    /// Returns the tablet that contains `token`.
     #[inline]
     pub fn tablet_of(&self, token: Token) -> TabletId {
         self.settings.tablets.of(token)
     }
 
-    /// A tablet.
+    /// Returns the state of a tablet.
     ///
     /// # Panics
-    /// If there is no such tablet.
+    /// If the tablet does not exist.
     #[inline]
     pub fn tablet(&self, tablet: TabletId) -> &Tablet {
         &self.tablets[tablet.0 as usize]
     }
 
-    /// True if there is such a tablet.
+    /// Returns whether the tablet exists.
     pub fn has_tablet(&self, tablet: TabletId) -> bool {
         tablet.0 < self.settings.tablets.count()
     }
 
-    /// All tablets, in the order of the ring.
+    /// Returns all tablets in ring order.
     pub fn tablets(&self) -> impl Iterator<Item = (TabletId, &Tablet)> {
         self.settings.tablets.all().zip(&self.tablets)
     }
 
-    /// Tablets that are not where they should be: on the move, or waiting for their turn.
+    /// Returns the number of tablets that are migrating or waiting to migrate.
     pub fn moves_left(&self) -> usize {
         self.progress().moves_left
     }
@@ -184,22 +194,23 @@ impl Keyspace {
             .count()
     }
 
-    /// True if the node is a member of any tablet.
+    /// Returns whether `node` is a replica of any tablet.
     pub fn is_held_by(&self, node: NodeId) -> bool {
         self.tablets.iter().any(|tablet| tablet.members().contains(node))
     }
 
-    /// Has the tablets go where these nodes and the factor want them.
+    /// Recomputes the target placement for `nodes` and the current replication factor.
     pub(super) fn aim(&mut self, nodes: &[Node]) -> Result<()> {
         let (factor, tablets) = (&self.settings.factor, self.settings.tablets);
-        // Not from the last goal: nothing may have gone there yet.
+        // Start from the actual replicas, not the previous goal, which may not have been reached.
         let holders: Vec<Vec<NodeId>> = self.tablets.iter().map(Tablet::holders).collect();
         let holders: Vec<&[NodeId]> = holders.iter().map(Vec::as_slice).collect();
         self.goal = Arc::new(place(&Request { nodes, factor, tablets, holders: &holders })?);
         Ok(())
     }
 
-    /// Has the tablets stay where they are, but for members that are gone; those that have switched go on to their end.
+    /// Makes the current replicas the target placement, but still replaces removed nodes. Tablets
+    /// that have already switched complete their migration.
     pub(super) fn stay(&mut self, nodes: &[Node]) -> Result<()> {
         let lists = self.tablets.iter().map(|tablet| match tablet.phase {
             Phase::Settled | Phase::Copying => &tablet.old,
@@ -209,10 +220,10 @@ impl Keyspace {
         let (least, most) = (widths.clone().min().unwrap_or(0), widths.max().unwrap_or(0));
         if least != most {
             let detail = format!(
-                "some tablets of {:?} have {least} replicas and some {most}: set the factor that you want, and wait",
+                "the tablets of {:?} have between {least} and {most} replicas; set the factor and wait for rebalancing to finish",
                 self.settings.name
             );
-            return Err(Error::invalid_setting("stopped moves", detail));
+            return Err(Error::invalid_setting("cannot stop rebalancing", detail));
         }
         let lists = lists.flatten().copied().collect();
         self.goal = Arc::new(Placement::from_lists(self.settings.tablets, most as u16, lists)?);
@@ -224,7 +235,7 @@ impl Keyspace {
         self.replace_gone(nodes)
     }
 
-    /// Puts others in the places of nodes that are gone, and moves nothing else.
+    /// Replaces removed nodes in the target placement, and changes nothing else.
     fn replace_gone(&mut self, nodes: &[Node]) -> Result<()> {
         let datacenters: HashMap<NodeId, &str> =
             nodes.iter().map(|node| (node.id, &node.datacenter[..])).collect();
@@ -243,7 +254,7 @@ impl Keyspace {
                     set.iter().filter(|it| datacenters.get(it) == datacenters.get(node)).count()
                 };
                 let others = || whole.iter().filter(|node| !mended.contains(node));
-                // From a datacenter that has lost one.
+                // Prefer a node in a datacenter that has lost a replica.
                 let lacking = others().find(|node| near(&mended, node) < near(whole, node));
                 let Some(new) = lacking.or_else(|| others().next()).copied() else { break };
                 mended[at] = new;
@@ -266,7 +277,10 @@ impl Keyspace {
         })
     }
 
-    /// Takes every step that nothing stands in the way of; true if any was taken. `next` is the epoch that the change will have.
+    /// Advances each tablet by one migration step where possible, and returns whether any changed.
+    ///
+    /// `adopted` returns the newest epoch that a node has adopted. `next` is the epoch of the
+    /// resulting state.
     pub(super) fn advance<'a>(
         &mut self,
         adopted: impl Fn(NodeId) -> Epoch,
@@ -290,7 +304,8 @@ impl Keyspace {
                     }
                 }
                 Phase::Copying if !same_nodes(&tablet.new, goal) => {
-                    // The goal has changed on the way: what was copied is dropped, or used by the next try.
+                    // The goal changed during the copy, so abort. The copied data is dropped, or
+                    // reused by the next migration.
                     *tablet = Tablet::settled(std::mem::take(&mut tablet.old), next);
                     is_changed = true;
                 }
@@ -302,7 +317,7 @@ impl Keyspace {
                 Phase::Copying => {}
                 Phase::Settled if tablet.old == goal => {}
                 Phase::Settled if same_nodes(&tablet.old, goal) => {
-                    // Another primary is no move, and concerns no count of members.
+                    // Only the order differs. That moves no data and affects no quorum.
                     tablet.old = goal.to_vec();
                     is_changed = true;
                 }
@@ -326,7 +341,10 @@ impl Keyspace {
     }
 }
 
-/// True if those who serve may be a quorum of all members, or of those in one datacenter, for a reader who has not heard that the members have changed.
+/// Returns whether a coordinator with an outdated replica set could still reach a read quorum among
+/// the old `members`, overall or within one datacenter.
+///
+/// `serves` returns whether a node may still accept such reads.
 fn can_be_read<'a>(
     members: &[NodeId],
     serves: impl Fn(NodeId) -> bool,

@@ -1,23 +1,38 @@
-//! Floor 3: the cluster as all nodes agree on it: who is in it, which keyspaces there are, who holds which tablet, and what is on the move.
+//! The cluster state that all nodes agree on: the nodes, the keyspaces, the replicas of each
+//! tablet, and the migrations in progress.
 //!
-//! A [`Cluster`] is a value. A [`Command`] makes the next one out of it, the same on every node, so that a log of commands is all that must be agreed on. Who agrees is not
-//! known here: the simulator has a log of its own, the server a Raft group. Losing it stops changes, not reads and writes, which go on under the last state that a node has seen.
+//! A [`Cluster`] is a plain value, and applying a [`Command`] to it is deterministic. Nodes
+//! therefore only need to agree on a log of commands, the *metadata log*. This module does not
+//! implement consensus: the server uses Raft, and the simulator has its own log. While the log is
+//! unavailable the state cannot change, but reads and writes continue with the last state that each
+//! node has seen.
 //!
-//! Each state that concerns reads or writes has a new [`Epoch`], and each tablet knows since which epoch its members are what they are. Messages carry the epoch of their
-//! sender; a replica refuses those from before.
+//! Every change that affects reads or writes increments the [`Epoch`], and each tablet records the
+//! epoch in which its replica set last changed. Messages carry the sender's epoch, and a replica
+//! rejects those sent before that change.
 //!
-//! # How a tablet moves
+//! The serde names of these types are a stored JSON format and must not change.
+//!
+//! # Tablet migration
 //!
 //! ```text
-//!             write to        read from    ends when
-//! settled     old             old          the goal is another one
-//! copying     old and new     old          each new member has everything that a majority of the old ones held
-//! switched    old and new     new          a majority of the old ones, in each datacenter, refuse who still reads from them
-//! settled     new             new
+//! phase      writes go to   reads go to   ends when
+//! settled    old            old           the target placement changes
+//! copying    old and new    old           each new replica has copied all the data of a
+//!                                         majority of the old ones
+//! switched   old and new    new           a majority of the old replicas, overall and in each
+//!                                         datacenter, reject reads from older epochs
+//! settled    new            new
 //! ```
 //!
-//! "Write to old and new" means that the consistency level must be reached in both sets, as in joint consensus (Ongaro, "Consensus: Bridging Theory and Practice", 2014, 4.3): so every read finds every
-//! write that was acknowledged before, whatever the two coordinators know. Old members that were removed as dead are waited for by nobody: they refuse every reader, and what only they held is lost. Why each step waits for just that is in PROTOCOL.md.
+//! "Old and new" means that a write must reach its consistency level in both replica sets, as in
+//! joint consensus (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 4.3). A read
+//! therefore finds every write acknowledged before it, even if the two coordinators have different
+//! epochs.
+//!
+//! A migration does not wait for old replicas that were removed as dead. They count as rejecting
+//! all reads, and data that only they held is lost. `docs/internals/replication.md` explains the
+//! condition of each phase.
 
 mod command;
 mod delta;
@@ -38,43 +53,43 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// What all nodes agree on.
+/// The cluster state: nodes, keyspaces and tablet placement.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub struct Cluster {
-    /// Rises with every change that reads or writes must know.
+    /// Incremented by every change that affects reads or writes.
     pub(crate) epoch: Epoch,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     /// Copy-on-write: successive states share the keyspaces that did not change.
     pub(crate) keyspaces: BTreeMap<KeyspaceId, Arc<Keyspace>>,
-    /// By node the newest epoch that it works under, as far as it has said so.
+    /// The newest epoch that each node has reported as adopted.
     pub(crate) adopted: BTreeMap<NodeId, Epoch>,
-    /// Given out last; none is given out twice.
+    /// The most recently assigned id. Ids are never reused.
     pub(crate) last_node: u64,
     pub(crate) last_keyspace: u32,
 }
 
 impl Cluster {
-    /// The number of this state.
+    /// Returns the epoch of this state.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// All nodes, those that drain included.
+    /// Returns all nodes, including those that are draining.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values()
     }
 
-    /// A node, if it is in the cluster.
+    /// Returns the node with this id, if it is in the cluster.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.get(&id)
     }
 
-    /// All keyspaces.
+    /// Returns all keyspaces.
     pub fn keyspaces(&self) -> impl Iterator<Item = (KeyspaceId, &Keyspace)> {
         self.keyspaces.iter().map(|(id, keyspace)| (*id, &**keyspace))
     }
 
-    /// A keyspace.
+    /// Returns the keyspace with this id.
     ///
     /// # Errors
     /// [`Error::NoSuchKeyspace`].
@@ -83,7 +98,7 @@ impl Cluster {
         keyspace.ok_or_else(|| Error::NoSuchKeyspace { name: id.to_string() })
     }
 
-    /// The keyspace of this name.
+    /// Returns the id of the keyspace with this name.
     ///
     /// # Errors
     /// [`Error::NoSuchKeyspace`].
@@ -92,7 +107,7 @@ impl Cluster {
         found.map(|(id, _)| *id).ok_or_else(|| Error::NoSuchKeyspace { name: name.to_owned() })
     }
 
-    /// True if any tablet is on the move.
+    /// Returns whether any tablet is migrating.
     pub fn is_moving(&self) -> bool {
         self.keyspaces.values().any(|keyspace| keyspace.moving().next().is_some())
     }
@@ -113,29 +128,32 @@ impl Cluster {
         both.is_some_and(|(own, other)| Arc::ptr_eq(own, other) || own == other)
     }
 
-    /// As bytes, for peers that are behind. The last 8 are a checksum: a node that believed a flipped bit could drop a keyspace for it.
+    /// Encodes the state, for storage and for peers that are behind.
+    ///
+    /// The last 8 bytes are a checksum. Without it, a flipped bit could make a node drop a
+    /// keyspace.
     pub fn encode(&self) -> Vec<u8> {
         let bytes = postcard::to_allocvec(self);
-        let mut bytes = bytes.expect("a cluster has nothing that cannot be encoded");
+        let mut bytes = bytes.expect("encoding the cluster state into memory cannot fail");
         let checksum = xxh3_64(&bytes);
         bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
-    /// From [`Cluster::encode`].
+    /// Decodes the output of [`Cluster::encode`].
     ///
     /// # Errors
-    /// [`Error::Malformed`].
+    /// [`Error::Malformed`] if the data is corrupt or describes an invalid state.
     pub fn decode(bytes: &[u8]) -> Result<Cluster> {
         let body = bytes.split_last_chunk::<8>();
         let body = body.filter(|(body, checksum)| xxh3_64(body).to_le_bytes() == **checksum);
         let Some((body, _)) = body else {
-            return Err(Error::malformed("cluster", "the checksum does not match"));
+            return Err(Error::malformed("cluster", "checksum mismatch"));
         };
         let cluster: Cluster = postcard::from_bytes(body)
             .map_err(|error| Error::malformed("cluster", error.to_string()))?;
         match cluster.keyspaces.iter().find(|(_, keyspace)| !keyspace.is_sound()) {
-            Some((id, _)) => Err(Error::malformed("cluster", format!("the tablets of {id}"))),
+            Some((id, _)) => Err(Error::malformed("cluster", format!("invalid tablets in keyspace {id}"))),
             None => Ok(cluster),
         }
     }

@@ -1,42 +1,45 @@
-//! One tablet: who holds it, and who will.
+//! The replica set and migration state of one tablet (a fixed range of the token ring).
 
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::planted::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
-/// How far a tablet is on its way.
+/// The phase of a tablet's migration from one replica set to another.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub enum Phase {
-    /// It moves nowhere.
+    /// No migration is in progress.
     Settled,
-    /// New members copy; reads go to the old ones.
+    /// The new replicas are copying the data. Writes go to both sets, reads to the old one.
     Copying,
-    /// Reads go to the new members.
+    /// The copy is complete. Writes still go to both sets, reads to the new one.
     Switched,
 }
 
-/// A tablet with its members. The first of a list is its primary.
+/// A tablet's replicas and migration state. The first node of each list is the primary.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Tablet {
     pub(super) phase: Phase,
-    /// The members, or the old ones while it moves.
+    /// The current replicas, or the old ones during a migration.
     pub(super) old: Vec<NodeId>,
-    /// The members after the move; empty where there is none.
+    /// The replicas after the migration. Empty if the tablet is settled.
     pub(super) new: Vec<NodeId>,
-    /// New members that have everything.
+    /// The new replicas that have finished copying.
     pub(super) copied: Vec<NodeId>,
-    /// The epoch since which phase and members are these.
+    /// The epoch in which the phase or the replica set last changed.
     pub(super) since: Epoch,
 }
 
-/// Whom to read from and to write to: the preference list of the tablet's keys. While it moves there are two, and a write must reach its level in both.
+/// The replicas that serve a tablet's reads and writes (Dynamo's preference list).
+///
+/// During a migration there are two sets, and a write must reach its consistency level in both.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Members<'a> {
-    /// A read's level counts these.
+    /// The replicas that count towards a read's consistency level.
     pub read: &'a [NodeId],
-    /// A write's level must be reached in each of them; one, or two while the tablet moves.
+    /// The sets in which a write must reach its consistency level. The second is empty unless the
+    /// tablet is migrating.
     pub write: [&'a [NodeId]; 2],
-    /// A replica refuses what was sent under an older epoch.
+    /// The epoch in which the sets last changed. Replicas reject messages from older epochs.
     pub since: Epoch,
 }
 
@@ -46,7 +49,8 @@ impl Tablet {
         Tablet { phase: Phase::Settled, old: members, new, copied, since }
     }
 
-    /// False for what no command makes.
+    /// Returns whether the tablet satisfies the invariants that commands maintain. Used to validate
+    /// decoded data.
     pub(super) fn is_sound(&self) -> bool {
         let is_set = |list: &[NodeId]| (1..list.len()).all(|at| !list[..at].contains(&list[at]));
         !self.old.is_empty()
@@ -55,12 +59,12 @@ impl Tablet {
             && is_set(&self.new)
     }
 
-    /// How far it is.
+    /// Returns the migration phase.
     pub fn phase(&self) -> Phase {
         self.phase
     }
 
-    /// Its members as reads and writes see them.
+    /// Returns the replicas that currently serve reads and writes.
     pub fn members(&self) -> Members<'_> {
         let (old, new) = (&self.old[..], &self.new[..]);
         let (read, write) = match self.phase {
@@ -72,8 +76,11 @@ impl Tablet {
         Members { read, write, since: self.since }
     }
 
-    /// New members that do not have everything yet. Who was a member before has what it needs, unless so many leave that a new majority of such members, or one in their
-    /// datacenter, could have missed a write which an old majority there has. One that leaves is never too many.
+    /// Returns the replicas in the new set that still have to copy the tablet.
+    ///
+    /// A replica that is in both sets normally need not copy. It must if so many replicas leave
+    /// that a new majority, overall or within a datacenter, could miss a write that an old majority
+    /// acknowledged. A single departing replica never causes that.
     pub fn copying(&self) -> impl Iterator<Item = NodeId> + '_ {
         let majority = |set: &[NodeId]| set.len() / 2 + 1;
         let leaving = self.old.iter().filter(|node| !self.new.contains(node)).count();
@@ -85,34 +92,36 @@ impl Tablet {
         self.new.iter().filter(missing).copied()
     }
 
-    /// Who has its records, or part of them, the present order first: what another goal need not copy.
+    /// Returns the nodes that hold all or part of the data, in the current order. A new placement
+    /// can keep them at no copying cost.
     pub(super) fn holders(&self) -> Vec<NodeId> {
         match self.phase {
             Phase::Settled | Phase::Copying => self.members().all().collect(),
-            // The old ones are about to drop it.
+            // The old replicas are about to drop the tablet.
             Phase::Switched => self.new.clone(),
         }
     }
 
-    /// The members that are copied from: all old ones, of which a majority must be heard.
+    /// Returns the replicas to copy from: all old ones. A copy is complete once it includes a
+    /// majority of them.
     pub fn sources(&self) -> &[NodeId] {
         &self.old
     }
 }
 
 impl<'a> Members<'a> {
-    /// Everyone who takes writes, each once.
+    /// Returns every replica that receives writes, without duplicates.
     pub fn all(&self) -> impl Iterator<Item = NodeId> + use<'a> {
         let [old, new] = self.write;
         old.iter().chain(new.iter().filter(|node| !old.contains(node))).copied()
     }
 
-    /// True if this node takes writes.
+    /// Returns whether `node` receives writes.
     pub fn contains(&self, node: NodeId) -> bool {
         self.write.iter().any(|set| set.contains(&node))
     }
 
-    /// The sets that a write's level is reached in.
+    /// Returns the one or two sets in which a write must reach its consistency level.
     pub fn write_sets(&self) -> impl Iterator<Item = &'a [NodeId]> + use<'a> {
         self.write.into_iter().filter(|set| !set.is_empty())
     }

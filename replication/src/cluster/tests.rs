@@ -63,7 +63,8 @@ fn for_each_step(mut check: impl FnMut(&Cluster, &Command, &Cluster)) {
     assert!(move_count > 1000, "only {move_count} tablets were copied");
 }
 
-/// Older versions advance every keyspace after every command. Both must reach the same state.
+/// Older versions advance every keyspace after every command. Skipping the unaffected keyspaces
+/// must give the same state.
 #[test]
 fn skipped_keyspaces_have_no_step_to_take() {
     for_each_step(|_, command, cluster| {
@@ -100,9 +101,9 @@ fn delta_reproduces_the_state() {
             assert!(delta.len() < 200, "{} bytes for one report", delta.len());
         }
         if before.epoch != after.epoch {
-            assert!(after.clone().apply_delta(&delta).is_err(), "the base is wrong");
+            assert!(after.clone().apply_delta(&delta).is_err(), "a delta was applied to the wrong base");
         }
         delta[2] ^= 1;
-        assert!(before.clone().apply_delta(&delta).is_err(), "a bit is flipped");
+        assert!(before.clone().apply_delta(&delta).is_err(), "a corrupt delta was applied");
     });
 }

@@ -1,7 +1,13 @@
-//! What clients are told.
+//! Responses to client requests.
 //!
-//! A write ends in one of three ways: it was made ([`Answer::Written`]), it was not made and never will be (most [`Refusal`]s), or nobody can say ([`Refusal::Unknown`], [`Refusal::Forgotten`]). What is said
-//! of a write that was tried before holds for all of its tries.
+//! A write has one of three outcomes:
+//!
+//! - It was applied: [`Response::Written`].
+//! - It was not applied and never will be: most [`RequestError`]s.
+//! - The outcome is unknown: [`RequestError::Unknown`], [`RequestError::UnknownNoSpace`] and
+//!   [`RequestError::Forgotten`].
+//!
+//! The outcome of a retried write covers all of its attempts.
 
 use crate::base::time::Timestamp;
 use crate::store::Key;
@@ -9,170 +15,189 @@ use crate::version::{OperationId, SIBLING_COUNT_WARNED, Seen};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The end of a request.
+/// The result of a client request.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub enum Answer {
-    /// The write has reached its level.
+    /// The write reached its consistency level.
     Written(Receipt),
-    /// What was found.
+    /// The read succeeded.
     Read(Page),
-    /// It was not done, or not surely.
+    /// The request failed, or its outcome is unknown.
     Refused(Refusal),
 }
 
-/// Who has a write.
+/// The acknowledgement of a successful write.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Receipt {
-    /// By entry what its client has seen, this write included: to be passed back with the next one. Values that stand beside it and were not read stay. Nothing from engines without contexts, nor of a write that is deferred.
+    /// For each entry, the causal context to pass with the next write of that key. It covers this
+    /// write and what the client had read, but not siblings that the client has never read.
+    ///
+    /// Empty if the engine does not support contexts, or if the write is deferred.
     pub seen: Vec<Seen>,
-    /// Replicas, each on a node of its own, that had it when this was said.
+    /// The number of replicas, each on a different node, that had stored the write when the
+    /// response was sent.
     pub replica_count: u8,
-    /// In so many racks.
+    /// The number of racks that those replicas are in.
     pub rack_count: u8,
-    /// So many of them have it on the device.
+    /// The number of those replicas that had synced the write to disk.
     pub synced_count: u8,
-    /// No replica has it yet; a node has promised to pass it on.
+    /// Whether no replica has the write yet. A node has stored it and will forward it later.
     pub is_deferred: bool,
-    /// The last writer wins in this keyspace, and it was somebody else: reads show another value.
+    /// Whether the write lost to a later one in a last-writer-wins keyspace, so that reads return
+    /// another value.
     pub is_superseded: bool,
-    /// Of the write. What the client writes later gets a later one if it says so ([`Write::after`](super::Write::after)). 0 from engines without times, and of a write that is deferred.
+    /// The timestamp of the write. Pass it as [`Write::after`](super::Write::after) to give
+    /// subsequent writes a later one.
+    ///
+    /// 0 if the engine does not use timestamps, or if the write is deferred.
     pub time: Timestamp,
 }
 
 /// One value of a key.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Value {
-    /// The bytes.
+    /// The value's bytes.
     pub value: Bytes,
-    /// When it was written, by the clock of its coordinator.
+    /// The write timestamp, assigned by the coordinator.
     pub time: Timestamp,
-    /// When it goes by itself, in milliseconds since 1970.
+    /// The expiry time, in milliseconds since the Unix epoch.
     pub expires: Option<u64>,
 }
 
-/// A key with its values.
+/// The result of reading one key.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Found {
-    /// Which.
+    /// The key that was read.
     pub key: Key,
-    /// The latest first; more than one if they were written without knowing of each other. Empty if the key is deleted or was never written.
+    /// The values, newest first. Concurrent writes leave more than one (*siblings*). Empty if the
+    /// key is deleted or was never written.
     pub values: Vec<Value>,
-    /// The context: to be passed back ([`Entry::seen`](super::Entry::seen)) with a write that replaces them all. Engines without contexts take none back.
+    /// The causal context. Pass it as [`Entry::seen`](super::Entry::seen) to replace all of these
+    /// values. Engines that do not support contexts reject such writes.
     pub seen: Seen,
-    /// Of the latest write, also if that was a deletion; 0 if there was none. For [`Write::after`](super::Write::after).
+    /// The timestamp of the latest write or deletion, or 0 if there was none. Pass it as
+    /// [`Write::after`](super::Write::after).
     pub time: Timestamp,
 }
 
 impl Found {
-    /// A warning: so many values stand side by side that writes cannot be passing back what they have read. Beyond
-    /// [`SIBLING_COUNT_MAX`](crate::version::SIBLING_COUNT_MAX) they are refused.
+    /// Returns whether the key has unusually many siblings, a sign that writers are not
+    /// passing back causal contexts.
+    ///
+    /// Writes that would exceed [`SIBLING_COUNT_MAX`](crate::version::SIBLING_COUNT_MAX) siblings
+    /// are rejected.
     pub fn has_too_many_values(&self) -> bool {
         self.values.len() > SIBLING_COUNT_WARNED
     }
 }
 
-/// What a read found.
+/// The result of a read, or one page of a scan.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Page {
-    /// Of a read of keys one for each, in the order of the question; of a scan those that have values, in order.
+    /// For a point read, one entry per key, in request order. For a scan, the keys that have
+    /// values, in key order.
     pub entries: Vec<Found>,
-    /// Where to go on: the start of the span for the next page. `None` at the end.
+    /// The start of the span for the next page, or `None` if this is the last page.
     pub next: Option<Bytes>,
-    /// Replicas that were heard.
+    /// The number of replicas that responded.
     pub replica_count: u8,
 }
 
-/// Why a request was not carried out.
+/// Why a request failed, or why its outcome is unknown.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// Nobody can say whether the write was made, or will be.
+    /// The outcome of the write is unknown. It may have been applied, or may be applied later.
     #[error(
-        "the write may or may not have been made: {acknowledged} replicas had it when the time was up; read the key to find out, or send the same request again with the same operation id"
+        "the write may or may not have been applied: {acknowledged} replicas acknowledged it in time; read the key to find out, or retry with the same operation id"
     )]
     Unknown {
-        /// The client's name for it.
+        /// The client's id for the write.
         operation: OperationId,
-        /// Replicas that surely have it.
+        /// The number of replicas that are known to have the write.
         acknowledged: u8,
     },
-    /// Too few replicas can be reached.
+    /// Too few replicas are reachable for the consistency level.
     #[error(
-        "{reachable} of {members} replicas can be reached, too few for this level: try again later, or ask for less"
+        "only {reachable} of {members} replicas are reachable, too few for the consistency level; retry later or use a lower level"
     )]
     Unavailable {
-        /// Replicas that can be reached from the node that was asked.
+        /// The number of replicas that the coordinating node can reach.
         reachable: u8,
-        /// All of them.
+        /// The total number of replicas.
         members: u8,
     },
-    /// There is too much to do.
-    #[error("the node has too much to do: try again in {retry_after_ms} ms")]
+    /// The node is overloaded or temporarily unable to serve the request.
+    #[error("the node is overloaded; retry in {retry_after_ms} ms")]
     Overloaded {
-        /// When to try again.
+        /// How long to wait before retrying.
         retry_after_ms: u32,
     },
-    /// The replicas did not answer in time. Nothing was written.
-    #[error("the time was up: {heard} replicas had answered")]
+    /// Too few replicas responded before the timeout. Nothing was written.
+    #[error("the request timed out after {heard} replicas responded")]
     TimedOut {
-        /// Replicas that were heard.
+        /// The number of replicas that responded.
         heard: u8,
     },
-    /// Writes do not pass back what they have read.
+    /// The write would leave too many siblings, usually because writers do not pass back causal
+    /// contexts.
     #[error(
-        "the key has {count} concurrent values: read it and pass the context back with the write that replaces them"
+        "the key has {count} concurrent values; read it, then pass the returned context with a write that replaces them"
     )]
     TooManySiblings {
-        /// How many there are.
+        /// The number of siblings.
         count: u32,
     },
-    /// The write was tried before, so long ago or so many writes ago that nobody remembers how it ended.
-    #[error("nobody remembers whether this operation was made: read the key to find out")]
+    /// The write is a retry, but its deduplication window has expired: too much time has passed, or
+    /// the key has been written too often since. An earlier attempt may have been applied.
+    #[error("the retry is too old to be deduplicated, and an earlier attempt may have been applied; read the key to find out")]
     Forgotten,
-    /// The keyspace lets the last writer win, and no node that could say who that is can be reached.
+    /// The keyspace uses last-writer-wins, and no reachable coordinator has a clock that is
+    /// accurate enough to order writes.
     #[error(
-        "the clock of the node is {skew_ms} ms off: set it right; until then it takes no writes of this keyspace"
+        "the node's clock is off by {skew_ms} ms, so it rejects writes to this last-writer-wins keyspace; correct the clock"
     )]
     ClockSkew {
-        /// By how much.
+        /// The difference from the other nodes' clocks. Positive if this clock is behind.
         skew_ms: i64,
     },
     /// Too few replicas have disk space to reach the level. Nothing was written.
-    #[error("no space left, the disks are full: free space, or add nodes")]
+    #[error("no space left on the disks of too many replicas; free space or add nodes")]
     NoSpace,
-    /// The store of the node has failed, or what it read is damaged.
-    #[error("the store of the node has failed: {detail}")]
+    /// The node's store has failed or returned corrupt data.
+    #[error("the node's store failed: {detail}")]
     StoreFailed {
-        /// What it said.
+        /// The store's error message.
         detail: String,
     },
-    /// What was asked makes no sense here.
+    /// The request is invalid or not supported.
     #[error("{detail}")]
     Invalid {
-        /// What was given and what is possible.
+        /// What is wrong with the request.
         detail: String,
     },
-    /// Like [`Refusal::Unknown`], when full disks kept the write from reaching its level.
+    /// Like [`RequestError::Unknown`], when full disks kept the write from reaching its consistency
+    /// level.
     ///
     /// Engines return it only after `reporting_full_disks`, and never send it to other nodes.
     #[error(
-        "no space left on the disks of too many replicas; the write may or may not have been applied: free space or add nodes, then send the same request again with the same operation id"
+        "no space left on the disks of too many replicas; the write may or may not have been applied: free space or add nodes, then retry with the same operation id"
     )]
     UnknownNoSpace {
         /// The client's id for the write.
         operation: OperationId,
-        /// Replicas that are known to have the write.
+        /// The number of replicas that are known to have the write.
         acknowledged: u8,
     },
 }
 
 impl Refusal {
-    /// For those who wait for a keyspace that is no more.
+    /// Returns the error for requests that are in flight when their keyspace is dropped.
     pub fn dropped() -> Refusal {
-        Refusal::invalid("the keyspace was dropped, and everything in it")
+        Refusal::invalid("the keyspace was dropped")
     }
 
-    /// Something that makes no sense.
+    /// Creates a [`RequestError::Invalid`].
     pub fn invalid(detail: impl Into<String>) -> Refusal {
         Refusal::Invalid { detail: detail.into() }
     }

@@ -1,19 +1,31 @@
-//! Floor 6: what a replication engine is.
+//! The interface between a node and its replication engines, and the types of client requests and
+//! responses.
 //!
-//! An [`Engine`] serves one keyspace on one node. It is a state machine: requests of clients, messages of its twins on other nodes, replies of the store and timers go in; through the [`Scope`] of each
-//! step it sees time, the cluster and who can be reached, and says what is to be done. It never waits, never reads a clock and never touches a disk or a socket, so a whole cluster
-//! runs in one thread and repeats itself from a seed.
+//! An [`Engine`] serves one keyspace on one node. It is a state machine whose inputs are client
+//! requests, messages from the same keyspace's engines on other nodes, store replies and timers.
+//! Each call receives an [`EngineContext`], which provides the time, the cluster state and the
+//! reachability of peers, and collects the actions to perform. An engine never blocks, reads a
+//! clock or does I/O, so a whole cluster can run deterministically in one thread.
 //!
-//! An engine says what it can do ([`Capabilities`]); what it cannot do is refused by name before it gets to see it. `tests/own_engine.rs` has one in 50 lines, [`MiniCluster`](crate::sim::MiniCluster) lets it run.
-//! What an engine owes:
+//! An engine declares its [`Capabilities`]. The node rejects requests that need an unsupported
+//! feature before they reach the engine. `tests/own_engine.rs` has a minimal custom engine that
+//! runs on [`MiniCluster`](crate::sim::MiniCluster).
 //!
-//! 1. **One answer for each request.** Whoever waits for other nodes sees to the request's `timeout_ms` itself, by [`Scope::wake_after`].
-//! 2. **Limits.** [`Write::check`] before anything is done.
-//! 3. **A word for each tablet that comes here**: [`Command::Copied`](crate::cluster::Command::Copied) when this node has what it needs of a tablet among whose [`copying`](crate::cluster::Tablet::copying)
-//!    members it is; [`Scope::accept_tablets`] where nothing is copied.
-//! 4. **No old members.** Of what was sent before a tablet's members changed ([`Scope::is_current`]) nothing is stored or read that counts towards a level.
+//! An engine must:
 //!
-//! A process can end at any time; what is not in the store is then gone, and `start` comes again.
+//! 1. **Respond to each request exactly once.** If it waits for other nodes, it enforces the
+//!    request's `timeout_ms` itself with [`EngineContext::wake_after`].
+//! 2. **Enforce the size limits.** A write must pass [`Write::check`] before it has any effect.
+//! 3. **Report incoming tablets.** If this node is one of a tablet's
+//!    [`copying`](crate::cluster::Tablet::copying) replicas, the engine proposes
+//!    [`Command::Copied`](crate::cluster::Command::Copied) once it has the data. An engine that
+//!    copies nothing calls [`EngineContext::accept_tablets`].
+//! 4. **Fence outdated messages.** If a message was sent before the tablet's replica set changed
+//!    ([`EngineContext::is_current`]), no read or write for it may count towards a consistency
+//!    level.
+//!
+//! The process can crash at any time. All state outside the store is then lost, and `start` is
+//! called on a new engine.
 
 mod answer;
 mod request;
@@ -34,28 +46,35 @@ use crate::version::Glance;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// What an engine can do.
+/// The optional features that an engine supports.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Capabilities {
-    /// Concurrent writes are kept side by side, and a context ([`Entry::seen`]) replaces what it saw.
+    /// Concurrent writes are kept as siblings, and a write with a causal context ([`Entry::seen`])
+    /// replaces the values that the context covers.
     pub siblings: bool,
     /// Requests at [`Level::Linearizable`].
     pub linearizable: bool,
-    /// [`Level::LocalQuorum`] and [`Level::EachQuorum`].
+    /// Requests at [`Level::LocalQuorum`] and [`Level::EachQuorum`].
     pub datacenters: bool,
-    /// [`What::Span`]: entries of a partition in order.
+    /// Ordered range scans ([`ReadTarget::Span`]).
     pub scans: bool,
 }
 
-/// Reads that a replica answers without the steps of its node, on as many threads as come.
+/// A fast path for point reads that bypasses the node's state machine. Any number of threads can
+/// use it concurrently.
 ///
-/// Whoever drives a node may ask here first: [`DirectReads::begin`], then the store for the key in the keyspace's [`Table::Records`](crate::store::Table::Records), then [`DirectReads::end`]. If either gives nothing, or the store fails or takes its
-/// time, the node is to be asked: it knows who else has the key, and what to make of several values. Keys are [as they are stored](crate::store::Key::stored).
+/// The caller calls [`DirectReads::begin`], reads the key from the keyspace's
+/// [`Table::Records`](crate::store::Table::Records), and passes the result to [`DirectReads::end`].
+/// If either call returns `None`, or the store fails or is slow, the caller submits a normal
+/// request to the node, which can use other replicas and handle siblings.
+///
+/// Keys are in their [stored encoding](crate::store::Key::stored).
 pub trait DirectReads: std::fmt::Debug + Send + Sync {
-    /// A word for the end, if this replica is enough for the level.
+    /// Returns a token for `end`, or `None` if this replica cannot serve the read alone at `level`.
     fn begin(&self, key: &[u8], level: Level) -> Option<u32>;
 
-    /// The answer, made of what the store holds, unless something has come between.
+    /// Returns a view of the `stored` record, or `None` if the read must take the normal path, for
+    /// example because a change since `begin` has invalidated the token.
     fn end<'a>(
         &self,
         word: u32,
@@ -66,27 +85,30 @@ pub trait DirectReads: std::fmt::Debug + Send + Sync {
     ) -> Option<Glance<'a>>;
 }
 
-/// Replicates one keyspace.
+/// A replication engine: the protocol that replicates one keyspace, as it runs on one node.
 pub trait Engine: std::fmt::Debug {
-    /// What it can do.
+    /// Returns the optional features that the engine supports.
     fn capabilities(&self) -> Capabilities;
 
-    /// Begins: to be called once, before anything else.
+    /// Starts the engine. Called once, before it receives any event.
     fn start(&mut self, scope: &mut Scope<'_>);
 
-    /// A client asks; each request is answered once by [`Scope::answer`].
+    /// Handles a client request. The engine must call [`EngineContext::respond`] for it exactly
+    /// once.
     fn request(&mut self, scope: &mut Scope<'_>, id: RequestId, request: Request);
 
-    /// A message of the same engine on another node, which worked under `epoch` when it sent it. Messages may be lost, late, and come twice.
+    /// Handles a message from this keyspace's engine on another node. `epoch` is the sender's epoch
+    /// at the time of sending. Messages may be lost, delayed or duplicated.
     fn receive(&mut self, scope: &mut Scope<'_>, from: NodeId, epoch: Epoch, message: Bytes);
 
-    /// The store has carried out what was asked under this token by [`Scope::store`].
+    /// Handles the reply to the [`EngineContext::store`] call that was made with `token`.
     fn stored(&mut self, scope: &mut Scope<'_>, token: u64, reply: Result<Reply, StoreError>);
 
-    /// A time that was asked for by [`Scope::wake_after`] has come, or is just past.
+    /// Handles the expiry of a timer set with [`EngineContext::wake_after`]. It may be slightly
+    /// late.
     fn wake(&mut self, scope: &mut Scope<'_>, token: u64);
 
-    /// The cluster has changed; the scope shows the new one.
+    /// Handles a change of the cluster state. The context holds the new state.
     fn cluster_changed(&mut self, scope: &mut Scope<'_>);
 
     /// Called instead of [`Engine::cluster_changed`] for a new epoch in which neither this keyspace
@@ -100,20 +122,22 @@ pub trait Engine: std::fmt::Debug {
         true
     }
 
-    /// The keyspace is being dropped, and with it everything that is stored of it: whoever still waits for an answer is to get one now.
+    /// Called when the keyspace is dropped, before its data is deleted. The engine must respond to
+    /// all pending requests now.
     fn dropped(&mut self, scope: &mut Scope<'_>);
 
-    /// Reads that need no step of this engine, once it has started; `None` if it has none.
+    /// Returns the fast path for reads, or `None` if the engine has none or has not started.
     fn direct_reads(&self) -> Option<Arc<dyn DirectReads>> {
         None
     }
 
-    /// Numbers for people and metrics: name and value.
+    /// Returns the name and current value of each gauge, for status output and metrics.
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }
 
-    /// The same for numbers that only grow, for as long as this engine lives.
+    /// Returns the name and value of each counter. Counters never decrease during the lifetime of
+    /// the engine.
     fn counters(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }

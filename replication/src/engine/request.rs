@@ -1,4 +1,4 @@
-//! What clients ask for.
+//! Client requests: reads, writes, consistency levels and size limits.
 
 use super::Refusal;
 use crate::base::time::Timestamp;
@@ -8,36 +8,41 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Most bytes of a value.
+/// Maximum size of a value.
 pub const VALUE_BYTES_MAX: usize = 16 << 20;
-/// Most entries of one write.
+/// Maximum number of entries in a write, or of keys in a read.
 pub const ENTRY_COUNT_MAX: usize = 1024;
-/// Most bytes of all values of one write.
+/// Maximum total size of the values in a write.
 pub const WRITE_BYTES_MAX: usize = 64 << 20;
-/// Most writes that a context may name. A key has one for each life of a process that wrote it, and one for each value that stands beside others.
+/// Maximum number of version vector entries, and of operation ids, in a causal context. A key has
+/// one entry per node incarnation that wrote it, and one operation id per sibling.
 const SEEN_COUNT_MAX: usize = 1 << 16;
-/// Most bytes of a page of a scan, but for its last entry.
+/// Maximum size of a page of a scan, not counting its last entry.
 pub const PAGE_BYTES_MAX: u32 = 4 << 20;
 
-/// What requests have that are made without saying so.
+/// The default request timeout.
 const TIMEOUT_MS: u32 = 1000;
 
-/// How many replicas must have a write, or must be asked by a read, before the client is answered.
+/// The consistency level: how many replicas must acknowledge a write, or respond to a read, before
+/// the client gets a response.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub enum Level {
-    /// For writes: any node at all, also one that only promises to pass it on. A read cannot find it before that.
+    /// For writes only: any node may store the write and forward it later, even one that is not a
+    /// replica. Reads do not see the write until it has been forwarded.
     Any,
-    /// So many replicas, 1 up to all: the R or W of the request as a number.
+    /// The given number of replicas, from 1 to the replication factor (Dynamo's R or W).
     Count(u8),
-    /// More than half of the replicas.
+    /// A majority of the replicas.
     Quorum,
-    /// More than half of the replicas in the datacenter of the node that was asked.
+    /// A majority of the replicas in the datacenter of the node that received the request.
     LocalQuorum,
-    /// More than half of the replicas in each datacenter.
+    /// A majority of the replicas in each datacenter.
     EachQuorum,
     /// Every replica.
     All,
-    /// More than half, and the key behaves as if there were one copy: each read sees the last write that ended before it began, and nothing older than any read before it.
+    /// A majority of the replicas, and the key behaves like a single copy. Each read sees the last
+    /// write that completed before the read began, and never returns an older value than a previous
+    /// read.
     Linearizable,
 }
 
@@ -48,71 +53,84 @@ impl Level {
     pub const TWO: Level = Level::Count(2);
 }
 
-/// One key of a write.
+/// A put or delete of one key within a [`Write`].
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Entry {
-    /// Where.
+    /// The key to write.
     pub key: Key,
-    /// What; `None` deletes.
+    /// The new value, or `None` to delete the key.
     pub value: Option<Bytes>,
-    /// What the client has read ([`Found::seen`](super::Found::seen)) and so replaces. `None`: whatever is there, at a quorum everything that was acknowledged before. [`Seen::NOTHING`]: nothing, the value is put beside the others.
+    /// The causal context, which determines the values that this write replaces.
+    ///
+    /// - A context from [`Found::seen`](super::Found::seen) replaces the values that the client
+    ///   read.
+    /// - `None` is a blind write, which replaces the existing values. At a quorum level, that
+    ///   includes every write acknowledged before this one.
+    /// - [`CausalContext::EMPTY`] replaces nothing, so the value becomes a sibling of the others.
     pub seen: Option<Seen>,
-    /// From this millisecond since 1970 on it is deleted by itself.
+    /// The expiry time, in milliseconds since the Unix epoch.
     pub expires: Option<u64>,
 }
 
 impl Entry {
-    /// A value for a key, in place of whatever is there.
+    /// Creates an entry that replaces the existing values of `key` with `value`.
     pub fn put(key: &Key, value: impl Into<Bytes>) -> Entry {
         Entry { value: Some(value.into()), ..Entry::delete(key) }
     }
 
-    /// No value for a key any more.
+    /// Creates an entry that deletes `key`.
     pub fn delete(key: &Key) -> Entry {
         Entry { key: key.clone(), value: None, seen: None, expires: None }
     }
 }
 
-/// A write of one key, or of several in one partition: all of them or none, on every replica.
+/// A write of one or more keys in one partition. Each replica applies it atomically.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Write {
-    /// 1 to [`ENTRY_COUNT_MAX`], of one partition, each key once.
+    /// 1 to [`ENTRY_COUNT_MAX`] entries with distinct keys in the same partition.
     pub entries: Vec<Entry>,
-    /// The client's name for this write, drawn at random. With one, trying again is safe after any answer; [`OperationId::NONE`] for who will not.
+    /// A random id that the client chooses. With an id, the write can safely be retried after any
+    /// response. Clients that never retry can use [`OperationId::NONE`].
     pub operation: OperationId,
-    /// How long ago the operation was tried first; `None` if it was not. Beyond the keyspace's [`retry_ms`](crate::cluster::Settings::retry_ms) it is refused.
+    /// The time since the first attempt, or `None` if this is the first attempt. Retries older than
+    /// the keyspace's [`retry_ms`](crate::cluster::Settings::retry_ms) are rejected.
     pub age_ms: Option<u32>,
-    /// Who must have it before the answer.
+    /// The consistency level.
     pub level: Level,
-    /// "Has it" means that it survives a loss of power there.
+    /// Whether replicas sync the write to disk before they acknowledge it, so that it survives a
+    /// power failure.
     pub is_synced: bool,
-    /// When to answer at the latest, from now; no later than the keyspace's [`retry_ms`](crate::cluster::Settings::retry_ms) in any case.
+    /// The timeout, capped at the keyspace's [`retry_ms`](crate::cluster::Settings::retry_ms).
     pub timeout_ms: u32,
-    /// When it was taken, if that was not now: set by nodes that keep a write for later, so that it replaces nothing that is newer.
+    /// The time at which a deferred write was accepted. The node that stores the write for later
+    /// delivery sets this, so that the write does not replace newer ones. Clients must leave it
+    /// `None`.
     pub taken: Option<Timestamp>,
-    /// The latest time that its client was told of ([`Receipt::time`](super::Receipt::time), [`Found::time`](super::Found)): the write gets a later one, as [`Scope::time_after`](super::Scope::time_after)
-    /// says.
+    /// The latest timestamp that the client has received ([`Receipt::time`](super::Receipt::time)
+    /// or [`Found::time`](super::Found::time)). The write gets a later one; see
+    /// [`EngineContext::time_after`](super::EngineContext::time_after).
     pub after: Timestamp,
 }
 
 impl Write {
-    /// A write that has a second, need not survive a loss of power, and is not tried again.
+    /// Creates an unsynced write with a timeout of 1 s and no operation id.
     pub fn new(entries: Vec<Entry>, level: Level) -> Write {
         let (operation, age_ms, taken) = (OperationId::NONE, None, None);
         let (is_synced, timeout_ms, after) = (false, TIMEOUT_MS, Timestamp(0));
         Write { entries, operation, age_ms, level, is_synced, timeout_ms, taken, after }
     }
 
-    /// Refuses what no engine can make sense of, and what is too large. [`Node`](crate::node::Node) asks before an engine gets to see it.
+    /// Checks that the write is well-formed and within the size limits. [`Node`](crate::node::Node)
+    /// calls this before it passes the write to an engine.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] says which limit.
+    /// [`RequestError::Invalid`], which names the violated limit.
     pub fn check(&self) -> Result<(), Refusal> {
         let Some(first) = self.entries.first() else {
-            return Err(Refusal::invalid("a write without entries"));
+            return Err(Refusal::invalid("a write without entries is not allowed"));
         };
         if self.entries.len() > ENTRY_COUNT_MAX {
-            let detail = format!("{} entries; {ENTRY_COUNT_MAX} are possible", self.entries.len());
+            let detail = format!("the write has {} entries; the limit is {ENTRY_COUNT_MAX}", self.entries.len());
             return Err(Refusal::invalid(detail));
         }
         let partition = first.key.parts().map(|parts| parts.0);
@@ -120,12 +138,12 @@ impl Write {
         for entry in &self.entries {
             let length = entry.value.as_ref().map_or(0, Bytes::len);
             if length > VALUE_BYTES_MAX {
-                let detail = format!("a value of {length} bytes; {VALUE_BYTES_MAX} are possible");
+                let detail = format!("a value has {length} bytes; the limit is {VALUE_BYTES_MAX}");
                 return Err(Refusal::invalid(detail));
             }
             bytes += length;
             if partition.is_none() || entry.key.parts().map(|parts| parts.0) != partition {
-                return Err(Refusal::invalid("the entries of a write must be of one partition"));
+                return Err(Refusal::invalid("all entries of a write must be in one partition"));
             }
             let named = entry
                 .seen
@@ -133,54 +151,55 @@ impl Write {
                 .map_or(0, |seen| seen.operations.len().max(seen.context.last_dots().count()));
             if named > SEEN_COUNT_MAX {
                 let detail = format!(
-                    "a context that names {named} writes: none that a node gave out has more than {SEEN_COUNT_MAX}"
+                    "a context has {named} entries; the limit is {SEEN_COUNT_MAX}, so pass back only contexts that a node returned"
                 );
                 return Err(Refusal::invalid(detail));
             }
             if self.entries.len() > 1 && !keys.insert(entry.key.stored()) {
-                return Err(Refusal::invalid("a write has one of its keys twice"));
+                return Err(Refusal::invalid("the write contains the same key twice"));
             }
         }
         if bytes > WRITE_BYTES_MAX {
-            let detail = format!("{bytes} bytes in one write; {WRITE_BYTES_MAX} are possible");
+            let detail = format!("the values of the write total {bytes} bytes; the limit is {WRITE_BYTES_MAX}");
             return Err(Refusal::invalid(detail));
         }
         Ok(())
     }
 }
 
-/// What a read looks at.
+/// The keys that a read covers.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub enum What {
-    /// Some keys of one tablet, each once; at most [`ENTRY_COUNT_MAX`].
+    /// A point read of up to [`ENTRY_COUNT_MAX`] distinct keys in one tablet.
     Keys(Vec<Key>),
-    /// The entries of a part of one tablet, in order: of a partition, for example.
+    /// An ordered scan of a key range within one tablet, such as a partition.
     Span {
-        /// Which.
+        /// The key range.
         span: Span,
-        /// A page ends when it has looked at so many bytes, deleted entries included; so it may be empty and not the last.
+        /// The page ends after this many bytes have been scanned, including tombstones. A page can
+        /// therefore be empty without being the last.
         bytes_max: u32,
     },
 }
 
-/// A read.
+/// A point read or a scan.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Read {
-    /// What to look at.
+    /// The keys to read.
     pub what: What,
-    /// Who is asked.
+    /// The consistency level.
     pub level: Level,
-    /// When to answer at the latest, from now.
+    /// The timeout, capped at the keyspace's [`retry_ms`](crate::cluster::Settings::retry_ms).
     pub timeout_ms: u32,
 }
 
 impl Read {
-    /// A read of some keys of one partition that has a second.
+    /// Creates a point read of keys in one partition, with a timeout of 1 s.
     pub fn keys(keys: Vec<Key>, level: Level) -> Read {
         Read { what: What::Keys(keys), level, timeout_ms: TIMEOUT_MS }
     }
 
-    /// The key, where it is only one.
+    /// Returns the key if this is a point read of exactly one key.
     pub fn only_key(&self) -> Option<&Key> {
         match &self.what {
             What::Keys(keys) => <&[Key; 1]>::try_from(&keys[..]).ok().map(|[key]| key),
@@ -190,15 +209,15 @@ impl Read {
 }
 
 impl Request {
-    /// Refuses what no engine can make sense of, and what is too large.
+    /// Checks that the request is well-formed and within the size limits.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`].
+    /// [`RequestError::Invalid`], which names the violated limit.
     pub fn check(&self) -> Result<(), Refusal> {
         match self {
             Request::Write(write) => write.check(),
             Request::Read(Read { what: What::Keys(keys), .. }) if keys.len() > ENTRY_COUNT_MAX => {
-                let detail = format!("{} keys; {ENTRY_COUNT_MAX} are possible", keys.len());
+                let detail = format!("the read has {} keys; the limit is {ENTRY_COUNT_MAX}", keys.len());
                 Err(Refusal::invalid(detail))
             }
             Request::Read(_) => Ok(()),
@@ -206,12 +225,12 @@ impl Request {
     }
 }
 
-/// Anything that a client asks for.
+/// A client request.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub enum Request {
-    /// Is answered by [`Answer::Written`](super::Answer::Written).
+    /// A write, which returns [`Response::Written`](super::Response::Written) on success.
     Write(Write),
-    /// Is answered by [`Answer::Read`](super::Answer::Read).
+    /// A read, which returns [`Response::Read`](super::Response::Read) on success.
     Read(Read),
 }
 

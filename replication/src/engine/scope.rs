@@ -1,4 +1,7 @@
-//! What an engine sees of the world in one step, and how it changes it.
+//! The inputs and outputs of one step of a replication engine.
+//!
+//! An engine does no I/O. It reads the time and the cluster state from an [`EngineContext`], and
+//! queues [`Action`]s there. The *driver* (the server or the simulator) performs them.
 
 use super::{Answer, Refusal};
 use crate::base::budget::Budgets;
@@ -14,99 +17,105 @@ use bytes::Bytes;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Clocks that are further ahead are not wrong but broken: a day.
+/// How far a client's timestamp may be ahead of this node's clock in a keyspace with siblings: 1
+/// day. A clock that is further ahead is considered broken.
 const AHEAD_MAX_MS: u64 = 86_400_000;
 
-/// The time of a step.
+/// The clock readings for one step.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Now {
-    /// Microseconds of a clock that never goes back, from any beginning.
+    /// The monotonic clock, in microseconds from an arbitrary origin.
     pub steady_us: u64,
-    /// Microseconds since 1970 of the wall clock, right or wrong.
+    /// The local wall clock, in microseconds since the Unix epoch. It may be wrong.
     pub wall_us: u64,
 }
 
 impl Now {
-    /// Milliseconds since 1970 of the wall clock.
+    /// Returns the local wall clock in milliseconds since the Unix epoch.
     #[inline]
     pub fn wall_ms(self) -> u64 {
         self.wall_us / 1000
     }
 }
 
-/// A request of a client, named by whoever drives the node.
+/// Identifies a client request. The node's driver assigns it.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct RequestId(pub u64);
 
-/// Who asked the store or for a timer: `None` is the node itself.
+/// Routes a store reply or an expired timer back to the component that requested it.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Ticket {
-    /// The keyspace whose engine asked.
+    /// The keyspace of the requesting engine, or `None` for the node itself.
     pub keyspace: Option<KeyspaceId>,
-    /// Its name for what it asked.
+    /// An id that the requester chose.
     pub token: u64,
 }
 
-/// What the driver of a node is to do.
+/// An operation that the node's driver must perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Send a message; it may get lost.
+    /// Sends a message to another node. Delivery is not guaranteed.
     Send {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// What [`Node::step`](crate::node::Node::step) takes on the other side.
+        /// The bytes to pass to [`Node::step`](crate::node::Node::step) on the recipient.
         message: Bytes,
     },
-    /// Carry out a call on the store, and hand back the reply with the ticket. Calls of a node are carried out in their order.
+    /// Executes a store call and returns the reply to the node with the same ticket. A node's calls
+    /// must be executed in order.
     Store {
-        /// Who asked.
+        /// Identifies the requester.
         ticket: Ticket,
-        /// For what.
+        /// The call to execute.
         call: Call,
     },
-    /// Answer a client.
+    /// Sends a response to a client.
     Answer {
-        /// Which request.
+        /// The request that has completed.
         request: RequestId,
-        /// How it ended.
+        /// The response.
         answer: Answer,
     },
-    /// Put a command into the metadata log, if it can be reached.
+    /// Proposes a command to the metadata log. It may be dropped if the log is unreachable.
     Propose(Command),
 }
 
-/// The life that a node names its writes with.
+/// The node's current incarnation and write counter, from which it assigns [`Dot`]s to writes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Identity {
     incarnation: Option<Incarnation>,
     counter: u64,
-    /// The first birth of this process.
+    /// The first incarnation number of this process, or 0 before there is one.
     process: u64,
 }
 
 impl Identity {
-    /// Begins a new life, which the store knows of.
+    /// Starts a new incarnation, whose number must already be durable.
     pub fn begin(&mut self, incarnation: Incarnation) {
         let process = if self.process == 0 { incarnation.birth } else { self.process };
         *self = Identity { incarnation: Some(incarnation), counter: 0, process };
     }
 
-    /// Ends it: something that was named may be lost here, and yet be known elsewhere.
+    /// Ends the current incarnation. Call this when a write that has a dot may be lost locally but
+    /// exist on other replicas. The node then starts a new incarnation.
     pub fn end(&mut self) {
         self.incarnation = None;
     }
 
-    /// The life, if there is one.
+    /// Returns the current incarnation, or `None` between incarnations.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.incarnation
     }
 
-    /// A number that no other process of this node has, and later ones have larger ones: so that messages do not bear names that earlier ones had. It stays when a life ends.
+    /// Returns the first incarnation number of this process, or 0 before there is one.
+    ///
+    /// It grows with every restart of the node and does not change when an incarnation ends, so it
+    /// can distinguish this process's message ids from those of earlier processes.
     pub fn process(&self) -> u64 {
         self.process
     }
 
-    /// A new dot.
+    /// Assigns the next dot. Returns `None` between incarnations.
     #[inline]
     pub fn next_dot(&mut self) -> Option<Dot> {
         let incarnation = self.incarnation?;
@@ -114,60 +123,64 @@ impl Identity {
         Some(Dot { incarnation, counter: self.counter })
     }
 
-    /// The last dot that was given out.
+    /// Returns the last dot assigned in this incarnation, with counter 0 if there is none yet.
+    /// Returns `None` between incarnations.
     pub fn last_dot(&self) -> Option<Dot> {
         Some(Dot { incarnation: self.incarnation?, counter: self.counter })
     }
 }
 
-/// Times at which somebody wants to be woken.
+/// A queue of pending timers.
 #[derive(Debug, Default)]
 pub struct Timers {
-    /// The first one on top: it is looked at in every step.
+    /// A min-heap by deadline, then by insertion order. Every step checks the top.
     due: BinaryHeap<Reverse<(u64, u64, Ticket)>>,
     count: u64,
 }
 
 impl Timers {
-    /// Wakes a ticket at a time.
+    /// Schedules `ticket` to expire at the monotonic time `at_us`.
     pub fn set(&mut self, at_us: u64, ticket: Ticket) {
         self.count += 1;
         self.due.push(Reverse((at_us, self.count, ticket)));
     }
 
-    /// The next time at which something is due.
+    /// Returns the earliest deadline.
     pub fn next_us(&self) -> Option<u64> {
         self.due.peek().map(|Reverse((at_us, ..))| *at_us)
     }
 
-    /// One that is due.
+    /// Removes and returns the earliest timer if it has expired.
     pub fn take_due(&mut self, now_us: u64) -> Option<Ticket> {
         self.next_us().filter(|at_us| *at_us <= now_us)?;
         self.due.pop().map(|Reverse((.., ticket))| ticket)
     }
 }
 
-/// One step of an engine.
+/// The environment of one step of an engine: the node's state, and methods that queue [`Action`]s.
 #[derive(Debug)]
 pub struct Scope<'a> {
-    /// The time.
+    /// The time of this step.
     pub now: Now,
-    /// This node.
+    /// The id of this node.
     pub node: NodeId,
-    /// The keyspace.
+    /// The id of the engine's keyspace.
     pub id: KeyspaceId,
-    /// What all nodes agree on, as far as this one knows.
+    /// The latest cluster state that this node knows.
     pub cluster: &'a Cluster,
-    /// Who can be reached.
+    /// The reachability and clocks of the other nodes.
     pub peers: &'a Peers,
-    /// Names for writes.
+    /// Assigns dots to writes.
     pub identity: &'a mut Identity,
-    /// Which writes are older than a request.
+    /// The recent history of each node's write counter, used to find the writes that predate a
+    /// request.
     pub moments: &'a mut Moments,
     pub(crate) keyspace: &'a Keyspace,
-    /// The newest epoch that the store has: whatever is written from now on comes back with it, or not at all.
+    /// The newest epoch that has been written to the store. Crash recovery never restores a later
+    /// write without this epoch.
     pub(crate) saved: Epoch,
-    /// The newest epoch with a move that is on the device, or was refused there for lack of room.
+    /// The newest epoch with a migration in progress that was synced to disk, or whose sync failed
+    /// because the disk was full.
     pub(crate) kept: Epoch,
     pub(crate) timers: &'a mut Timers,
     pub(crate) budgets: &'a Budgets,
@@ -176,56 +189,66 @@ pub struct Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    /// The keyspace as all nodes agree on it.
+    /// Returns the metadata of the engine's keyspace.
     pub fn keyspace(&self) -> &'a Keyspace {
         self.keyspace
     }
 
-    /// Who holds a tablet.
+    /// Returns the replica set of `tablet`.
     pub fn members(&self, tablet: TabletId) -> Members<'a> {
         self.keyspace().tablet(tablet).members()
     }
 
-    /// True unless the members of the tablet have changed since this epoch. Of reads and writes that is checked twice, for who asks holds an answer from a newer epoch back until it knows the members.
-    /// But a late floor, taken by a node that has left and come back without its records, would have it call all of them deleted.
+    /// Returns whether the tablet's replica set is unchanged since `epoch`.
+    ///
+    /// For reads and writes this is a second safeguard, because the coordinator also defers a
+    /// response from a newer epoch until it has learned that epoch. For watermarks it is essential:
+    /// a node that left the replica set and rejoined without its records would treat all of them as
+    /// deleted if it accepted a delayed watermark.
     pub fn is_current(&self, tablet: TabletId, epoch: Epoch) -> bool {
         epoch >= self.members(tablet).since
     }
 
-    /// True if `node` copies the tablet, and a loss of power could make this one forget that.
+    /// Returns whether `node` is copying the tablet under an epoch that this node has not synced,
+    /// and could therefore lose in a power failure.
     pub(crate) fn may_forget_copy(&self, tablet: TabletId, node: NodeId) -> bool {
         !self.is_current(tablet, self.kept)
             && self.keyspace.tablet(tablet).copying().any(|it| it == node)
     }
 
-    /// True if the node can be reached from here; this one always can, one that has left the cluster never.
+    /// Returns whether `node` is reachable from this node. This node always is, and a removed node
+    /// never is.
     pub fn is_reachable(&self, node: NodeId) -> bool {
         node == self.node
             || self.cluster.node(node).is_some()
                 && self.peers.is_reachable(node, self.now.steady_us)
     }
 
-    /// The datacenter of a node; `None` for one that is no more.
+    /// Returns the datacenter of `node`, or `None` if the node is not in the cluster.
     pub fn datacenter(&self, node: NodeId) -> Option<&'a str> {
         self.cluster.node(node).map(|node| &node.datacenter[..])
     }
 
-    /// True if the node stands in this one's datacenter.
+    /// Returns whether `node` is in the same datacenter as this node.
     pub fn is_near(&self, node: NodeId) -> bool {
         self.datacenter(node) == self.datacenter(self.node)
     }
 
-    /// The time by the wall clock of this node, or by those of the others if it is off. Two writes can have the same.
+    /// Returns the current time: the local wall clock, or the cluster time if the local clock is
+    /// skewed. Two writes can get the same timestamp.
     pub fn time(&self) -> Timestamp {
         Timestamp::from_micros(self.peers.wall_us(self.now.steady_us, self.now.wall_us))
     }
 
-    /// The time for a write of a client that was told of `after`: a later one, also where the clock of this node is behind those of others. What is so far ahead of it that no clock by which writes are taken can have shown it is not
-    /// believed.
+    /// Returns a timestamp for a write whose client has already seen the timestamp `after`.
+    ///
+    /// The result is later than `after`, even if this node's clock is behind. However, `after` is
+    /// first capped at the latest time that an acceptable clock could have produced.
     pub fn time_after(&self, after: Timestamp) -> Timestamp {
         let ahead_ms = match self.keyspace.settings().conflict {
             Conflict::LastWriterWins => 2 * SKEW_MAX_MS,
-            // Clocks decide about nothing but the order in which values are shown: any will do.
+            // Timestamps only determine the order in which siblings are returned, so skew is
+            // harmless.
             Conflict::Siblings => AHEAD_MAX_MS,
         };
         let now = self.time();
@@ -233,13 +256,14 @@ impl<'a> Scope<'a> {
         now.max(after.min(latest).next())
     }
 
-    /// Sends a message to the engine of this keyspace on another node.
+    /// Sends a message to this keyspace's engine on another node.
     pub fn send(&mut self, to: NodeId, message: &[u8]) {
-        debug_assert_ne!(to, self.node, "a node does not write to itself");
+        debug_assert_ne!(to, self.node, "a node must not send messages to itself");
         self.send_all([to], |bytes| bytes.extend_from_slice(message));
     }
 
-    /// Sends to several nodes the message that `write` appends. They share its bytes.
+    /// Sends the message that `write` appends to each of `nodes`. The message is encoded once and
+    /// shared.
     pub fn send_all(
         &mut self,
         nodes: impl IntoIterator<Item = NodeId>,
@@ -251,40 +275,45 @@ impl<'a> Scope<'a> {
             write(bytes);
         });
         for to in nodes {
-            debug_assert_ne!(to, self.node, "a node does not write to itself");
+            debug_assert_ne!(to, self.node, "a node must not send messages to itself");
             self.actions.push(Action::Send { to, message: message.clone() });
         }
     }
 
-    /// The bytes that `write` appends, for calls of the store. To be copied by whoever keeps them: they share their memory with others.
+    /// Returns the bytes that `write` appends, for use in store calls. They share an allocation
+    /// with other short-lived data, so copy them to keep them for long.
     pub fn bytes(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
         self.chunk.cut(write)
     }
 
-    /// Asks the store.
+    /// Queues a store call. The reply arrives in [`Engine::stored`](super::Engine::stored) with
+    /// `token`.
     pub fn store(&mut self, token: u64, call: Call) {
         let ticket = Ticket { keyspace: Some(self.id), token };
         self.actions.push(Action::Store { ticket, call });
     }
 
-    /// Wants to be woken.
+    /// Sets a timer that calls [`Engine::wake`](super::Engine::wake) with `token` after `after_us`.
     pub fn wake_after(&mut self, after_us: u64, token: u64) {
         let ticket = Ticket { keyspace: Some(self.id), token };
         self.timers.set(self.now.steady_us.saturating_add(after_us), ticket);
     }
 
-    /// Answers a client.
+    /// Sends the response to a client request.
     pub fn answer(&mut self, request: RequestId, answer: Answer) {
         self.actions.push(Action::Answer { request, answer });
     }
 
-    /// Refuses a client.
+    /// Responds to a client request with an error.
     pub fn refuse(&mut self, request: RequestId, refusal: Refusal) {
         self.answer(request, Answer::Refused(refusal));
     }
 
-    /// Says that this node has all it needs of the tablets that are coming to it. For engines that copy nothing, to be called when the cluster has changed, and now and then, for a command can get lost. A tablet whose
-    /// new members do not speak stays on its way for ever, and a node that is to leave never gets rid of it.
+    /// Reports every tablet that is migrating to this node as copied.
+    ///
+    /// An engine that copies no data must call this whenever the cluster changes, and also
+    /// periodically, because proposals can be lost. Otherwise the migrations never finish, and the
+    /// old replicas cannot be drained.
     pub fn accept_tablets(&mut self) {
         let (keyspace, node) = (self.id, self.node);
         let coming =
@@ -296,13 +325,13 @@ impl<'a> Scope<'a> {
         self.actions.extend(accepted);
     }
 
-    /// Wants a change of the cluster.
+    /// Proposes a change to the cluster state.
     pub fn propose(&mut self, command: Command) {
         self.actions.push(Action::Propose(command));
     }
 }
 
-/// What stands before each message: epoch varint | keyspace varint.
+/// Appends the header of every message between nodes: `epoch varint | keyspace varint`.
 pub(crate) fn put_envelope(bytes: &mut Vec<u8>, epoch: Epoch, keyspace: KeyspaceId) {
     put_varint(bytes, epoch.0);
     put_varint(bytes, u64::from(keyspace.0));

@@ -5,7 +5,7 @@
 //! minus this node's monotonic clock. An offset stays valid when the local wall clock jumps and
 //! when the node that supplied it becomes unreachable.
 
-/// Further apart than this, a clock is no help in saying which of two writes was the later one.
+/// The maximum tolerated clock skew. A clock that is further off cannot be used to order writes.
 pub const SKEW_MAX_MS: u64 = 500;
 
 /// A change of this size between a peer's two clocks means that one of them has jumped.
@@ -26,7 +26,7 @@ pub enum ClusterTime {
 }
 
 impl ClusterTime {
-    /// Returns the cluster time in microseconds since 1970, given the local clocks.
+    /// Returns the cluster time in microseconds since the Unix epoch, given the local clocks.
     ///
     /// The local wall clock is more precise than an estimate from heartbeats, so it is returned
     /// unchanged while it is within [`SKEW_MAX_MS`] of the estimate.

@@ -1,6 +1,8 @@
-//! The cluster's opinion of who is up: SWIM, carried out by `foca` as a pure state machine.
+//! Cluster-wide failure detection with the SWIM gossip protocol, using the `foca` crate as a pure
+//! state machine.
 //!
-//! An identity is a node and the birth of its process, so that a node that comes back is not held to what was said of it before. Chance comes in as a seed.
+//! A gossip identity consists of a node id and an incarnation number, so a restarted node is not
+//! affected by earlier reports that it was down. All randomness comes from a seed.
 
 use crate::base::ids::NodeId;
 use crate::version::Incarnation;
@@ -12,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-/// How long a node that is down is remembered as such. Only then may the same process come back.
+/// How long an identity that was declared down is remembered. It can rejoin only after that.
 const REMEMBER_DOWN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -25,7 +27,8 @@ impl foca::Identity for Identity {
     type Addr = NodeId;
 
     fn renew(&self) -> Option<Identity> {
-        // Below births of real processes, which are seconds apart, there is room for none; so the next one is taken.
+        // Incarnation numbers count seconds, so no spare values are reserved between those of real
+        // processes. Use the next number.
         Some(Identity { birth: self.birth + 1, ..*self })
     }
 
@@ -38,24 +41,24 @@ impl foca::Identity for Identity {
     }
 }
 
-/// Something that gossip wants to be told again later.
+/// An opaque timer, to be passed to [`Gossip::wake`] when it expires.
 #[derive(Clone, Debug)]
 pub struct GossipTimer(Timer<Identity>);
 
-/// What gossip wants done.
+/// An output of the gossip protocol.
 #[derive(Clone, Debug)]
 pub enum GossipAction {
-    /// Send these bytes.
+    /// Send a packet to a node.
     Send(NodeId, Bytes),
-    /// Hand this back after so many microseconds.
+    /// Pass the timer to [`Gossip::wake`] after this many microseconds.
     Wake(u64, GossipTimer),
-    /// A node is up.
+    /// The node is up.
     Up(NodeId),
-    /// Nobody reaches a node.
+    /// The node was declared down, because neither direct nor indirect probes reached it.
     Down(NodeId),
 }
 
-/// One node's part of the gossip.
+/// One node's instance of the gossip protocol.
 pub struct Gossip {
     foca: Foca<Identity, PostcardCodec, SmallRng, foca::NoCustomBroadcast>,
     runtime: AccumulatingRuntime<Identity>,
@@ -68,7 +71,7 @@ impl std::fmt::Debug for Gossip {
 }
 
 impl Gossip {
-    /// The gossip of a process that has just begun.
+    /// Creates the gossip state for a newly started process.
     pub fn new(own: Incarnation, seed: u64) -> Gossip {
         let identity = Identity { node: own.node, birth: own.birth };
         let mut config = Config::new_lan(NonZeroU32::new(8).unwrap_or(NonZeroU32::MIN));
@@ -77,26 +80,27 @@ impl Gossip {
         Gossip { foca, runtime: AccumulatingRuntime::new() }
     }
 
-    /// True if it knows of nobody.
+    /// Returns whether no other live node is known.
     pub fn is_alone(&self) -> bool {
         self.foca.num_members() == 0
     }
 
-    /// Makes itself known to a node.
+    /// Announces this node to `node` in order to join the gossip group.
     pub fn announce(&mut self, node: NodeId) -> Vec<GossipAction> {
-        // Of an identity only the node is looked at when it is sent to.
+        // Only the node id is used to address a packet.
         let to = Identity { node, birth: 0 };
         let _cannot_fail_but_for_size = self.foca.announce(to, &mut self.runtime);
         self.actions()
     }
 
-    /// Takes what another node's gossip has sent. Bytes that are none are dropped: nobody waits for an answer.
+    /// Handles a packet from another node. Invalid packets are dropped, because no caller waits for
+    /// the result.
     pub fn receive(&mut self, bytes: &[u8]) -> Vec<GossipAction> {
         let _dropped = self.foca.handle_data(bytes, &mut self.runtime);
         self.actions()
     }
 
-    /// Takes back a timer that is due.
+    /// Handles an expired timer.
     pub fn wake(&mut self, timer: GossipTimer) -> Vec<GossipAction> {
         let _stale_ones_are_refused = self.foca.handle_timer(timer.0, &mut self.runtime);
         self.actions()

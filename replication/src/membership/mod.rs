@@ -1,8 +1,19 @@
-//! Floor 5: which nodes can be reached, and whose clock is off. It decides whom to ask first, never who owns what.
+//! Failure detection and clock skew. The results decide which replicas to contact first, but never
+//! which nodes own data.
 //!
-//! Two opinions are kept apart. [`Gossip`] is the cluster's: SWIM with indirect probes, where a node is down only if others could not reach it either (Das, Gupta, Motivala, "SWIM", 2002; the crate `foca`).
-//! [`Peers`] is this node's own: how long ago it heard from each, by the phi accrual of Hayashibara and others (2004), and how far the clocks are apart. [`Moments`] says which writes are older than a request. Requests follow
-//! the second, for who cannot be reached from here is of no use here, whatever others say.
+//! There are two failure detectors:
+//!
+//! - [`Gossip`] is the cluster-wide view. It uses SWIM with indirect probes, so a node is down only
+//!   if other nodes cannot reach it either (Das, Gupta and Motivala, "SWIM", 2002; implemented by
+//!   the `foca` crate).
+//! - [`Peers`] is this node's own view. It applies a phi accrual detector (Hayashibara et
+//!   al., 2004) to heartbeats, and also measures clock skew.
+//!
+//! Requests are routed by [`Peers`], because a coordinator cannot use a replica that only other
+//! nodes can reach.
+//!
+//! [`CounterHistory`] tracks each node's write counter over time, to determine which writes predate
+//! a request.
 
 mod clock;
 mod gossip;

@@ -1,46 +1,53 @@
-//! How far each node had named writes at some moments of the last minute.
+//! A history of each node's write counter over about the last minute.
 //!
-//! So a node can say which writes are older than a request, whatever wall clocks show: those that somebody had heard of before a client began it. Nodes say it in their heartbeats; of one that is away, what records show of its writes
-//! tells as much.
+//! Retry deduplication must know which writes are certainly older than a request's first attempt,
+//! without trusting wall clocks. A write is older if this node already knew its dot (the id that
+//! its coordinator assigned) before the client started the request.
+//!
+//! Nodes report their latest dot in heartbeats. For an unreachable node, dots found in records
+//! serve the same purpose.
 
 use crate::base::ids::NodeId;
 use crate::version::{Dot, Floor};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Moments that are remembered of a node ...
+/// Maximum number of samples kept per node.
 const MOMENT_COUNT_MAX: usize = 120;
-/// ... at least so far apart.
+/// Minimum interval between two samples of a node.
 const MOMENT_US: u64 = 500_000;
-/// A request may have been on its way for so long before it was heard of.
+/// The time that a request is assumed to spend in transit at most.
 const UNHEARD_US: u64 = 1_000_000;
-/// Longer than this after its last tick, a node was held up: what comes then has waited, and is older than it says.
+/// A longer gap between ticks means that this node was paused. Requests that arrive afterwards have
+/// been queued, and are older than their reported age.
 const HELD_UP_US: u64 = 200_000;
-/// For so long after that requests may come that have waited.
+/// How long after a pause queued requests may still arrive.
 const BACKLOG_US: u64 = 5_000_000;
 
-/// See the head of the file. Times are those of this node's steady clock.
+/// Recent samples of each node's latest dot, used to find the writes that predate a request.
+///
+/// All times are from this node's monotonic clock.
 #[derive(Clone, Debug, Default)]
 pub struct Moments {
-    /// Rising.
+    /// The samples of each node as (time, dot), in ascending order.
     by_node: BTreeMap<NodeId, VecDeque<(u64, Dot)>>,
     last_tick_us: Option<u64>,
-    /// When this node was held up last, and for how long.
+    /// The end time and the duration of this node's last pause.
     held_up: (u64, u64),
 }
 
 impl Moments {
-    /// To be called about every 100 ms.
+    /// Detects pauses of this node. Must be called about every 100 ms.
     pub fn tick(&mut self, now_us: u64) {
         let since_us = self.last_tick_us.map_or(0, |last| now_us.saturating_sub(last));
         if since_us > HELD_UP_US {
-            // What waited through the last time may still be waiting.
+            // Requests queued during the previous pause may still be waiting, so add its duration.
             let before_us = if now_us < self.held_up.0 + BACKLOG_US { self.held_up.1 } else { 0 };
             self.held_up = (now_us, before_us + since_us);
         }
         self.last_tick_us = Some(now_us);
     }
 
-    /// This write has been named by now, and with it all that its node has named before.
+    /// Records that `dot`, and therefore every earlier dot of its node, was assigned by `now_us`.
     pub fn note(&mut self, now_us: u64, dot: Dot) {
         let moments = self.by_node.entry(dot.incarnation.node).or_default();
         let order = |dot: &Dot| (dot.incarnation.birth, dot.counter);
@@ -55,7 +62,8 @@ impl Moments {
         }
     }
 
-    /// Writes that were surely named before a client began a request that says it is so old.
+    /// Returns a watermark of the writes that certainly had their dots before the client started a
+    /// request with the reported age `age_us`.
     pub fn before(&self, now_us: u64, age_us: u64) -> Floor {
         let since_tick_us = self.last_tick_us.map_or(0, |last| now_us.saturating_sub(last));
         let mut waited_us = UNHEARD_US + since_tick_us;
@@ -93,12 +101,12 @@ mod tests {
         let now_us = 99_900_000;
         let before = moments.before(now_us, 3_000_000);
         assert!(before.covers(dot(950)) && !before.covers(dot(960)), "{before:?}");
-        assert!(!moments.before(now_us, 90_000_000).covers(dot(1)), "nobody remembers");
-        // It stood still, and so did a request that was a second old when it came.
+        assert!(!moments.before(now_us, 90_000_000).covers(dot(1)), "the history does not reach back 90 s");
+        // The node pauses for 4 s, which also delays a request that reports an age of 1 s.
         moments.tick(now_us + 4_000_000);
         let before = moments.before(now_us + 4_000_000, 1_000_000);
         assert!(before.covers(dot(970)) && !before.covers(dot(980)), "{before:?}");
-        // The first one after that comes before the tick.
+        // After another pause, a request arrives before the next tick.
         let before = moments.before(now_us + 8_000_000, 1_000_000);
         assert!(!before.covers(dot(980)), "{before:?}");
     }

@@ -1,7 +1,13 @@
-//! What this node itself sees of the others.
+//! This node's view of its peers, derived from heartbeats: reachability, message delay and clock
+//! skew.
 //!
-//! Nodes send each other a heartbeat every [`HEARTBEAT_US`]. Silence is measured against how regular they were, so that a slow network is not taken for a dead one: who sent them in time is out of reach after 1.8 s, who
-//! sent one in 400 ms after 7.4 s. While this node itself was held up (a pause of the virtual machine, a long step), everybody was silent: such a gap convicts nobody.
+//! Nodes send each other a heartbeat every [`HEARTBEAT_US`]. A phi accrual failure detector
+//! compares a peer's silence with its mean heartbeat interval, so that a slow network is not
+//! mistaken for a failure. A peer whose heartbeats arrived on time becomes unreachable after 1.8 s,
+//! and one whose heartbeats arrived every 400 ms after 7.4 s.
+//!
+//! Time during which this node itself was paused (a suspended VM, a long step) does not count as
+//! silence. The "steady" clock in names is the monotonic clock.
 
 use super::clock::{ClusterTime, Estimate, PeerClock, SKEW_MAX_MS, Samples, offset_ms};
 use crate::base::ids::NodeId;
@@ -9,52 +15,57 @@ use crate::version::Dot;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Time between two heartbeats.
+/// The interval between heartbeats.
 pub const HEARTBEAT_US: u64 = 100_000;
-/// Suspicion above which a node counts as out of reach: a silence that comes by chance once in 10^8 times.
+/// The phi value at which a peer becomes unreachable. A live peer is silent for that long with
+/// probability 10^-8.
 const PHI_MAX: f64 = 8.0;
-/// How much one interval moves the mean.
+/// The weight of a new interval in the exponential moving average.
 const WEIGHT: f64 = 0.1;
-/// Longer than this after its last tick, a node was held up and cannot say who was silent.
+/// A longer gap between ticks means that this node was paused and could not observe its peers.
 const HELD_UP_US: u64 = 2 * HEARTBEAT_US;
 
 #[derive(Clone, Copy, Debug)]
 struct Peer {
     last_heard_us: u64,
-    /// Of heartbeats; never less than [`HEARTBEAT_US`], or a crowd of late ones would make the next one overdue at once.
+    /// The moving average of the heartbeat interval. It is at least [`HEARTBEAT_US`], because
+    /// otherwise a burst of delayed heartbeats would make the next one overdue immediately.
     mean_interval_us: f64,
-    /// The life that it speaks in.
+    /// The first incarnation number of the peer's current process, or 0 before its first heartbeat.
     birth: u64,
     clock: PeerClock,
     /// False for a sender that is not in the cluster as this node knows it. Its clock has no vote.
     is_member: bool,
-    /// Our steady clock less its own at the quickest message of this span of time and of the one before: what a message takes at least.
+    /// The minimum of (local receive time - peer's send time) in the current window and in the
+    /// previous one. This is the minimum latency plus the offset between the two monotonic clocks.
     quickest_us: [i64; 2],
     span_end_us: u64,
 }
 
-/// For so long the quickest message counts; after that the two clocks may have gone apart.
+/// The length of a window for `min_transit_us`. Old samples expire because the clocks drift.
 const SPAN_US: u64 = 5_000_000;
 
-/// What a heartbeat says.
+/// The message that each node periodically sends to every peer.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Heartbeat {
-    /// Which process of the sender it is, by its first birth: each has a steady clock of its own.
+    /// The first incarnation number of the sender's process. It identifies the process, and so the
+    /// monotonic clock that `steady_us` refers to.
     pub birth: u64,
-    /// Its wall clock, in milliseconds since 1970.
+    /// The sender's wall clock, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// Its steady clock, in microseconds.
+    /// The sender's monotonic clock, in microseconds.
     pub steady_us: u64,
-    /// The last write that it has named.
+    /// The last dot that the sender has assigned to a write.
     pub named: Option<Dot>,
 }
 
-/// The other nodes as seen from here.
+/// Tracks the reachability and the clocks of the other nodes, and estimates the cluster time.
 #[derive(Clone, Debug, Default)]
 pub struct Peers {
     seen: BTreeMap<NodeId, Peer>,
     last_tick_us: u64,
-    /// The own wall clock less the steady one when most clocks last said that it was right.
+    /// The local wall clock minus the monotonic clock, as of the last time that a majority of the
+    /// reachable clocks agreed with it.
     right_offset_ms: Option<i64>,
     /// The number of other nodes in the cluster, or `None` before the cluster is known.
     member_count: Option<usize>,
@@ -64,12 +75,14 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// A heartbeat has come. One of an earlier life is no sign of this one.
+    /// Records a heartbeat from `node`. Heartbeats from an earlier process of that node are
+    /// ignored.
     pub fn heard(&mut self, node: NodeId, steady_us: u64, beat: Heartbeat) {
         self.heard_with_trailer(node, steady_us, beat, &[]);
     }
 
-    /// Like [`Peers::heard`], with the bytes that [`Peers::put_trailer`] appended to the heartbeat.
+    /// Like [`Peers::record_heartbeat`], with the bytes that [`Peers::put_trailer`] appended to the
+    /// heartbeat.
     pub fn heard_with_trailer(
         &mut self,
         node: NodeId,
@@ -101,21 +114,25 @@ impl Peers {
 
     /// Appends this node's confirmed cluster time, if it has one, to an encoded heartbeat.
     ///
-    /// The trailer is the cluster time minus the steady clock, in milliseconds, as a little-endian
-    /// `i64`. Older versions ignore bytes after a heartbeat.
+    /// The trailer is the cluster time minus the monotonic clock, in milliseconds, as a
+    /// little-endian `i64`. Older versions ignore bytes after a heartbeat.
     pub fn put_trailer(&self, message: &mut Vec<u8>) {
         if let Estimate::Confirmed(offset) = self.estimate {
             message.extend_from_slice(&offset.to_le_bytes());
         }
     }
 
-    /// The process that the node speaks from, by its first birth; 0 if none was heard.
+    /// Returns the first incarnation number of the node's current process, or 0 if no heartbeat has
+    /// arrived.
     pub fn birth(&self, node: NodeId) -> u64 {
         self.seen.get(&node).map_or(0, |peer| peer.birth)
     }
 
-    /// How much longer than the quickest ones a message was on its way, which was sent in the life `birth` of its sender when the steady clock there showed `sent_us`. `None` if nobody can say: no heartbeat of that
-    /// life has come, or one of a later life.
+    /// Returns how much longer a message was in transit than the fastest recent heartbeat.
+    ///
+    /// `process` identifies the sender's process by its first incarnation number, and `sent_us` is
+    /// the send time on that process's monotonic clock. Returns `None` if no heartbeat has arrived
+    /// from that process, or if one has arrived from a later process.
     pub fn delay_us(&self, node: NodeId, birth: u64, steady_us: u64, sent_us: u64) -> Option<u64> {
         let [new, old] = self.seen.get(&node).filter(|peer| peer.birth == birth)?.quickest_us;
         let quickest = Some(new.min(old)).filter(|quickest| *quickest != i64::MAX)?;
@@ -123,7 +140,8 @@ impl Peers {
         Some(u64::try_from(took.saturating_sub(quickest)).unwrap_or(0))
     }
 
-    /// To be called at least every [`HEARTBEAT_US`]. If it was not, this node was held up, and the others get the time back.
+    /// Detects pauses of this node, and excludes them from each peer's silence. Must be called at
+    /// least every [`HEARTBEAT_US`].
     pub fn tick(&mut self, steady_us: u64) {
         let unseen_us = steady_us.saturating_sub(self.last_tick_us).saturating_sub(HELD_UP_US);
         if unseen_us > 0 {
@@ -134,17 +152,21 @@ impl Peers {
         self.last_tick_us = steady_us;
     }
 
-    /// True if the node was heard from lately. Nodes that were never heard from are taken to be there, until [`Peers::expect`] says since when they should have spoken.
+    /// Returns whether a heartbeat from `node` has arrived recently.
+    ///
+    /// A node that has never sent one counts as reachable until [`Peers::expect`] starts its
+    /// timeout.
     pub fn is_reachable(&self, node: NodeId, steady_us: u64) -> bool {
         self.seen.get(&node).is_none_or(|peer| self.phi(peer, steady_us) < PHI_MAX)
     }
 
-    /// True if the node should have spoken long since, and never has.
+    /// Returns whether `node` has timed out without ever sending a heartbeat.
     pub fn is_silent(&self, node: NodeId) -> bool {
         self.birth(node) == 0 && !self.is_reachable(node, self.last_tick_us)
     }
 
-    /// From now on silence of this node counts.
+    /// Registers `node` as a member of the cluster, and starts its timeout if it has not sent a
+    /// heartbeat yet.
     pub fn expect(&mut self, node: NodeId, steady_us: u64) {
         let peer = self.seen.entry(node).or_insert_with(|| Peer::new(steady_us));
         if !std::mem::replace(&mut peer.is_member, true) {
@@ -152,15 +174,17 @@ impl Peers {
         }
     }
 
-    /// Forgets nodes that are in the cluster no more.
+    /// Removes the nodes that are no longer in the cluster.
     pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.seen.retain(|node, _| is_member(*node));
         self.member_count = Some(self.seen.values().filter(|peer| peer.is_member).count());
     }
 
-    /// How far this node's wall clock is from the middle one of all that were heard lately, its own included: positive if it is behind.
+    /// Returns how far the local wall clock is from the median of all reachable clocks, including
+    /// itself. The result is positive if the local clock is behind.
     pub fn skew_ms(&self, steady_us: u64, wall_ms: u64) -> i64 {
-        // Against the steady clock, so that a jump of the own one shows at once.
+        // Compare offsets from the monotonic clock, so that a jump of the local wall clock shows
+        // immediately.
         let own = (wall_ms as i64).wrapping_sub((steady_us / 1000) as i64);
         let heard = self.seen.values().filter(|peer| self.phi(peer, steady_us) < PHI_MAX);
         let heard = heard.filter(|peer| peer.has_clock());
@@ -172,7 +196,8 @@ impl Peers {
             true => (low, high),
             false => (high, low),
         };
-        // Two nodes cannot tell which of them is wrong, unless this one remembers that its clock was right.
+        // If the two middle clocks disagree, either could be wrong. Assume that the local clock is,
+        // unless it was confirmed earlier and has not jumped since.
         let was_right =
             self.right_offset_ms.is_some_and(|right| right.abs_diff(own) <= SKEW_MAX_MS);
         if low.abs_diff(high) <= SKEW_MAX_MS || was_right { near } else { far }
@@ -272,14 +297,15 @@ impl Peers {
         }
     }
 
-    /// True if this node's clock may decide which of two writes is the later one.
+    /// Returns whether the local clock is accurate enough to order writes.
     pub fn can_trust_clock(&self, steady_us: u64, wall_ms: u64) -> bool {
         self.skew_ms(steady_us, wall_ms).unsigned_abs() <= SKEW_MAX_MS
     }
 
-    /// The suspicion: minus the decimal logarithm of the chance that a living node is silent for so long, if signs come at random with the mean interval.
+    /// Returns the suspicion level: -log10 of the probability that a live peer is silent for this
+    /// long, assuming exponentially distributed heartbeat intervals.
     fn phi(&self, peer: &Peer, steady_us: u64) -> f64 {
-        // The first step after a pause comes before its tick.
+        // The first step after a pause runs before `tick` has detected the pause.
         let seen_us = steady_us.min(self.last_tick_us.saturating_add(HELD_UP_US));
         let silence = seen_us.saturating_sub(peer.last_heard_us) as f64;
         silence / (peer.mean_interval_us * std::f64::consts::LN_10)
@@ -287,7 +313,7 @@ impl Peers {
 }
 
 impl Peer {
-    /// A peer that has said nothing yet.
+    /// Creates the state for a peer that has not sent a heartbeat yet.
     fn new(steady_us: u64) -> Peer {
         Peer {
             last_heard_us: steady_us,
@@ -335,7 +361,7 @@ mod tests {
         assert!(!peers.is_reachable(PEER, 20_000_000));
         peers.heard(PEER, 20_000_000, beat(1000, 20_000_000));
         assert!(peers.is_reachable(PEER, 20_100_000));
-        assert!(peers.is_reachable(NodeId(9), 0), "nobody has asked for it yet");
+        assert!(peers.is_reachable(NodeId(9), 0), "an unregistered node counts as reachable");
     }
 
     #[test]
@@ -347,7 +373,7 @@ mod tests {
 
     #[test]
     fn the_first_request_after_a_pause_finds_everybody() {
-        // Guards: it comes before the tick that notices the pause.
+        // The request arrives before the tick that detects the pause.
         let mut peers = steady(10);
         assert!(peers.is_reachable(PEER, 60_000_000));
         peers.tick(60_000_000);
@@ -365,7 +391,7 @@ mod tests {
 
     #[test]
     fn heartbeats_that_were_held_up_and_come_all_at_once_convict_nobody() {
-        // Guards: a link that stood still for some seconds; the mean interval then looks like nothing.
+        // A link stalls for several seconds and then delivers a burst, with intervals close to 0.
         let mut peers = steady(10);
         for _ in 0..50 {
             peers.heard(PEER, 14_000_000, beat(1000, 14_000_000));
@@ -378,7 +404,7 @@ mod tests {
     fn a_clock_at_the_end_of_time_is_only_wrong() {
         let mut peers = Peers::default();
         peers.heard(PEER, 0, beat(1 << 63, u64::MAX));
-        assert!(!peers.can_trust_clock(0, 0), "of two clocks nobody knows which is wrong");
+        assert!(!peers.can_trust_clock(0, 0), "either of two disagreeing clocks may be wrong");
         peers.heard(NodeId(3), 0, beat(0, 0));
         assert!(peers.can_trust_clock(0, 0));
         assert!(peers.delay_us(PEER, 1, 0, 1 << 63).is_some());
@@ -392,15 +418,15 @@ mod tests {
         }
         assert_eq!(peers.skew_ms(0, 1_000_000), 3_600_000);
         assert!(!peers.can_trust_clock(0, 1_000_000));
-        assert!(peers.can_trust_clock(0, 4_600_100), "it was set right");
+        assert!(peers.can_trust_clock(0, 4_600_100), "the local clock was corrected");
         let mut peers = Peers::default();
         peers.heard(NodeId(2), 0, beat(4_600_000, 0));
         peers.heard(NodeId(3), 0, beat(1_000_001, 0));
-        assert!(peers.can_trust_clock(0, 1_000_000), "here it is the other one");
+        assert!(peers.can_trust_clock(0, 1_000_000), "only a peer's clock is wrong");
         peers.check_clock(0, 1_000_000);
         peers.retain(|node| node == NodeId(2));
-        assert!(peers.can_trust_clock(0, 1_000_000), "it was right just now");
-        assert!(!peers.can_trust_clock(0, 900_000), "and has jumped since");
+        assert!(peers.can_trust_clock(0, 1_000_000), "the local clock was just confirmed");
+        assert!(!peers.can_trust_clock(0, 900_000), "the local clock has jumped since it was confirmed");
         assert!(!peers.can_trust_clock(0, 4_600_000 - 2 * SKEW_MAX_MS));
     }
 
@@ -441,16 +467,17 @@ mod tests {
 
     #[test]
     fn a_process_that_begins_anew_is_not_late_for_ever() {
-        // Guards: its steady clock begins anew too, and what it passes on would count as hours old.
+        // A restart resets the peer's monotonic clock. With the old baseline, the requests that it
+        // forwards would appear to be hours old.
         let mut peers = steady(10);
         assert_eq!(
             peers.delay_us(PEER, 2, 10_500_000, 0),
             None,
-            "its first heartbeat is on its way"
+            "the new process has not sent a heartbeat yet"
         );
         peers.heard(PEER, 10_500_000, Heartbeat { birth: 2, ..beat(1000, 3) });
         assert_eq!(peers.delay_us(PEER, 2, 10_500_100, 103), Some(0));
-        assert_eq!(peers.delay_us(PEER, 1, 10_500_100, 9_000_000), None, "of the life before");
+        assert_eq!(peers.delay_us(PEER, 1, 10_500_100, 9_000_000), None, "the message is from the previous process");
         peers.heard(PEER, 10_500_200, beat(1000, 9_000_000));
         assert_eq!(peers.delay_us(PEER, 2, 10_500_300, 303), Some(0));
     }

@@ -1,4 +1,5 @@
-//! What nodes say to each other outside of any keyspace: signs of life, gossip, and what the cluster is.
+//! Control messages, which nodes exchange independently of any keyspace: heartbeats, gossip and the
+//! cluster state.
 
 use super::{BEAT, GOSSIP, Node};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
@@ -10,13 +11,13 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) enum Control {
-    /// I am here, and my clock says this.
+    /// Shows that the sender is alive, and carries its clocks.
     Heartbeat(Heartbeat),
-    /// A packet of the gossip.
+    /// A packet of the SWIM gossip protocol.
     Gossip(Bytes),
-    /// You know of a newer cluster than I.
+    /// Requests the cluster state, because the sender's epoch is older than the recipient's.
     Behind,
-    /// This is the cluster.
+    /// The encoded cluster state.
     Cluster(Bytes),
 }
 
@@ -24,7 +25,7 @@ impl Node {
     pub(super) fn send_control(&self, to: NodeId, control: &Control, actions: &mut Vec<Action>) {
         let mut bytes = Vec::new();
         put_envelope(&mut bytes, self.cluster.epoch(), KeyspaceId(0));
-        let mut message = postcard::to_extend(control, bytes).expect("it can be encoded");
+        let mut message = postcard::to_extend(control, bytes).expect("encoding into memory cannot fail");
         if matches!(control, Control::Heartbeat(_)) {
             self.peers.put_trailer(&mut message);
         }
@@ -73,7 +74,8 @@ impl Node {
         }
     }
 
-    /// Shows that it lives.
+    /// Runs the periodic work: sends heartbeats, updates the failure detector, reports the adopted
+    /// epoch, and joins the gossip group if necessary.
     pub(super) fn beat(&mut self, now: Now, actions: &mut Vec<Action>) {
         self.set_timer(now.steady_us + HEARTBEAT_US, BEAT);
         self.peers.tick(now.steady_us);
@@ -81,7 +83,7 @@ impl Node {
         let others = self.cluster.nodes().map(|node| node.id).filter(|id| *id != self.id);
         let others: Vec<NodeId> = others.collect();
         self.moments.tick(now.steady_us);
-        // Its number 0 stands for all lives before this one.
+        // A dot with counter 0 still covers all earlier incarnations.
         let named = self.identity.last_dot();
         if let Some(last) = named {
             self.moments.note(now.steady_us, last);

@@ -1,15 +1,24 @@
-//! Floor 8: a node: everything that one process does, as one state machine.
+//! The state machine of one node, which hosts a replication engine for each keyspace.
 //!
-//! [`Node::step`] takes what has happened and says what is to be done. Whoever drives it owns the sockets, the store, the clock and the threads; the simulator drives a whole cluster in one thread, the server a node a
-//! core. The smallest driver is [`MiniCluster`](crate::sim::MiniCluster). The node itself sees to what all keyspaces share:
+//! [`Node::step`] takes an [`Event`] and returns the [`Action`]s to perform. The *driver* that
+//! calls it owns the sockets, the store, the clock and the threads. The server drives one node, and
+//! the simulator drives a whole cluster in one thread. [`MiniCluster`](crate::sim::MiniCluster) is
+//! the simplest driver.
 //!
-//! - **births**: each life of the process has a number larger than all before, on the device before the first write is named by it;
-//! - **the cluster**: who knows a newer state tells those who do not, so one node that hears the metadata log is enough; a message from an epoch that is not known here waits until it is;
-//! - **signs of life**: heartbeats and gossip;
-//! - **capabilities**: requests that the keyspace's engine cannot serve are refused by name.
+//! The node handles everything that the keyspaces share:
+//!
+//! - **Incarnations.** On every start, and whenever an engine ends the current incarnation, the
+//!   node picks a larger incarnation number. It syncs the number to disk before any write uses it.
+//! - **The cluster state.** A node sends its state to peers with an older epoch, so it is enough
+//!   that one node follows the metadata log. A message from a newer epoch is deferred until that
+//!   epoch is known.
+//! - **Failure detection**, with heartbeats and gossip.
+//! - **Capabilities.** The node rejects requests that the keyspace's engine does not support.
+//!
+//! Every message starts with an envelope. Keyspace 0 marks a control message between nodes.
 //!
 //! ```text
-//! envelope:  epoch varint | keyspace varint | message      keyspace 0: between nodes, not engines
+//! epoch varint | keyspace varint | message
 //! ```
 
 mod control;
@@ -36,58 +45,60 @@ use laggards::Laggards;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// The second from which births count: the beginning of 2026. Smaller numbers make shorter records.
+/// The origin of incarnation numbers, in Unix seconds: the start of 2026. Small numbers keep
+/// records short.
 const BIRTHS_SINCE_S: u64 = 1_767_225_600;
-/// Messages of newer epochs that wait. More are dropped; their senders send them again.
+/// Maximum number of deferred messages from newer epochs. Further messages are dropped, and their
+/// senders retransmit them.
 const WAITING_COUNT_MAX: usize = 1024;
-/// Bytes of them, but for the last one.
+/// Maximum total size of the deferred messages, not counting the last one.
 const WAITING_BYTES_MAX: usize = 16 << 20;
 
 const BIRTH_KEY: &[u8] = b"birth";
 
-/// Tokens of the node itself.
+/// Tokens for the node's own store calls and timers.
 const LOAD: u64 = 1;
 const BORN: u64 = 2;
 const BEAT: u64 = 3;
 const SAVED: u64 = 4;
 const GOSSIP: u64 = 1 << 32;
 
-/// What has happened.
+/// An input to [`Node::step`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// A client asks. Each request is answered once.
+    /// A client request. The node responds to each request exactly once.
     Request {
-        /// The driver's name for it; the answer bears it.
+        /// An id that the driver chooses. The response carries it.
         id: RequestId,
-        /// Which keyspace.
+        /// The keyspace to read or write.
         keyspace: KeyspaceId,
-        /// What.
+        /// The read or write.
         request: Request,
     },
-    /// Another node has sent a message.
+    /// A message from another node.
     Message {
-        /// Who.
+        /// The sender.
         from: NodeId,
-        /// As it was in [`Action::Send`].
+        /// The bytes from the sender's [`Action::Send`].
         message: Bytes,
     },
-    /// The store has carried out a call.
+    /// A store call has completed.
     Stored {
-        /// As it was in [`Action::Store`].
+        /// The ticket from the [`Action::Store`].
         ticket: Ticket,
-        /// What it said.
+        /// The result of the call.
         reply: Result<Reply, StoreError>,
     },
-    /// The metadata log has come to this state.
+    /// The metadata log has produced a new cluster state.
     Cluster(Cluster),
-    /// Time has passed; see [`Node::next_us`].
+    /// Time has passed, and timers may have expired. See [`Node::next_us`].
     Time,
 }
 
-/// Makes the engine of a keyspace out of its name; `None` if this node has no such engine.
+/// A function that creates a replication engine by name. It returns `None` for an unknown name.
 pub type MakeEngine = fn(&str) -> Option<Box<dyn Engine + Send>>;
 
-/// The engines that this crate has.
+/// Creates one of the built-in engines, `quorum` or `local`. Returns `None` for any other name.
 pub fn make_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
     match name {
         "quorum" => Some(Box::new(crate::quorum::Quorum::new())),
@@ -96,13 +107,13 @@ pub fn make_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
     }
 }
 
-/// One node.
+/// The state machine of one cluster node. It does no I/O; see [`Node::step`].
 pub struct Node {
     id: NodeId,
     seed: u64,
     make: MakeEngine,
     identity: Identity,
-    /// The birth of the last life.
+    /// The latest incarnation number.
     birth: u64,
     cluster: Cluster,
     /// The state that the engines were last notified of.
@@ -114,22 +125,24 @@ pub struct Node {
     gossip: Option<Gossip>,
     gossip_timers: BTreeMap<u64, GossipTimer>,
     gossip_count: u64,
-    /// Nodes that nobody reaches.
+    /// The nodes that gossip has declared down.
     down: BTreeSet<NodeId>,
     timers: Timers,
-    /// From newer epochs.
+    /// Messages from newer epochs, held until this node learns their epoch.
     waiting: VecDeque<(NodeId, Bytes)>,
-    /// The cluster as it was saved, and the newest one that was heard of, until the first birth.
+    /// The state loaded from the store and the newest state received, held until the first
+    /// incarnation starts.
     early: [Option<Cluster>; 2],
-    /// Keyspaces that are no more, of which the store still has something.
+    /// Dropped keyspaces whose data has not been deleted from the store yet.
     dropped: Vec<KeyspaceId>,
-    /// The write that saves the cluster now, if there is one.
+    /// The write of the cluster state that is in flight, if any.
     saving: Option<Saving>,
-    /// There is more to be saved than that.
+    /// Whether the cluster state must be saved again after that write.
     is_unsaved: bool,
-    /// The newest epoch that the store has.
+    /// The newest epoch that has been written to the store.
     saved: Epoch,
-    /// The newest one that it may confirm: on the device, or refused there for lack of room.
+    /// The newest epoch that this node may report as adopted. It was synced to disk, or its sync
+    /// failed because the disk was full.
     kept: Epoch,
     laggards: Laggards,
     is_loaded: bool,
@@ -138,12 +151,12 @@ pub struct Node {
     budgets: Budgets,
 }
 
-/// A write of the cluster to the store.
+/// A write of the cluster state that is in flight.
 #[derive(Clone, Copy, Debug)]
 struct Saving {
     epoch: Epoch,
     is_synced: bool,
-    /// So many of the dropped keyspaces go with it.
+    /// The number of dropped keyspaces whose data this write deletes.
     dropped_count: usize,
 }
 
@@ -157,7 +170,8 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// A node whose process has just begun. The first step loads from the store what earlier ones left there. `seed` is for whom it gossips with.
+    /// Creates the node for a newly started process. The first step begins loading its state from
+    /// the store. `seed` seeds the random choice of gossip targets.
     pub fn new(id: NodeId, seed: u64, make: MakeEngine) -> Node {
         let mut timers = Timers::default();
         timers.set(0, Ticket { keyspace: None, token: LOAD });
@@ -194,22 +208,22 @@ impl Node {
     }
 
     /// Limits the memory of the requests that this node coordinates to about `bytes`. Requests
-    /// beyond the limit end with [`Refusal::Overloaded`]. By default there is no limit.
+    /// beyond the limit fail with [`RequestError::Overloaded`]. By default there is no limit.
     pub fn limit_request_memory(&mut self, bytes: usize) {
         self.budgets = Budgets::new(bytes);
     }
 
-    /// Its id.
+    /// Returns the node's id.
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// The cluster as this node knows it.
+    /// Returns the latest cluster state that this node knows.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 
-    /// This node's view of the others: reachability, clock skew and the cluster time.
+    /// Returns this node's view of its peers: reachability, clock skew and the cluster time.
     pub fn peers(&self) -> &Peers {
         &self.peers
     }
@@ -219,24 +233,29 @@ impl Node {
         self.was_born() && self.engines.values().all(|engine| engine.has_started())
     }
 
-    /// Nodes that the cluster takes for down, or that have been silent since this one began: for people, who may then remove them. Requests do not go by it.
+    /// Returns the nodes that gossip has declared down, or that have timed out without sending this
+    /// process a heartbeat.
+    ///
+    /// This is for operators, who may decide to remove them. Request routing does not use it.
     pub fn down(&self) -> impl Iterator<Item = NodeId> + '_ {
         let others = self.cluster.nodes().map(|node| node.id).filter(|node| *node != self.id);
         others.filter(|node| self.down.contains(node) || self.peers.is_silent(*node))
     }
 
-    /// By keyspace the reads that need no step of this node; they are others only after a change of the cluster.
+    /// Returns the read fast path of each keyspace that has one. The result changes only when the
+    /// cluster state does.
     pub fn direct_reads(&self) -> BTreeMap<KeyspaceId, Arc<dyn DirectReads>> {
         let reads = self.engines.iter().map(|(id, engine)| Some((*id, engine.direct_reads()?)));
         reads.flatten().collect()
     }
 
-    /// When it wants to be told of the time: `step` with [`Event::Time`] then, or soon after.
+    /// Returns the monotonic time of the next timer. The driver must call `step` with
+    /// [`Event::Time`] at that time or soon after.
     pub fn next_us(&self) -> Option<u64> {
         self.timers.next_us()
     }
 
-    /// Numbers for people and metrics, by keyspace.
+    /// Returns the gauges and counters of each keyspace, for status output and metrics.
     pub fn gauges(&self) -> Vec<(KeyspaceId, Vec<(&'static str, u64)>)> {
         self.engines
             .iter()
@@ -244,19 +263,21 @@ impl Node {
             .collect()
     }
 
-    /// Which of those only grow.
+    /// Returns the names in [`Node::gauges`] that are monotonic counters.
     pub fn counter_names(&self) -> Vec<&'static str> {
         self.engines.values().flat_map(|engine| engine.counters()).map(|(name, _)| name).collect()
     }
 
-    /// Takes an event and says what is to be done, in this order.
+    /// Processes an event and any expired timers. Returns the actions that the driver must perform,
+    /// in order.
     pub fn step(&mut self, now: Now, event: Event) -> Vec<Action> {
         let mut actions = Vec::new();
         self.step_into(now, event, &mut actions);
         actions
     }
 
-    /// As [`Node::step`], but appends the actions to a list whose memory can be used again: for drivers with a hundred thousand events a second.
+    /// Like [`Node::step`], but appends the actions to `actions`, so that a busy driver can reuse
+    /// the allocation.
     pub fn step_into(&mut self, now: Now, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Request { id, keyspace, request } => {
@@ -281,7 +302,7 @@ impl Node {
             }
         }
         if self.is_loaded && !self.is_being_born && self.identity.incarnation().is_none() {
-            // An engine has ended this life.
+            // An engine has ended the current incarnation.
             self.be_born(now, actions);
         }
     }
@@ -298,7 +319,8 @@ impl Node {
             let answer = crate::engine::Answer::Refused(refusal);
             actions.push(Action::Answer { request: id, answer });
         };
-        // Later lives begin and end while it serves: they concern only who names writes.
+        // Only the first incarnation is required here. Later ones affect only the assignment of
+        // dots, so the node keeps serving between them.
         if !self.was_born() {
             return refuse(Refusal::Overloaded { retry_after_ms: 50 });
         }
@@ -306,15 +328,15 @@ impl Node {
             return refuse(refusal);
         }
         if matches!(&request, Request::Write(Write { taken: Some(_), .. })) {
-            return refuse(Refusal::invalid("nodes say when a write was taken, not clients"));
+            return refuse(Refusal::invalid("the write's `taken` field is reserved for nodes; leave it unset"));
         }
         let Some(engine) = self.engines.get(&keyspace) else {
             let detail = match self.cluster.keyspace(keyspace) {
                 Ok(known) => format!(
-                    "this node has no replication engine {:?}, which serves this keyspace",
+                    "the keyspace uses the replication engine {:?}, which this node does not have",
                     known.settings().engine
                 ),
-                Err(_) => format!("there is no keyspace {keyspace} here"),
+                Err(_) => format!("keyspace {keyspace} is not known on this node"),
             };
             return refuse(Refusal::invalid(detail));
         };
@@ -330,7 +352,7 @@ impl Node {
         let missing = match level {
             Level::Linearizable if !can.linearizable => Some("linearizable reads and writes"),
             Level::LocalQuorum | Level::EachQuorum if !can.datacenters => {
-                Some("levels that count datacenters")
+                Some("datacenter-aware consistency levels")
             }
             _ if has_context && !can.siblings => Some("contexts"),
             _ if is_scan && !can.scans => Some("scans"),
@@ -340,13 +362,14 @@ impl Node {
             let settings = self.cluster.keyspace(keyspace).map(|keyspace| keyspace.settings());
             let name = settings.map_or("", |settings| &settings.engine);
             let detail =
-                format!("the replication engine {name:?} of this keyspace has no {missing}");
+                format!("the replication engine {name:?} of this keyspace does not support {missing}");
             return refuse(Refusal::invalid(detail));
         }
         let retry_ms = self.cluster.keyspace(keyspace).map_or(0, |it| it.settings().retry_ms);
         let (Request::Write(Write { timeout_ms, .. }) | Request::Read(Read { timeout_ms, .. })) =
             &mut request;
-        // After that long no message of it may be on its way.
+        // The protocol assumes that no message of a request is in flight for longer than
+        // `retry_ms`.
         *timeout_ms = (*timeout_ms).min(retry_ms);
         self.with(now, keyspace, actions, |engine, scope| engine.request(scope, id, request));
     }
@@ -355,7 +378,7 @@ impl Node {
         self.identity.process() != 0
     }
 
-    /// One step of an engine.
+    /// Runs `step` on the engine of keyspace `id`, if there is one.
     fn with(
         &mut self,
         now: Now,
@@ -364,7 +387,7 @@ impl Node {
         step: impl FnOnce(&mut dyn Engine, &mut Scope<'_>),
     ) {
         let Some(engine) = self.engines.get_mut(&id) else { return };
-        let keyspace = self.cluster.keyspace(id).expect("an engine goes with its keyspace");
+        let keyspace = self.cluster.keyspace(id).expect("an engine is removed together with its keyspace");
         let mut scope = Scope {
             now,
             node: self.id,
@@ -387,7 +410,8 @@ impl Node {
     fn receive(&mut self, now: Now, from: NodeId, mut message: Bytes, actions: &mut Vec<Action>) {
         let mut rest = &message[..];
         let header = take_varint(&mut rest).zip(take_varint(&mut rest));
-        // What is no envelope comes from a broken wire. Nobody is served by an error.
+        // An invalid envelope means that the message was corrupted in transit. Drop it, because no
+        // caller could act on an error.
         let Some((epoch, keyspace)) = header else { return };
         let (epoch, Ok(keyspace)) = (Epoch(epoch), u32::try_from(keyspace).map(KeyspaceId)) else {
             return;
@@ -412,10 +436,11 @@ impl Node {
         });
     }
 
-    /// Takes a newer state of the cluster.
+    /// Adopts `cluster` unless it is older than the current state, and updates the engines.
     fn adopt(&mut self, now: Now, cluster: Cluster, actions: &mut Vec<Action>) {
         if !self.was_born() {
-            // What was saved comes first, so that it is known which keyspaces have gone.
+            // Defer this state until the saved one has been adopted. Comparing the two reveals the
+            // keyspaces that were dropped in between.
             let newest = &mut self.early[1];
             if newest.as_ref().is_none_or(|newest| newest.epoch() <= cluster.epoch()) {
                 *newest = Some(cluster);
@@ -424,7 +449,7 @@ impl Node {
         }
         if cluster.epoch() <= self.cluster.epoch() {
             if cluster.epoch() == self.cluster.epoch() {
-                // Progress that concerns no read or write.
+                // Within an epoch, only migration progress changes, which affects no read or write.
                 self.cluster = cluster;
             }
             return;
@@ -458,7 +483,8 @@ impl Node {
         }
     }
 
-    /// Has the store keep the cluster, and in the same write forget what it holds of keyspaces that are no more: a process that ends before finds the old cluster, and does it again.
+    /// Saves the cluster state and deletes the data of dropped keyspaces in one atomic write. After
+    /// a crash before that write, the node loads the old state and repeats the deletion.
     fn save(&mut self, actions: &mut Vec<Action>) {
         self.is_unsaved = true;
         if self.saving.is_some() {
@@ -478,7 +504,7 @@ impl Node {
         self.ask_store(SAVED, Call::Write { changes, is_synced }, actions);
     }
 
-    /// An engine for each keyspace.
+    /// Creates and starts an engine for each keyspace that has none.
     fn match_engines(&mut self, now: Now, actions: &mut Vec<Action>) {
         let new = self.cluster.keyspaces().filter(|(id, _)| !self.engines.contains_key(id));
         let new =
@@ -490,7 +516,8 @@ impl Node {
         }
     }
 
-    /// True if this node is an old member of a tablet that had switched by this epoch.
+    /// Returns whether this node is an old replica of a tablet that switched at or before `epoch`.
+    /// Such a migration waits for this node to adopt the epoch.
     fn is_waited_for(&self, epoch: Epoch) -> bool {
         let mut tablets = self.cluster.keyspaces().flat_map(|(_, keyspace)| keyspace.moving());
         tablets.any(|tablet| {
@@ -500,7 +527,10 @@ impl Node {
         })
     }
 
-    /// Tablets that have switched wait for their old members to say so. They say it once it is on the device: one that came back under the epoch before would serve reads again, of a tablet that is written elsewhere.
+    /// Reports the adopted epoch if a migration is waiting for it.
+    ///
+    /// The epoch must be synced first. Otherwise this node could restart with an older epoch and
+    /// serve reads of a tablet whose writes now go elsewhere.
     fn say_adopted(&mut self, actions: &mut Vec<Action>) {
         if self.is_waited_for(self.kept) {
             actions.push(Action::Propose(Command::Adopted { node: self.id, epoch: self.kept }));
@@ -515,7 +545,7 @@ impl Node {
         self.timers.set(at_us, Ticket { keyspace: None, token });
     }
 
-    /// The store has answered the node itself.
+    /// Handles the reply to one of the node's own store calls.
     fn loaded(
         &mut self,
         now: Now,
@@ -534,7 +564,7 @@ impl Node {
                 self.early[0] = self.journal.load(&entries);
                 self.be_born(now, actions);
             }
-            // A store that cannot be read or written now may be later. Until then the node answers nothing.
+            // The store may recover, so retry. The node serves no requests until then.
             (LOAD, _) => self.set_timer(now.steady_us + HEARTBEAT_US, LOAD),
             (BORN, Ok(_)) => {
                 let incarnation = Incarnation { node: self.id, birth: self.birth };
@@ -553,7 +583,8 @@ impl Node {
                 let Some(Saving { epoch, is_synced, dropped_count }) = self.saving.take() else {
                     return;
                 };
-                // A full disk cannot be waited for: it gets room when tablets have left it.
+                // Do not wait for a full disk: it gains space only when tablets migrate away, which
+                // needs this report.
                 if is_synced && matches!(reply, Ok(_) | Err(StoreError::NoSpace)) {
                     self.kept = epoch;
                     self.say_adopted(actions);
@@ -573,7 +604,8 @@ impl Node {
         }
     }
 
-    /// Begins a new life once its number is on the device.
+    /// Picks the next incarnation number and syncs it to disk. The incarnation starts when the
+    /// write completes.
     fn be_born(&mut self, now: Now, actions: &mut Vec<Action>) {
         let seconds = (now.wall_ms() / 1000).saturating_sub(BIRTHS_SINCE_S);
         self.birth = match planted(Bug::BirthReused) {

@@ -1,28 +1,43 @@
-//! Which nodes hold a tablet: the placement of fewest moves, as one flow of least cost.
+//! Assigns tablets to nodes with the fewest copies, by solving a minimum-cost flow problem.
+//!
+//! In the network below, N is the replication factor and T the number of tablets. `low` and `high`
+//! bound the replicas of one tablet in a zone (a datacenter or a rack), and `floor` is a node's
+//! fair share rounded down. The edge labels are capacities.
 //!
 //! ```text
-//!            N - sum(low)          high - low        high - low           1            floor
-//!   source --------------> tablet -----------> (t,dc) --------> (t,rack) ----> node ------------> sink
-//!      |                                         ^                 ^             |  one if share     ^
-//!      |  low - sum(low of its racks)            |                 |             v  is not whole     |
-//!      +-----------------------------------------+                 |           spare ----------------+
-//!      |  low                                                      |                 N T - sum(floor)
-//!      +-----------------------------------------------------------+
+//!        N - sum(low)      high - low     high - low          1          floor
+//! source -----------> tablet -------> (t,dc) -------> (t,rack) ---> node --------> sink
+//!   |                                   ^                ^           |              ^
+//!   |   low - sum(low of its racks)     |                |           | 1 if share   |
+//!   +-----------------------------------+                |           v is not whole |
+//!   |   low                                              |         spare -----------+
+//!   +----------------------------------------------------+          N T - sum(floor)
 //! ```
 //!
-//! One unit is one replica. What a zone must hold at least comes straight from the source, so a flow that empties the source respects every
-//! lower bound; as many units as there are replicas fill the sink, so each node ends at its fair share rounded down or up. The edge from a rack to a node costs 0 if the
-//! node already holds the tablet and 1 if it must first be copied there: the flow's cost *is* the number of copies, and no placement under the same rule and shares has fewer.
-//! That the source can always be emptied is proved in the opening of [`super::zones`].
+//! One unit of flow is one replica. Each zone's minimum comes directly from the source, so a flow
+//! that saturates the source satisfies every lower bound. The sink's capacity equals the number of
+//! replicas, so each node gets its fair share rounded down or up. [`super::zones`] proves that the
+//! source can always be saturated.
 //!
-//! The graph is Garage's idea ("Optimal partition assignment in Garage", Mendes 2022), which splits each partition into what must and what may share a zone. Different here: racks
-//! nest in datacenters, both have exact bounds; shares are exact instead of as large as the smallest node allows; and moves are in the flow's cost from
-//! the start, where Garage looks for negative cycles afterwards.
+//! The edge from a rack to a node costs 0 if the node already holds the tablet, and 1 otherwise.
+//! The cost of the flow is therefore the number of copies, and no placement with the same bounds
+//! and shares needs fewer.
 //!
-//! Tablets, zones and nodes are tried in the order of a hash, so that which node holds a tablet says little about who else does. Two nodes share few tablets: the copies that
-//! replace a lost node are then read from many. And each node has tablets of every kind to give: with zones in a fixed order some had none that could enter a new node's rack, and
-//! joins cost up to a fifth more. The hash of a candidate is divided by its weight, a draw in the manner of rendezvous hashing (Thaler and Ravishankar, 1998), so that heavy
-//! nodes come early in more lists.
+//! The network is based on Garage's ("Optimal partition assignment in Garage", Mendes 2022), which
+//! splits each partition into replicas that must and replicas that may share a zone. There are 3
+//! differences:
+//!
+//! - Racks are nested in datacenters, and both have exact bounds.
+//! - Shares are exact, instead of as large as the smallest node allows.
+//! - Copies are part of the cost from the start, whereas Garage cancels negative cycles afterwards.
+//!
+//! Tablets, zones and nodes are tried in hash order, which decorrelates the replica sets. Two nodes
+//! then have few tablets in common, so a lost node is rebuilt from many sources. Each node also
+//! holds a varied mix of tablets. With a fixed order, some nodes have no tablet that may move to a
+//! new node's rack, and a join costs up to 20% more copies.
+//!
+//! A candidate's hash is divided by its weight, as in rendezvous hashing (Thaler and Ravishankar,
+//! 1998), so that heavier nodes come early for more tablets.
 
 use super::fair::Fair;
 use super::flow::Network;
@@ -32,7 +47,7 @@ use crate::base::token::Tablets;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A scattered number that is the same everywhere.
+/// Returns a hash of `tablet` and `salt` that is the same on every platform.
 pub(super) fn scatter(tablet: TabletId, salt: u64) -> u64 {
     let mut bytes = [0; 12];
     bytes[..4].copy_from_slice(&tablet.0.to_le_bytes());
@@ -40,18 +55,18 @@ pub(super) fn scatter(tablet: TabletId, salt: u64) -> u64 {
     xxh3_64(&bytes)
 }
 
-/// All tablets, scattered.
+/// Returns all tablets in a deterministic pseudorandom order.
 pub(super) fn scattered(tablets: Tablets) -> Vec<TabletId> {
     let mut order: Vec<TabletId> = tablets.all().collect();
     order.sort_by_cached_key(|&tablet| scatter(tablet, u64::MAX));
     order
 }
 
-/// The vertices that are not of one tablet.
+/// The numbering of the vertices: source, sink, spare, the nodes, then one block per tablet.
 struct Vertices {
     node_count: usize,
     first_tablet: usize,
-    /// Vertices of a tablet: itself, its datacenters, its racks.
+    /// The size of a tablet's block: one vertex for the tablet, and one per datacenter and rack.
     stride: usize,
 }
 
@@ -72,7 +87,9 @@ impl Vertices {
     }
 }
 
-/// The holders of each tablet, as indices into the nodes of `zones`, without an order.
+/// Returns the replicas of each tablet as unordered indices into `zones.nodes`.
+///
+/// `before` lists the current replicas of each tablet, and is empty for a new keyspace.
 pub(super) fn assign(
     zones: &Zones,
     shares: &[Fair],
@@ -97,7 +114,7 @@ pub(super) fn assign(
     let replica_count = u64::from(zones.replica_count) * u64::from(tablets.count());
     add_shares(&mut network, shares, replica_count);
     let sent = network.run(Vertices::SOURCE, Vertices::SINK);
-    assert_eq!(sent, replica_count, "bounds of nested zones can always be met");
+    assert_eq!(sent, replica_count, "the bounds of nested zones are always satisfiable");
 
     let mut holders = vec![Vec::new(); order.len()];
     for (tablet, choices) in order.into_iter().zip(choices) {
@@ -107,7 +124,8 @@ pub(super) fn assign(
     holders
 }
 
-/// A node's place in the queue for a tablet: a scattered number, the smaller the better, by weight.
+/// Returns the rank of `node` for `tablet`: a hash divided by the node's weight. Lower ranks are
+/// tried first.
 fn draw(tablet: TabletId, node: &Member) -> (u64, NodeId) {
     (scatter(tablet, node.id.0) / u64::from(node.weight), node.id)
 }
@@ -118,7 +136,8 @@ fn sorted<K: Ord>(indices: Range<usize>, key: impl FnMut(&usize) -> K) -> Vec<us
     sorted
 }
 
-/// Adds what belongs to one tablet; answers its edges to nodes.
+/// Adds the edges of one tablet, whose block starts at vertex `first`. Returns (edge, node index)
+/// for each edge that leads to a node.
 fn add_tablet(
     network: &mut Network,
     zones: &Zones,
@@ -130,7 +149,7 @@ fn add_tablet(
     let first_datacenter = first + 1;
     let first_rack = first_datacenter + zones.datacenters.len();
     let draws: Vec<(u64, NodeId)> = zones.nodes.iter().map(|node| draw(tablet, node)).collect();
-    // A zone is as lucky as the luckiest of its nodes.
+    // A zone has the best rank of its nodes.
     let of_rack = |&rack: &usize| zones.racks[rack].nodes.clone().map(|node| draws[node]).min();
     let of_datacenter = |&datacenter: &usize| {
         zones.datacenters[datacenter].racks.clone().map(|rack| of_rack(&rack)).min()
@@ -160,7 +179,7 @@ fn add_tablet(
     choices
 }
 
-/// Adds what each node may hold.
+/// Adds the edges that limit each node to its fair share, rounded down or up.
 fn add_shares(network: &mut Network, shares: &[Fair], replica_count: u64) {
     let mut spare = replica_count;
     for (index, share) in shares.iter().enumerate() {
@@ -169,6 +188,6 @@ fn add_shares(network: &mut Network, shares: &[Fair], replica_count: u64) {
         network.edge(node, Vertices::SPARE, share.ceil() - share.floor(), 0);
         spare -= u64::from(share.floor());
     }
-    // Below the number of nodes.
+    // The cast is safe because `spare` is less than the number of nodes.
     network.edge(Vertices::SPARE, Vertices::SINK, spare as u32, 0);
 }

@@ -1,21 +1,29 @@
-//! The fair share of each node: in proportion to its weight, as near as the zones allow.
+//! Computes each node's fair share of the replicas: proportional to its weight, as far as the zone
+//! bounds allow.
 //!
-//! Where no zone is in the way the share is replicas x weight / sum of weights. Zones can be in the way: of three racks under factor 3 each holds a
-//! replica of every tablet, whatever its weight, and no node can hold a tablet twice. Then shares are bent, and there is exactly one best way to bend them: the shares of the
-//! bounded tree for which no replica could go to a node that is emptier for its weight. It is at once the one whose
-//! fullest nodes are least full, whose emptiest are least empty, and which has the least sum of squared errors per weight, because nested bounds make a base polyhedron (Fujishige,
-//! "Lexicographically optimal base of a polymatroid with respect to a weight vector", 1980). So "within 5 % of the weights" means within 5 % of this share.
+//! Without constraints, a share is replicas x weight / total weight. But a node cannot hold a
+//! tablet twice, and zones (datacenters and racks) have bounds. For example, with 3 racks and
+//! replication factor 3, each rack holds one replica of every tablet regardless of its weight.
 //!
-//! How it is found: let a water level rise; a node holds level x weight, a zone its nodes' sum, each kept inside its bounds. Guess the level from what still
-//! floats; if the sum comes out too small, every zone at its upper bound is there for good, if too large, every one at its lower; repeat. All numbers are whole multiples of
-//! one denominator, so nothing is rounded before the end and every machine finds the same shares.
+//! The constrained optimum is unique: it is the allocation in which no replica could move to a node
+//! with a lower load per weight. It simultaneously minimizes the highest load, maximizes the lowest
+//! load, and minimizes the sum of squared errors per weight, because nested bounds form a base
+//! polyhedron (Fujishige, "Lexicographically optimal base of a polymatroid with respect to a weight
+//! vector", 1980). Balance is always measured against this share.
 //!
-//! A share x is then met by x rounded down or up, so that a node of 32 replicas or more is within 1/32 = 3.2 % of it.
+//! The algorithm is water-filling. At a given level, a node holds level x weight and a zone holds
+//! the sum of its nodes, each clamped to its bounds. Each iteration estimates the level from the
+//! nodes that are not fixed yet. If the total is too small, every zone above its upper bound is
+//! fixed at that bound. If it is too large, every zone below its lower bound is. The arithmetic
+//! uses exact fractions, so every machine computes the same shares.
+//!
+//! Placement rounds each share down or up, so a node with at least 32 replicas is within 1/32
+//! (3.2%) of its share.
 
 use super::zones::Zones;
 use std::cmp::Ordering;
 
-/// A fraction of whole numbers: how many replicas a node should hold.
+/// The number of replicas that a node should hold, as an exact fraction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Fair {
     numerator: u64,
@@ -36,23 +44,23 @@ impl Fair {
     }
 }
 
-/// The fair share of each node of `zones`, in their order, in replicas of `tablet_count` tablets.
+/// Returns the fair share of each node in `zones.nodes`, for a keyspace of `tablet_count` tablets.
 pub(super) fn fair_shares(zones: &Zones, tablet_count: u32) -> Vec<Fair> {
     let mut tree = Tree::new(zones, tablet_count);
     tree.fill(0, u64::from(zones.replica_count) * u64::from(tablet_count));
     tree.shares
 }
 
-/// A zone or a node.
+/// A zone or a node in the topology tree.
 struct Vertex {
     parent: usize,
-    /// One past the last vertex below this one: vertices stand in preorder.
+    /// One past the last descendant. Vertices are stored in preorder.
     end: usize,
     low: u64,
     high: u64,
-    /// Weight and index of a node; none of a zone.
+    /// The weight and index of a node, or `None` for a zone.
     node: Option<(u64, usize)>,
-    /// Held at one of its bounds, whatever the level.
+    /// The bound at which the vertex is fixed, independently of the level.
     fixed: Option<u64>,
 }
 
@@ -90,11 +98,11 @@ impl Tree {
         Tree { vertices, shares }
     }
 
-    /// Shares `total` out below the zone `top`.
+    /// Distributes `total` replicas among the nodes below the zone `top`.
     fn fill(&mut self, top: usize, total: u64) {
         let end = self.vertices[top].end;
         self.vertices[top + 1..end].iter_mut().for_each(|vertex| vertex.fixed = None);
-        // Each round fixes a vertex or is the last.
+        // This terminates because every iteration but the last fixes a vertex.
         while self.settle(top, total) {}
         let (rest, weight) = self.floating(top, total);
         let mut at = top + 1;
@@ -119,7 +127,8 @@ impl Tree {
         }
     }
 
-    /// What of `total` is not fixed, and the weight of the nodes that share it.
+    /// Returns the part of `total` that is not fixed, and the total weight of the nodes that share
+    /// it.
     fn floating(&self, top: usize, total: u64) -> (u64, u64) {
         let (mut rest, mut weight) = (total, 0);
         let mut at = top + 1;
@@ -136,15 +145,16 @@ impl Tree {
         (rest, weight)
     }
 
-    /// Guesses the level and fixes what is out of bounds for good. False when the level is right.
+    /// Estimates the level and fixes the vertices that must end at a bound. Returns false once the
+    /// level is exact.
     fn settle(&mut self, top: usize, total: u64) -> bool {
         let (rest, weight) = self.floating(top, total);
         if weight == 0 {
-            debug_assert_eq!(rest, 0, "bounds admit the total");
+            debug_assert_eq!(rest, 0, "the bounds must admit the total");
             return false;
         }
         let end = self.vertices[top].end;
-        // In units of 1 / weight: what stands below each vertex before its own bounds.
+        // The amount below each vertex before its own bounds apply, in units of 1 / `weight`.
         let mut sums = vec![0u64; end - top];
         for at in (top + 1..end).rev() {
             let vertex = &self.vertices[at];
@@ -162,7 +172,8 @@ impl Tree {
         order != Ordering::Equal
     }
 
-    /// Fixes the topmost vertices that `order` says will stay at their bound.
+    /// Fixes the topmost vertices that must stay at a bound. `order` compares the clamped sum with
+    /// the required total.
     fn fix(&mut self, top: usize, order: Ordering, sums: &[u64], weight: u64) {
         let mut at = top + 1;
         while at < self.vertices[top].end {
@@ -220,7 +231,8 @@ mod tests {
 
     #[test]
     fn a_bent_rack_inside_a_bent_datacenter_is_still_shared_out_whole() {
-        // Two in each datacenter; in a, rack 1 is as full as it can be; the lone node of rack 2 is held at everything.
+        // Each datacenter holds 2 replicas. In datacenter a, each rack holds 1, so the only node of
+        // rack 2 holds every tablet.
         let bent =
             shares(&[(1, "a", "1"), (1, "a", "1"), (9, "a", "2"), (5, "b", "1"), (5, "b", "1")], 4);
         assert_eq!(bent, [0.5, 0.5, 1.0, 1.0, 1.0]);

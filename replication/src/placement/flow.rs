@@ -1,33 +1,38 @@
-//! A flow of least cost through a network: the one algorithm that decides who holds what.
+//! A minimum-cost maximum-flow solver, used to assign and order the replicas of tablets.
 //!
-//! Why in this form: the costs here are 0 and 1 and nearly all capacities are 1, so the primal-dual method has few price levels (one for each
-//! different length of a cheapest path, in practice two or three) and inside a level only a maximum flow is left to find, for which the blocking flows
-//! of Dinic (1970) are fast on unit networks (Even and Tarjan, 1975). Prices are the potentials of Edmonds and Karp (1972); they keep every
-//! remaining cost at 0 or above, so that the cheapest paths come from a queue of buckets.
+//! It uses the primal-dual method, which suits these networks: costs are 0 or 1, and nearly all
+//! capacities are 1. There is one phase per distinct shortest-path cost, in practice 2 or 3. Each
+//! phase is a maximum-flow problem, solved with the blocking flows of Dinic (1970), which are fast
+//! on unit networks (Even and Tarjan, 1975). The vertex potentials of Edmonds and Karp (1972) keep
+//! all reduced costs non-negative, so shortest paths can be found with a bucket queue.
 //!
-//! Promises: (1) the flow is a maximum one, and of least cost among those; (2) the same edges in the same order give the same flow.
-//! Left out: negative costs, which nobody here has.
+//! Guarantees:
+//! 1. The result is a maximum flow of minimum cost.
+//! 2. The same edges in the same order give the same flow.
+//!
+//! Negative costs are not supported.
 
 use std::cmp::min;
 
-/// A level of a vertex that no path reaches.
+/// The level of an unreachable vertex.
 const UNREACHED: u32 = u32::MAX;
 
-/// A network under construction, then with a flow in it.
+/// A flow network. Add the edges, call `run`, then read the flow of each edge.
 pub(super) struct Network {
     vertex_count: usize,
-    /// Edge `2 i` is the i-th that was added, edge `2 i + 1` takes its flow back.
+    /// The head vertex of each residual edge. Edge `2 * i` is the i-th added edge, and `2 * i + 1`
+    /// is its reverse.
     heads: Vec<u32>,
-    /// What more an edge can carry.
+    /// The residual capacity of each residual edge.
     room: Vec<u32>,
-    /// Of the edges that were added.
+    /// The cost of each added edge.
     costs: Vec<i8>,
-    /// Edges by the vertex that they leave: `starts[v]..starts[v + 1]` of `leaving`.
+    /// The adjacency index: the edges out of vertex `v` are `outgoing[starts[v]..starts[v + 1]]`.
     starts: Vec<u32>,
     leaving: Vec<u32>,
     prices: Vec<i32>,
     levels: Vec<u32>,
-    /// The next edge to try of each vertex.
+    /// For each vertex, the position of the next edge to try in the current blocking flow.
     cursors: Vec<u32>,
 }
 
@@ -46,7 +51,8 @@ impl Network {
         }
     }
 
-    /// Adds an edge and returns its number. One of capacity 0 is no edge, but has a number.
+    /// Adds an edge and returns its index. An edge of capacity 0 has an index too, but never
+    /// carries flow.
     pub(super) fn edge(&mut self, tail: usize, head: usize, capacity: u32, cost: i8) -> usize {
         debug_assert!(cost >= 0 && tail < self.vertex_count && head < self.vertex_count);
         self.heads.push(head as u32);
@@ -57,12 +63,12 @@ impl Network {
         self.costs.len() - 1
     }
 
-    /// What an edge carries.
+    /// Returns the flow on an added edge.
     pub(super) fn carried(&self, edge: usize) -> u32 {
         self.room[2 * edge + 1]
     }
 
-    /// Sends as much as possible from `source` to `sink` at the least cost and returns how much that was.
+    /// Computes a minimum-cost maximum flow from `source` to `sink` and returns its value.
     pub(super) fn run(&mut self, source: usize, sink: usize) -> u64 {
         self.index();
         self.prices = vec![0; self.vertex_count];
@@ -76,7 +82,7 @@ impl Network {
         sent
     }
 
-    /// Sorts the edges by the vertex that they leave, each vertex's in the order in which they were added.
+    /// Groups the edges by tail vertex, keeping their insertion order.
     fn index(&mut self) {
         let mut starts = vec![0u32; self.vertex_count + 1];
         let tail = |edge: usize| self.heads[edge ^ 1] as usize;
@@ -100,7 +106,8 @@ impl Network {
         &self.leaving[self.starts[vertex] as usize..self.starts[vertex + 1] as usize]
     }
 
-    /// The cost of an edge beyond the difference of its ends' prices: never negative where there is room.
+    /// Returns the cost of an edge adjusted by the potentials of its ends. It is never negative for
+    /// an edge with residual capacity.
     #[inline]
     fn reduced_cost(&self, tail: usize, edge: usize) -> i32 {
         let cost = i32::from(self.costs[edge / 2]);
@@ -108,7 +115,8 @@ impl Network {
         cost + self.prices[tail] - self.prices[self.heads[edge] as usize]
     }
 
-    /// Raises the prices until the cheapest paths to the sink cost nothing. False where there is no path.
+    /// Raises the potentials so that the shortest paths to the sink have reduced cost 0. Returns
+    /// false if the sink is unreachable.
     fn reprice(&mut self, source: usize, sink: usize) -> bool {
         let mut distances = vec![i32::MAX; self.vertex_count];
         let mut buckets = vec![vec![source as u32]];
@@ -127,7 +135,7 @@ impl Network {
                         continue;
                     }
                     let reduced = self.reduced_cost(vertex, edge);
-                    debug_assert!(reduced >= 0, "prices keep costs at 0 or above");
+                    debug_assert!(reduced >= 0, "the potentials must keep reduced costs non-negative");
                     let through = distance as i32 + reduced;
                     if through < distances[head] {
                         distances[head] = through;
@@ -151,7 +159,8 @@ impl Network {
         true
     }
 
-    /// Counts the edges from the source over those that cost nothing. False where they do not lead to the sink.
+    /// Computes the BFS level of each vertex over the residual edges of reduced cost 0. Returns
+    /// false if they do not reach the sink.
     fn relevel(&mut self, source: usize, sink: usize) -> bool {
         self.levels.fill(UNREACHED);
         self.levels[source] = 0;
@@ -176,7 +185,7 @@ impl Network {
         self.levels[sink] != UNREACHED
     }
 
-    /// Sends flow along paths of rising levels until each of them has a full edge.
+    /// Sends a blocking flow through the level graph and returns its value.
     fn block(&mut self, source: usize, sink: usize) -> u64 {
         self.cursors.clear();
         self.cursors.extend_from_slice(&self.starts[..self.vertex_count]);
@@ -194,7 +203,7 @@ impl Network {
                 vertex = self.heads[edge as usize] as usize;
                 continue;
             }
-            // A dead end: nobody comes here again in this round.
+            // This is a dead end, so remove the vertex from the level graph.
             self.levels[vertex] = UNREACHED;
             match path.pop() {
                 Some(edge) => vertex = self.heads[edge as usize ^ 1] as usize,
@@ -203,7 +212,8 @@ impl Network {
         }
     }
 
-    /// The next edge of `vertex` that goes up one level, costs nothing and has room.
+    /// Returns the next edge out of `vertex` that goes up one level and has residual capacity and
+    /// reduced cost 0.
     fn advance(&mut self, vertex: usize) -> Option<u32> {
         while self.cursors[vertex] < self.starts[vertex + 1] {
             let edge = self.leaving[self.cursors[vertex] as usize];
@@ -220,7 +230,8 @@ impl Network {
         None
     }
 
-    /// Fills a whole path and cuts it back to before its first full edge.
+    /// Sends as much flow as possible along a path from source to sink, and returns the amount.
+    /// Truncates the path before its first saturated edge.
     fn fill(&mut self, path: &mut Vec<u32>) -> u64 {
         let amount = path.iter().map(|&edge| self.room[edge as usize]).min().unwrap_or(0);
         let mut whole = path.len();
@@ -240,7 +251,7 @@ impl Network {
 mod tests {
     use super::*;
 
-    /// The most that can be sent and its least cost, by trying every flow.
+    /// Returns the value and cost of the minimum-cost maximum flow by enumerating all flows.
     fn by_trying(edges: &[(usize, usize, u32, i8)], vertices: usize) -> (i64, i64) {
         let mut best = (0, 0);
         let mut flow = vec![0u32; edges.len()];
@@ -274,7 +285,7 @@ mod tests {
 
     #[test]
     fn a_flow_is_never_smaller_or_dearer_than_the_best_one() {
-        // Promise: maximum, and of least cost.
+        // Compare the value and cost with a brute-force search on small random networks.
         let mut state = 7u64;
         let mut draw = |below: u64| {
             state ^= state << 13;
@@ -303,6 +314,6 @@ mod tests {
             assert_eq!((sent, cost), by_trying(&edges, vertices), "{edges:?}");
             moved += sent;
         }
-        assert!(moved > 200, "the networks carry something");
+        assert!(moved > 200, "the random networks carry too little flow to test the solver");
     }
 }

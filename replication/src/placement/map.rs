@@ -1,9 +1,13 @@
-//! The placement itself: for every tablet the ordered list of the nodes that hold it.
+//! The [`Placement`] type, which maps each tablet to its ordered list of replicas.
 //!
-//! One flat list, `replica_count` ids a tablet, so that a lookup is one multiplication and hands out a slice.
+//! The lists are stored in one flat vector with `replica_count` ids per tablet, so a lookup is one
+//! multiplication and returns a slice.
 //!
-//! Promises: (1) every tablet has the same number of replicas, at least one; (2) no node is twice in a list. What a placement does not know is why: weights and zones
-//! are those of the node list that it was made from.
+//! Invariants:
+//! 1. Every tablet has the same number of replicas, at least 1.
+//! 2. No list contains a node twice.
+//!
+//! A placement does not record the weights and zones that it was computed from.
 
 use super::zones::REPLICA_COUNT_MAX;
 use crate::base::error::{Error, Result};
@@ -11,7 +15,7 @@ use crate::base::ids::{NodeId, TabletId};
 use crate::base::token::Tablets;
 use serde::{Deserialize, Serialize};
 
-/// Who holds what, in which order.
+/// The ordered list of replicas for each tablet of a keyspace.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(try_from = "Lists", into = "Lists")]
 pub struct Placement {
@@ -20,7 +24,7 @@ pub struct Placement {
     replicas: Vec<NodeId>,
 }
 
-/// A placement as serde sees it; reading it back goes through the same checks as making one.
+/// The serde representation of a [`Placement`]. Deserializing through it validates the invariants.
 #[derive(Deserialize, Serialize)]
 struct Lists(Tablets, u16, Vec<NodeId>);
 
@@ -39,10 +43,11 @@ impl From<Placement> for Lists {
 }
 
 impl Placement {
-    /// A placement from lists made elsewhere: `replica_count` ids for each tablet, one list after the other.
+    /// Creates a placement from concatenated lists of `replica_count` ids per tablet.
     ///
     /// # Errors
-    /// [`Error::InvalidSetting`] if the count is 0 or above [`REPLICA_COUNT_MAX`], if there are too few or too many ids, or if a list names a node twice.
+    /// [`Error::InvalidSetting`] if `replica_count` is 0 or above [`REPLICA_COUNT_MAX`], if the
+    /// number of ids is wrong, or if a list contains a node twice.
     pub fn from_lists(
         tablets: Tablets,
         replica_count: u16,
@@ -51,36 +56,36 @@ impl Placement {
         let refuse = |detail: String| Err(Error::invalid_setting("placement", detail));
         if replica_count == 0 || replica_count > REPLICA_COUNT_MAX {
             return refuse(format!(
-                "{replica_count} replicas a tablet; 1 to {REPLICA_COUNT_MAX} is possible"
+                "must have 1 to {REPLICA_COUNT_MAX} replicas per tablet, got {replica_count}"
             ));
         }
         let wanted = u64::from(tablets.count()) * u64::from(replica_count);
         if replicas.len() as u64 != wanted {
-            return refuse(format!("{} ids; these tablets need {wanted}", replicas.len()));
+            return refuse(format!("expected {wanted} node ids, got {}", replicas.len()));
         }
         for (tablet, list) in replicas.chunks_exact(usize::from(replica_count)).enumerate() {
             let twice = |at: &usize| list[..*at].contains(&list[*at]);
             if let Some(at) = (1..list.len()).find(twice) {
-                return refuse(format!("{} twice in the list of t{tablet}", list[at]));
+                return refuse(format!("node {} appears twice in the list of t{tablet}", list[at]));
             }
         }
         Ok(Placement { tablets, replica_count, replicas })
     }
 
-    /// How the ring is cut.
+    /// Returns the division of the token ring into tablets.
     pub fn tablets(&self) -> Tablets {
         self.tablets
     }
 
-    /// Replicas of each tablet, over all datacenters.
+    /// Returns the number of replicas per tablet, across all datacenters.
     pub fn replica_count(&self) -> u16 {
         self.replica_count
     }
 
-    /// The nodes that hold a tablet, the primary first.
+    /// Returns the replicas of `tablet`, primary first.
     ///
     /// # Panics
-    /// If there is no such tablet.
+    /// If the tablet does not exist.
     #[inline]
     pub fn replicas(&self, tablet: TabletId) -> &[NodeId] {
         let width = usize::from(self.replica_count);
@@ -88,22 +93,23 @@ impl Placement {
         &self.replicas[first..first + width]
     }
 
-    /// The tablets that a node holds, each with the node's place in its list (0: primary), in the order of the ring.
+    /// Returns the tablets that `node` holds in ring order, each with the node's position in its
+    /// list (0 is the primary).
     ///
     /// # Cost
-    /// Walks all lists.
+    /// Scans all lists.
     pub fn tablets_of(&self, node: NodeId) -> impl Iterator<Item = (TabletId, usize)> + '_ {
         self.lists().filter_map(move |(tablet, list)| {
             Some((tablet, list.iter().position(|&holder| holder == node)?))
         })
     }
 
-    /// Every tablet with its list.
+    /// Returns each tablet with its replicas.
     pub fn lists(&self) -> impl Iterator<Item = (TabletId, &[NodeId])> + '_ {
         self.tablets.all().zip(self.replicas.chunks_exact(usize::from(self.replica_count)))
     }
 
-    /// The nodes that hold anything, by id.
+    /// Returns the nodes that hold at least one tablet, sorted by id.
     pub fn nodes(&self) -> Vec<NodeId> {
         let mut nodes = self.replicas.clone();
         nodes.sort_unstable();
@@ -111,7 +117,8 @@ impl Placement {
         nodes
     }
 
-    /// The lists alone, for the next [`place`](super::place).
+    /// Returns the replica lists in the form that [`place`](super::place) takes as the current
+    /// placement.
     pub fn holders(&self) -> Vec<&[NodeId]> {
         self.lists().map(|(_, list)| list).collect()
     }

@@ -1,9 +1,14 @@
-//! The order of a tablet's replicas: who is asked first.
+//! Orders the replicas of each tablet into a preference list.
 //!
-//! The first of the list is the tablet's primary: where an engine wants one node to lead, or a coordinator one to ask, it is this one. So each node should be first as often
-//! as its replicas deserve: of q replicas under factor N, q / N rounded down or up. The second place matters likewise when the first is down, and so on, so every place
-//! is shared out the same way: each replica that is left takes a place with equal right, which is a fractional solution of a bipartite flow, so
-//! a whole one exists next to it. Among these the flow keeps as many at their place as it can, first place first: leadership that moves is a pause.
+//! The first replica is the tablet's primary, which an engine uses when it needs one node to lead
+//! or to contact first. To balance that load, a node with q replicas under replication factor N is
+//! the primary of q / N tablets, rounded down or up. The second position matters when the primary
+//! is down, and so on, so every position is balanced in the same way.
+//!
+//! Each position is a bipartite flow problem. Giving every remaining replica an equal fraction of
+//! the position is a feasible fractional flow, so an integral flow exists within rounding of it.
+//! Among those, the minimum-cost flow keeps the most replicas in their previous position, because a
+//! change of leader causes a pause. Earlier positions take priority.
 
 use super::assign::{scatter, scattered};
 use super::flow::Network;
@@ -16,7 +21,8 @@ const SINK: usize = 1;
 const SPARE: usize = 2;
 const FIRST_NODE: usize = 3;
 
-/// Puts the holders of every tablet in order: tablet by tablet, one list after the other.
+/// Orders the replicas of every tablet and returns the concatenated lists. `before` holds the
+/// previous lists.
 pub(super) fn preference_lists(
     zones: &Zones,
     tablets: Tablets,
@@ -37,7 +43,8 @@ pub(super) fn preference_lists(
     lists
 }
 
-/// One of the holders of each tablet, so that every node is chosen as often as it deserves.
+/// Chooses one of each tablet's remaining `holders` for the next position, in proportion to the
+/// number of replicas per node. `before` returns the node that previously had the position.
 fn choose(
     zones: &Zones,
     tablets: Tablets,
@@ -55,7 +62,8 @@ fn choose(
         let before = before(tablet);
         let mut candidates = holders[index].clone();
         candidates.sort_by_cached_key(|&node| {
-            // Another salt than that of the holders: a place is not decided by the same draw.
+            // Use a different salt than `assign`, so that the order is independent of the
+            // assignment.
             scatter(tablet, !zones.nodes[usize::from(node)].id.0)
         });
         for node in candidates {
@@ -82,7 +90,7 @@ fn choose(
     assert_eq!(
         sent,
         holders.len() as u64,
-        "each replica taking a place with equal right is a flow"
+        "an equal split among the replicas is a feasible flow, so a full flow must exist"
     );
 
     let mut chosen = vec![0; holders.len()];

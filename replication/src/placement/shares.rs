@@ -1,4 +1,4 @@
-//! How much each node holds beside what it should: the ring as an operator wants to see it.
+//! A report for operators that compares the replicas each node holds with its fair share.
 
 use super::fair::fair_shares;
 use super::map::Placement;
@@ -8,26 +8,31 @@ use crate::base::ids::NodeId;
 use std::collections::HashMap;
 use std::fmt;
 
-/// Widest bar of a row, in characters.
+/// The width of the longest bar in the table, in characters.
 const BAR_WIDTH: usize = 24;
 
-/// What one node holds.
+/// The actual and ideal number of replicas on one node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Share {
-    /// The node, with its weight and place; weight 0 and no place where the list does not know it.
+    /// The node. If it holds replicas but is not in the node list, its weight is 0 and its
+    /// datacenter and rack are empty.
     pub node: Node,
-    /// Replicas that it holds.
+    /// The number of replicas that the node holds.
     pub replicas: u32,
-    /// Tablets whose list it opens.
+    /// The number of tablets for which the node is the primary.
     pub primaries: u32,
-    /// Replicas that its weight deserves, as near as zones allow: the share that placement aims at, and meets to less than one replica.
+    /// The node's fair share: proportional to its weight as far as the zone constraints allow.
+    /// Placement meets it to within less than 1 replica.
     pub ideal: f64,
-    /// Replicas that its weight alone would deserve, were there no racks and could a node hold a tablet twice; with one factor for all, were there no datacenters either.
+    /// The share by weight alone, ignoring racks and the limit of one replica per tablet on a node.
+    /// With [`ReplicationFactor::Total`], it also ignores datacenters.
     pub by_weight: f64,
 }
 
 impl Share {
-    /// How far the node is from its ideal, in percent of it; 0 for a node that should hold nothing and does.
+    /// Returns the deviation from the ideal share, in percent of that share.
+    ///
+    /// If the ideal share is 0, the result is 0 for an empty node and infinite otherwise.
     pub fn error_percent(&self) -> f64 {
         let difference = f64::from(self.replicas) - self.ideal;
         if difference == 0.0 {
@@ -36,26 +41,28 @@ impl Share {
         difference / self.ideal * 100.0
     }
 
-    /// Whether zones give it another share than its weight would.
+    /// Returns whether the placement constraints make the ideal share differ from the share by
+    /// weight.
     pub fn is_bent(&self) -> bool {
         (self.ideal - self.by_weight).abs() > 1e-9 * self.by_weight.max(1.0)
     }
 }
 
-/// The shares of all nodes, in the order of datacenter, rack and id. `Display` prints a table.
+/// The shares of all nodes. `Display` prints them as a table.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shares {
-    /// Node by node.
+    /// The share of each node, sorted by datacenter, rack and id.
     pub nodes: Vec<Share>,
     tablet_count: u32,
     replica_count: u16,
 }
 
 impl Shares {
-    /// What each node of the list, and each other node that still holds something, holds under `placement`.
+    /// Computes the shares under `placement` of `nodes`, and of any other node that still holds
+    /// replicas. `nodes` and `factor` determine the ideal shares.
     ///
     /// # Errors
-    /// As [`place`](super::place): the list and the factor say what would be ideal.
+    /// The same as [`place`](super::place) returns for invalid `nodes` or `factor`.
     pub fn of(placement: &Placement, nodes: &[Node], factor: &Factor) -> Result<Shares> {
         let zones = Zones::new(nodes, factor)?;
         let tablet_count = placement.tablets().count();
@@ -99,21 +106,22 @@ impl Shares {
         Ok(Shares { nodes: shares, tablet_count, replica_count: placement.replica_count() })
     }
 
-    /// The largest error of a node that should hold something, in percent of its ideal.
+    /// Returns the largest absolute [`Share::error_percent`] among the nodes that should hold data.
     pub fn error_percent_max(&self) -> f64 {
         let aimed = self.nodes.iter().filter(|share| share.ideal > 0.0);
         aimed.map(|share| share.error_percent().abs()).fold(0.0, f64::max)
     }
 }
 
-/// What each node that can hold data deserves by its weight alone: among all, or among its datacenter's where each has its own factor.
+/// Returns the share by weight alone of each node in `eligible`. Weights are compared across the
+/// cluster, or within each datacenter if the replication factor is per datacenter.
 fn weight_alone(
     nodes: &[Node],
     factor: &Factor,
     tablet_count: u32,
     able: &HashMap<NodeId, f64>,
 ) -> HashMap<NodeId, f64> {
-    // The group in which weights are compared, and its factor.
+    // Returns the group in which weights are compared, and its replication factor.
     let group = |datacenter: &str| match factor {
         Factor::Total(count) => (String::new(), *count),
         Factor::PerDatacenter(counts) => {
@@ -133,7 +141,7 @@ fn weight_alone(
     deserved.collect()
 }
 
-/// A bar of eighths of characters.
+/// Draws a bar for a fraction from 0 to 1, with a resolution of 1/8 character.
 fn bar(part: f64) -> String {
     const EIGHTHS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
     let eighths = (part.clamp(0.0, 1.0) * (BAR_WIDTH * 8) as f64).round() as usize;
@@ -192,7 +200,7 @@ impl fmt::Display for Shares {
         if bent {
             writeln!(
                 f,
-                "* its zone, or holding every tablet once, allows no share nearer to its weight"
+                "* share is not proportional to weight because of zone spreading or the limit of one replica per tablet"
             )?;
         }
         Ok(())

@@ -1,18 +1,25 @@
-//! A placement as bytes, for the metadata log and for peers.
+//! A compact binary encoding of a [`Placement`].
 //!
 //! ```text
-//!  0       4         6          8          12         16
-//! +-------+---------+----------+----------+----------+----------------+----------------------+----------+
-//! | magic | version | replicas | tablets  | nodes    | node ids       | lists                | checksum |
-//! | TRPL  | u16 = 1 | u16 = N  | u32 = T  | u32 = M  | M x u64,       | T x N x u16: indices | XXH3-64  |
-//! |       |         |          |          |          | rising         | into the node ids    | u64      |
-//! +-------+---------+----------+----------+----------+----------------+----------------------+----------+
+//! offset   field      contents
+//! 0        magic      "TRPL"
+//! 4        version    u16 = 1
+//! 6        replicas   u16 = N
+//! 8        tablets    u32 = T
+//! 12       nodes      u32 = M
+//! 16       node ids   M x u64, ascending
+//!          lists      T x N x u16, indices into the node ids
+//!          checksum   u64, XXH3-64
 //! ```
 //!
-//! All numbers little-endian; the checksum covers everything before it. Indices instead of ids make a placement of 4096 tablets x 3 replicas 24 KiB instead of 96. One
-//! placement has one encoding (ids rise, each is used, nothing follows), so that equal placements have equal bytes and can be compared by checksum.
+//! All integers are little-endian, and the checksum covers everything before it. Storing indices
+//! instead of ids reduces a placement of 4096 tablets x 3 replicas from 96 KiB to 24 KiB.
 //!
-//! Decoding trusts nothing: it allocates no more than a few times the bytes that it was given, and answers [`Error::Malformed`] for all that this file does not write.
+//! The encoding is canonical: the ids are ascending, every id is used, and there are no trailing
+//! bytes. Equal placements therefore have equal bytes and can be compared by checksum.
+//!
+//! The decoder treats its input as untrusted. It allocates at most a few times the input size, and
+//! returns [`Error::Malformed`] for anything that the encoder does not produce.
 
 use super::map::Placement;
 use super::zones::{NODE_COUNT_MAX, REPLICA_COUNT_MAX};
@@ -27,7 +34,7 @@ const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 8;
 
-/// A node's index must fit `u16`.
+/// A node's index must fit in a `u16`.
 const _: () = assert!(NODE_COUNT_MAX <= 1 << 16);
 
 fn malformed(detail: impl Into<String>) -> Error {
@@ -35,7 +42,7 @@ fn malformed(detail: impl Into<String>) -> Error {
 }
 
 impl Placement {
-    /// The placement as bytes.
+    /// Encodes the placement.
     ///
     /// ```
     /// use treering_replication::base::{ids::NodeId, token::Tablets};
@@ -51,11 +58,12 @@ impl Placement {
     /// ```
     ///
     /// # Errors
-    /// [`Error::InvalidSetting`] for a placement on more than 65536 nodes, which only [`Placement::from_lists`] can make.
+    /// [`Error::InvalidSetting`] if the placement uses more than 65536 nodes, which is possible
+    /// only through [`Placement::from_lists`].
     pub fn encode(&self) -> Result<Vec<u8>> {
         let nodes = self.nodes();
         if nodes.len() > 1 << 16 {
-            let detail = format!("{} hold something; 65536 can be encoded", nodes.len());
+            let detail = format!("the placement uses {} nodes; at most 65536 can be encoded", nodes.len());
             return Err(Error::invalid_setting("nodes", detail));
         }
         let width = usize::from(self.replica_count());
@@ -81,40 +89,40 @@ impl Placement {
         Ok(bytes)
     }
 
-    /// Reads back what [`Placement::encode`] wrote.
+    /// Decodes the output of [`Placement::encode`].
     ///
     /// # Errors
-    /// [`Error::Malformed`] for everything else, a newer version among it.
+    /// [`Error::Malformed`] for any other input, including a newer format version.
     pub fn decode(bytes: &[u8]) -> Result<Placement> {
         let Some((body, checksum)) = bytes.split_last_chunk::<CHECKSUM_BYTES>() else {
-            return Err(malformed(format!("{} bytes are too few", bytes.len())));
+            return Err(malformed(format!("truncated at {} bytes", bytes.len())));
         };
         let Some((header, mut rest)) = body.split_at_checked(HEADER_BYTES) else {
-            return Err(malformed(format!("{} bytes are too few", bytes.len())));
+            return Err(malformed(format!("truncated at {} bytes", bytes.len())));
         };
         let u16_at = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
         let u32_at = |at: usize| u32::from(u16_at(at)) | u32::from(u16_at(at + 2)) << 16;
         if header[..4] != MAGIC {
-            return Err(malformed("no placement begins so"));
+            return Err(malformed("bad magic number"));
         }
         if u16_at(4) != VERSION {
-            let detail = format!("version {}; this release reads {VERSION}, upgrade it", u16_at(4));
+            let detail = format!("unsupported format version {}, expected {VERSION}; upgrade this node", u16_at(4));
             return Err(malformed(detail));
         }
         if u64::from_le_bytes(*checksum) != xxh3_64(body) {
-            return Err(malformed("the checksum does not match; fetch it again from a peer"));
+            return Err(malformed("checksum mismatch; fetch the placement again from a peer"));
         }
         let replica_count = u16_at(6);
         let tablets = Tablets::new(u32_at(8)).map_err(|error| malformed(error.to_string()))?;
         let node_count = u32_at(12);
         if replica_count == 0 || replica_count > REPLICA_COUNT_MAX || node_count > 1 << 16 {
-            let detail = format!("{replica_count} replicas on {node_count} nodes");
+            let detail = format!("counts out of range: {replica_count} replicas on {node_count} nodes");
             return Err(malformed(detail));
         }
         let slots = u64::from(tablets.count()) * u64::from(replica_count);
         if rest.len() as u64 != u64::from(node_count) * 8 + slots * 2 {
             return Err(malformed(format!(
-                "{} bytes for {node_count} nodes and {slots} replicas",
+                "the length of {} bytes does not match {node_count} nodes and {slots} replicas",
                 bytes.len()
             )));
         }
@@ -125,19 +133,19 @@ impl Placement {
     }
 }
 
-/// Takes the node ids from the front of `rest`, which is long enough.
+/// Decodes `count` node ids from the front of `rest`, which must be long enough.
 fn take_nodes(rest: &mut &[u8], count: usize) -> Result<Vec<NodeId>> {
     let (ids, lists) = rest.split_at(count * 8);
     *rest = lists;
     let (ids, _) = ids.as_chunks::<8>();
     let nodes: Vec<NodeId> = ids.iter().map(|id| NodeId(u64::from_le_bytes(*id))).collect();
     if nodes.windows(2).any(|pair| pair[0] >= pair[1]) {
-        return Err(malformed("node ids do not rise"));
+        return Err(malformed("node ids are not in ascending order"));
     }
     Ok(nodes)
 }
 
-/// The ids behind the indices.
+/// Decodes the replica lists, mapping each index to its node id.
 fn lists(bytes: &[u8], nodes: &[NodeId]) -> Result<Vec<NodeId>> {
     let (indices, _) = bytes.as_chunks::<2>();
     let mut used = vec![false; nodes.len()];
@@ -145,13 +153,13 @@ fn lists(bytes: &[u8], nodes: &[NodeId]) -> Result<Vec<NodeId>> {
     for index in indices {
         let index = usize::from(u16::from_le_bytes(*index));
         let Some(&node) = nodes.get(index) else {
-            return Err(malformed(format!("replica on node {index} of {}", nodes.len())));
+            return Err(malformed(format!("node index {index} is out of range for {} nodes", nodes.len())));
         };
         used[index] = true;
         replicas.push(node);
     }
     if let Some(idle) = used.iter().position(|used| !used) {
-        return Err(malformed(format!("{} is listed and holds nothing", nodes[idle])));
+        return Err(malformed(format!("node {} is listed but holds no replica", nodes[idle])));
     }
     Ok(replicas)
 }

@@ -1,20 +1,24 @@
-//! Nodes, the zones that they stand in, and how many replicas of one tablet each zone holds.
+//! The cluster topology, and the bounds on how many replicas of a tablet each zone holds.
 //!
-//! A datacenter holds racks, a rack holds nodes; a rack is known by its datacenter and its name. From the factor and the sizes of the zones alone follow two
-//! numbers for each zone: the fewest and the most replicas of *any* tablet in it. They differ by at most one, and they are the whole of
-//! the spreading rule:
+//! A *zone* is a datacenter or a rack. A rack is identified by its datacenter and its name. The
+//! replication factor and the zone sizes determine each zone's minimum and maximum number of
+//! replicas of *any* tablet. The two differ by at most 1, and they fully express the spreading
+//! rule: a zone holds 2 more replicas of a tablet than another zone with the same parent only if
+//! that zone has no unused node.
 //!
-//! > A zone holds two more replicas of a tablet than its sibling only where that sibling has no node left.
+//! So a rack never gets a second replica while another rack in its datacenter has none, or a third
+//! while another has 1 and a node to spare. Formally, let L be the largest level with sum(min(size,
+//! L)) <= replicas. Each zone then holds min(size, L) or min(size, L + 1).
 //!
-//! So a second replica never enters a rack while another rack of the datacenter has none, nor a third while another has one. The bounds say it thus: let L be the
-//! largest level with sum(min(size, L)) <= replicas; then each zone holds min(size, L) or min(size, L + 1).
+//! Placement relies on a property of bounds over nested sets (a laminar family). If real-valued
+//! node shares satisfy the bounds summed over all T tablets, then some assignment satisfies the
+//! bounds for each tablet and gives each node its share, rounded down or up. To construct it, lay
+//! the nodes on a line in tree order, each as long as its share, and give tablet t the points t,
+//! t + T, t + 2T and so on. A zone of length xT is hit x times, rounded down or up (systematic
+//! sampling, Madow 1949). Any input that passes [`Zones::new`] can therefore be placed.
 //!
-//! Bounds over nested zones ("a laminar family") have a property that everything above rests on: whatever real shares of the nodes satisfy the bounds in sum
-//! over all tablets, there are tablets that satisfy them one by one with each node at its share rounded down or up. (Lay the nodes on a
-//! line in the order of the tree, each as long as its share, and let tablet t take the points t, t + T, t + 2 T, ...: systematic sampling, Madow 1949. A zone as long as
-//! x T is hit x times, rounded down or up.) So nothing that passes [`Zones::new`] can fail later.
-//!
-//! A node of weight 0 holds nothing and counts for no size: that is how a node is drained.
+//! A node of weight 0 holds nothing and does not count towards its zone's size. This is how a node
+//! is drained.
 
 use crate::base::error::{Error, Result};
 use crate::base::ids::NodeId;
@@ -22,44 +26,45 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Most nodes that a placement is made for.
+/// Maximum number of nodes in a placement.
 pub const NODE_COUNT_MAX: usize = 1024;
-/// Largest weight of a node.
+/// Maximum weight of a node.
 pub const WEIGHT_MAX: u32 = 1_000_000;
-/// Most replicas of a tablet, over all datacenters.
+/// Maximum number of replicas of a tablet, across all datacenters.
 pub const REPLICA_COUNT_MAX: u16 = 16;
 
-/// A node as placement sees it.
+/// A node's weight and location, as input to placement.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Node {
-    /// Who it is.
+    /// The node's id.
     pub id: NodeId,
-    /// How much it should hold beside the others; only the ratio of weights counts. 0 drains it. At most [`WEIGHT_MAX`].
+    /// The node's share of the data relative to other nodes, at most [`WEIGHT_MAX`]. Weight 0
+    /// drains the node.
     pub weight: u32,
-    /// The datacenter that it stands in.
+    /// The node's datacenter.
     pub datacenter: String,
-    /// The rack in that datacenter.
+    /// The node's rack within that datacenter.
     pub rack: String,
 }
 
 impl Node {
-    /// A node with its place.
+    /// Creates a node description.
     pub fn new(id: NodeId, weight: u32, datacenter: &str, rack: &str) -> Node {
         Node { id, weight, datacenter: datacenter.to_owned(), rack: rack.to_owned() }
     }
 }
 
-/// How many replicas each tablet of a keyspace has.
+/// The replication factor: the number of replicas of each tablet in a keyspace.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub enum Factor {
-    /// So many in all, spread over datacenters as evenly as these have nodes.
+    /// The total number of replicas, spread over the datacenters as evenly as their sizes allow.
     Total(u16),
-    /// So many in each datacenter that is named; none in the others.
+    /// The number of replicas in each named datacenter. Other datacenters hold none.
     PerDatacenter(BTreeMap<String, u16>),
 }
 
 impl Factor {
-    /// Replicas of a tablet over all datacenters.
+    /// Returns the number of replicas per tablet, across all datacenters.
     pub fn replica_count(&self) -> u32 {
         match self {
             Factor::Total(count) => u32::from(*count),
@@ -70,7 +75,7 @@ impl Factor {
     }
 }
 
-/// The fewest and the most replicas of one tablet in a zone.
+/// The minimum and maximum number of replicas of one tablet in a zone.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Bounds {
     pub(super) low: u32,
@@ -95,7 +100,7 @@ pub(super) struct Member {
     pub(super) weight: u32,
 }
 
-/// The nodes that can hold data, in the order of datacenter, rack and id, with the bounds of their zones.
+/// The nodes that can hold data, sorted by datacenter, rack and id, and the bounds of their zones.
 #[derive(Debug)]
 pub(super) struct Zones {
     pub(super) datacenters: Vec<Datacenter>,
@@ -105,10 +110,11 @@ pub(super) struct Zones {
 }
 
 impl Zones {
-    /// The zones of these nodes under this factor; the order of the list does not matter.
+    /// Builds the zones for `nodes` and `factor`. The order of `nodes` does not matter.
     ///
     /// # Errors
-    /// Everything that would leave a tablet with too few replicas, or that is out of range.
+    /// Fails if there are too few nodes for the replication factor, if a node is listed twice, or
+    /// if a value is out of range.
     pub(super) fn new(nodes: &[Node], factor: &Factor) -> Result<Zones> {
         check_nodes(nodes)?;
         check_factor(factor)?;
@@ -146,11 +152,13 @@ impl Zones {
     }
 }
 
-/// Bounds of zones of these sizes that together hold `total` replicas of a tablet: as even as the sizes allow.
+/// Returns the bounds for zones with the given numbers of nodes, spreading `total` replicas as
+/// evenly as the sizes allow.
 fn even(sizes: &[u32], total: Bounds) -> Vec<Bounds> {
     let at_level = |level: u32| sizes.iter().map(|&size| size.min(level)).sum::<u32>();
     let largest = sizes.iter().copied().max().unwrap_or(0);
-    // The largest level that the fewest replicas reach; then one more replica is still below the next level.
+    // Find the highest level that `total.low` replicas fill. One more replica does not exceed the
+    // next level.
     let level = (0..=largest).rev().find(|&level| at_level(level) <= total.low).unwrap_or(0);
     let next = if at_level(level) == total.high { level } else { level + 1 };
     sizes.iter().map(|&size| Bounds { low: size.min(level), high: size.min(next) }).collect()
@@ -162,7 +170,7 @@ fn size(racks: &BTreeMap<&str, Vec<&Node>>) -> u32 {
     racks.values().map(|nodes| nodes.len() as u32).sum()
 }
 
-/// Bounds of the datacenters where one number holds for all of them.
+/// Returns the bounds of each datacenter for [`ReplicationFactor::Total`].
 fn spread(count: u16, tree: &Tree<'_>) -> Result<Vec<Bounds>> {
     let sizes: Vec<u32> = tree.values().map(size).collect();
     let (wanted, found) = (u32::from(count), sizes.iter().sum());
@@ -172,7 +180,8 @@ fn spread(count: u16, tree: &Tree<'_>) -> Result<Vec<Bounds>> {
     Ok(even(&sizes, Bounds { low: wanted, high: wanted }))
 }
 
-/// Bounds of the datacenters where each has its number; those without one are taken out of the tree.
+/// Returns the bounds of each datacenter for [`ReplicationFactor::PerDatacenter`], and removes the
+/// unnamed datacenters from `tree`.
 fn exact(counts: &BTreeMap<String, u16>, tree: &mut Tree<'_>) -> Result<Vec<Bounds>> {
     for (name, &count) in counts {
         let (wanted, found) = (u32::from(count), tree.get(name.as_str()).map_or(0, size));
@@ -187,7 +196,7 @@ fn exact(counts: &BTreeMap<String, u16>, tree: &mut Tree<'_>) -> Result<Vec<Boun
 
 fn check_nodes(nodes: &[Node]) -> Result<()> {
     if nodes.len() > NODE_COUNT_MAX {
-        let detail = format!("{} given; at most {NODE_COUNT_MAX} are possible", nodes.len());
+        let detail = format!("at most {NODE_COUNT_MAX} are supported, got {}", nodes.len());
         return Err(Error::invalid_setting("nodes", detail));
     }
     let mut ids: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
@@ -196,11 +205,11 @@ fn check_nodes(nodes: &[Node]) -> Result<()> {
         return Err(Error::NodeTwice { node: pair[0] });
     }
     if let Some(node) = nodes.iter().find(|node| node.weight > WEIGHT_MAX) {
-        let detail = format!("{} has {}; 0 to {WEIGHT_MAX} is possible", node.id, node.weight);
+        let detail = format!("node {} has weight {}, but the range is 0 to {WEIGHT_MAX}", node.id, node.weight);
         return Err(Error::invalid_setting("weight", detail));
     }
     if !nodes.is_empty() && nodes.iter().all(|node| node.weight == 0) {
-        let detail = format!("all {} nodes have 0, so none could hold data", nodes.len());
+        let detail = format!("all {} nodes have weight 0, so none can hold data", nodes.len());
         return Err(Error::invalid_setting("weight", detail));
     }
     Ok(())
@@ -210,12 +219,12 @@ fn check_factor(factor: &Factor) -> Result<()> {
     let refuse = |detail: String| Err(Error::invalid_setting("replication factor", detail));
     let count = factor.replica_count();
     if count == 0 || count > u32::from(REPLICA_COUNT_MAX) {
-        return refuse(format!("{count} given; 1 to {REPLICA_COUNT_MAX} is possible"));
+        return refuse(format!("must be 1 to {REPLICA_COUNT_MAX}, got {count}"));
     }
     if let Factor::PerDatacenter(counts) = factor
         && let Some((name, _)) = counts.iter().find(|(_, count)| **count == 0)
     {
-        return refuse(format!("0 for datacenter {name}; leave the datacenter out instead"));
+        return refuse(format!("must not be 0 for datacenter {name}; omit the datacenter instead"));
     }
     Ok(())
 }
@@ -230,12 +239,12 @@ mod tests {
 
     #[test]
     fn no_rack_is_doubled_while_another_is_empty() {
-        // Promise: bounds are as even as sizes allow.
+        // The bounds must be as even as the rack sizes allow.
         assert_eq!(bounds(&[4, 4, 4], 3, 3), [(1, 1), (1, 1), (1, 1)]);
         assert_eq!(bounds(&[4, 4, 4, 4], 3, 3), [(0, 1); 4]);
         assert_eq!(bounds(&[4, 4], 3, 3), [(1, 2), (1, 2)]);
         assert_eq!(bounds(&[9, 1], 5, 5), [(4, 4), (1, 1)], "the small rack is full");
-        assert_eq!(bounds(&[3, 3], 2, 3), [(1, 2), (1, 2)], "one more fits the same bounds");
+        assert_eq!(bounds(&[3, 3], 2, 3), [(1, 2), (1, 2)], "the same bounds admit one more replica");
         assert_eq!(bounds(&[2, 1], 3, 3), [(2, 2), (1, 1)], "all nodes are needed");
     }
 }

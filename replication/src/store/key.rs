@@ -1,12 +1,16 @@
-//! Keys as they are stored, so that a tablet, and each leaf of its Merkle tree, is one contiguous range.
+//! The stored encoding of keys. It makes each tablet, and each leaf of a tablet's Merkle tree, a
+//! contiguous key range.
 //!
 //! ```text
-//! | token u64, big-endian | length of the partition varint | partition | sort |
-//!  XXH3 of the partition                                                 to the end
+//! | token u64, big-endian | partition key length varint | partition key | sort key   |
+//!   XXH3 of the partition key                                             to the end
 //! ```
 //!
-//! The entries of a partition lie together, in the order of their sort parts. A key without a sort part is a partition of one entry. A leaf is a range of tokens: the top bits of a token are its tablet, the next
-//! 12 its leaf.
+//! The entries of a partition are adjacent and ordered by sort key. The sort key may be empty, as
+//! it is for partitions with a single entry.
+//!
+//! A leaf is a range of tokens. The top bits of a token select the tablet, and the next 12 bits
+//! select the leaf.
 
 use crate::base::coding::{put_varint, take_varint};
 use crate::base::error::{Error, Result};
@@ -15,57 +19,59 @@ use crate::base::token::{Tablets, Token};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Most bytes of partition and sort part together.
+/// Maximum combined size of the partition key and the sort key.
 pub const KEY_BYTES_MAX: usize = 32 << 10;
-/// Leaves of the Merkle tree of a tablet.
+/// The number of leaves in a tablet's Merkle tree.
 pub const LEAVES_PER_TABLET: u32 = 4096;
 
-/// A key as it is stored.
+/// A partition key and a sort key, in their stored encoding.
 #[derive(Clone, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(try_from = "Bytes", into = "Bytes")]
 pub struct Key(Bytes);
 
 impl Key {
-    /// A key with a partition part, which decides where it lives, and a sort part, by which scans of the partition are ordered and which may be empty.
+    /// Creates a key. The partition key determines the replicas. The sort key orders the entries
+    /// within the partition and may be empty.
     ///
     /// # Errors
-    /// [`Error::InvalidSetting`] if the partition part is empty or both have more than [`KEY_BYTES_MAX`] bytes.
+    /// [`Error::InvalidSetting`] if the partition key is empty, or if the two together exceed
+    /// [`KEY_BYTES_MAX`] bytes.
     pub fn new(partition: &[u8], sort: &[u8]) -> Result<Key> {
         let mut bytes = Vec::new();
         Key::put(partition, sort, &mut bytes)?;
         Ok(Key(Bytes::from(bytes)))
     }
 
-    /// Appends the key of these parts as it is stored.
+    /// Appends the stored encoding of a key to `bytes`.
     ///
     /// # Errors
-    /// As [`Key::new`]; nothing is appended then.
+    /// The same as [`Key::new`]. Nothing is appended on error.
     #[inline(always)]
     pub fn put(partition: &[u8], sort: &[u8], bytes: &mut Vec<u8>) -> Result<()> {
         let length = partition.len() + sort.len();
         if partition.is_empty() || length > KEY_BYTES_MAX {
             let detail = format!(
-                "{} and {} bytes; 1 to {KEY_BYTES_MAX} in all, and the first not empty",
+                "the partition key has {} bytes and the sort key {}; the partition key must not be empty, and the limit for both together is {KEY_BYTES_MAX}",
                 partition.len(),
                 sort.len()
             );
-            return Err(Error::invalid_setting("partition and sort part of the key", detail));
+            return Err(Error::invalid_setting("key size", detail));
         }
         bytes.reserve(11 + length);
         bytes.extend_from_slice(&Token::of(partition).to_bytes());
         put_varint(bytes, partition.len() as u64);
         bytes.extend_from_slice(partition);
-        // Most keys have none, and to copy nothing is a call, too.
+        // Most sort keys are empty, and even an empty copy costs a function call.
         if !sort.is_empty() {
             bytes.extend_from_slice(sort);
         }
         Ok(())
     }
 
-    /// A key that was stored.
+    /// Creates a key from its stored encoding.
     ///
     /// # Errors
-    /// [`Error::Malformed`] if [`Key::new`] does not make such bytes.
+    /// [`Error::Malformed`] if [`Key::new`] could not have produced these bytes.
     pub fn from_stored(bytes: Bytes) -> Result<Key> {
         let key = Key(bytes);
         match key.parts() {
@@ -75,23 +81,23 @@ impl Key {
             {
                 Ok(key)
             }
-            _ => Err(Error::malformed("key", format!("{} bytes", key.0.len()))),
+            _ => Err(Error::malformed("key", format!("invalid encoding of {} bytes", key.0.len()))),
         }
     }
 
-    /// As it is stored.
+    /// Returns the stored encoding.
     #[inline]
     pub fn stored(&self) -> &Bytes {
         &self.0
     }
 
-    /// Where on the ring it lives.
+    /// Returns the key's position on the token ring.
     #[inline]
     pub fn token(&self) -> Token {
         token_of(&self.0)
     }
 
-    /// The partition part and the sort part; `None` for bytes that are no key.
+    /// Returns the partition key and the sort key, or `None` if the encoding is invalid.
     pub fn parts(&self) -> Option<(&[u8], &[u8])> {
         let mut rest = self.0.get(8..)?;
         let length = usize::try_from(take_varint(&mut rest)?).ok()?;
@@ -113,24 +119,24 @@ impl From<Key> for Bytes {
     }
 }
 
-/// The token in front of a stored key.
+/// Returns the token at the start of a stored key. Input shorter than 8 bytes is padded with zeros.
 #[inline]
 pub fn token_of(stored: &[u8]) -> Token {
     let padded = || std::array::from_fn(|at| stored.get(at).copied().unwrap_or(0));
     Token(u64::from_be_bytes(stored.first_chunk().copied().unwrap_or_else(padded)))
 }
 
-/// A range of stored keys: from `start` on, up to but without `end`; without an end to the last key.
+/// A half-open range of stored keys.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Span {
-    /// The first key that may be in it.
+    /// The inclusive lower bound.
     pub start: Bytes,
-    /// The first key behind it.
+    /// The exclusive upper bound, or `None` if the range is unbounded.
     pub end: Option<Bytes>,
 }
 
 impl Span {
-    /// Everything that begins with these bytes.
+    /// Returns the span of all keys that start with `prefix`.
     pub fn prefix(prefix: &[u8]) -> Span {
         let mut end = prefix.to_vec();
         while end.last() == Some(&0xff) {
@@ -146,7 +152,7 @@ impl Span {
         Span { start: Bytes::copy_from_slice(prefix), end }
     }
 
-    /// The entries of a partition.
+    /// Returns the span of all keys in a partition.
     pub fn partition(partition: &[u8]) -> Span {
         let mut prefix = Vec::with_capacity(11 + partition.len());
         prefix.extend_from_slice(&Token::of(partition).to_bytes());
@@ -155,85 +161,85 @@ impl Span {
         Span::prefix(&prefix)
     }
 
-    /// The keys of these tokens.
+    /// Returns the span of all keys with tokens from `first` to `last`, inclusive.
     pub fn tokens(first: u64, last: u64) -> Span {
         let start = Bytes::copy_from_slice(&first.to_be_bytes());
         let end = last.checked_add(1).map(|end| Bytes::copy_from_slice(&end.to_be_bytes()));
         Span { start, end }
     }
 
-    /// The keys of a tablet.
+    /// Returns the span of all keys in a tablet.
     pub fn tablet(tablets: Tablets, tablet: TabletId) -> Span {
         let tokens = tablets.tokens(tablet);
         Span::tokens(*tokens.start(), *tokens.end())
     }
 
-    /// True if the key lies in it.
+    /// Returns whether the span contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && self.end.as_ref().is_none_or(|end| key < &end[..])
     }
 
-    /// What lies behind this key.
+    /// Returns the span that starts just after `key` and has the same end.
     pub fn after(&self, key: &[u8]) -> Span {
         let start = [key, &[0]].concat();
         Span { start: Bytes::from(start), end: self.end.clone() }
     }
 
-    /// The token of the first key.
+    /// Returns the lowest token that a key in the span can have.
     pub fn first_token(&self) -> Token {
         token_of(&self.start)
     }
 
-    /// The token of the last key that may be in it.
+    /// Returns the highest token that a key in the span can have.
     pub fn last_token(&self) -> Token {
         match &self.end {
             None => Token(u64::MAX),
-            // The end itself is not in the span, and no key is as short as a token.
+            // The end is exclusive, and every key is longer than a bare token.
             Some(end) if end.len() <= 8 => Token(token_of(end).0.saturating_sub(1)),
             Some(end) => token_of(end),
         }
     }
 }
 
-/// A leaf of a keyspace's Merkle trees: a number over all tablets, in the order of the ring.
+/// A Merkle tree leaf. Leaves are numbered in ring order across all tablets of a keyspace.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Leaf(pub u32);
 
 impl Leaf {
-    /// The leaf that a token lies in.
+    /// Returns the leaf that contains `token`.
     #[inline]
     pub fn of(tablets: Tablets, token: Token) -> Leaf {
         Leaf((token.0 >> Leaf::shift(tablets)) as u32)
     }
 
-    /// The first leaf of a tablet.
+    /// Returns the first leaf of `tablet`.
     pub fn first(tablet: TabletId) -> Leaf {
         Leaf(tablet.0 * LEAVES_PER_TABLET)
     }
 
-    /// The tablet that it is part of.
+    /// Returns the tablet that contains this leaf.
     pub fn tablet(self) -> TabletId {
         TabletId(self.0 / LEAVES_PER_TABLET)
     }
 
-    /// Its key in [`Table::Sums`](super::Table::Sums).
+    /// Returns the leaf's key in [`Table::Sums`](super::Table::Sums).
     #[inline]
     pub fn stored(self) -> Bytes {
         Bytes::copy_from_slice(&self.to_bytes())
     }
 
-    /// The bytes of its key.
+    /// Like [`Leaf::stored`], but does not allocate.
     #[inline]
     pub fn to_bytes(self) -> [u8; 4] {
         self.0.to_be_bytes()
     }
 
-    /// From its key.
+    /// Decodes a leaf's key. Returns `None` if it is not 4 bytes long.
     pub fn from_stored(stored: &[u8]) -> Option<Leaf> {
         Some(Leaf(u32::from_be_bytes(stored.try_into().ok()?)))
     }
 
-    /// The records in it.
+    /// Returns the span of the records in this leaf.
     pub fn span(self, tablets: Tablets) -> Span {
         let shift = Leaf::shift(tablets);
         let first = u64::from(self.0) << shift;
@@ -270,7 +276,7 @@ mod tests {
 
     #[test]
     fn no_partition_reaches_into_another() {
-        // Guards: one partition is the beginning of the other, and the first sort part goes on where it ends.
+        // Both keys concatenate to "ab", so only the encoding keeps the partitions apart.
         let (short, long) = (Key::new(b"a", b"b").unwrap(), Key::new(b"ab", b"").unwrap());
         assert_ne!(short.stored(), long.stored());
         assert!(!Span::partition(b"a").contains(long.stored()));

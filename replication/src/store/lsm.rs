@@ -1,8 +1,10 @@
-//! The store on Treering's own engine.
+//! An implementation of [`Store`] on the `treering_lsm` storage engine.
 //!
-//! Values that are read by their keys are not copied: they stay where the engine has them, which keeps a block or a memtable for as long as they are held.
+//! Each [`Table`] is a keyspace of the database, created on first use and named like `k1`,
+//! `k1.sums`, `k1.graves` and `system`. Merkle leaf digests ("sums") use the `counter` merge
+//! operator, so updating a leaf needs no read.
 //!
-//! Each [`Table`] is a keyspace of the database, made when it is first written to: `k1`, `k1.sums`, `k1.graves`, `system`. Sums are kept by the merge operator `counter`, so adding to a leaf reads nothing.
+//! Point reads do not copy values. A returned value pins its block or memtable until it is dropped.
 
 use super::{Call, Change, Reply, Span, Store, StoreError, Table, are_held, hash_of};
 use bytes::Bytes;
@@ -18,26 +20,27 @@ use treering_lsm::{
     MergeOperator, ReadOptions, WriteBatch, WriteOptions,
 };
 
-/// Written when something is to be synced and nothing changed.
+/// A dummy key, written when a synced write has no changes so that the WAL is still synced.
 const SYNC_KEY: &[u8] = b"sync";
 
 /// The key under which a node stores its incarnation number.
 ///
 /// A node serves nothing until it has stored a new number. So that it can start on a full disk, the
-/// first number of a process goes to the database's high-water mark if the key cannot be written,
+/// first number of a process is stored as the database's high-water mark if the key is unwritable,
 /// and a read of the key returns the larger of the two.
 const BIRTH_KEY: &[u8] = b"birth";
 
-/// Level 0 tables that start a compaction of sums.
+/// The number of level 0 tables that triggers a compaction of the Merkle leaf digests.
 const SUM_TABLES: u32 = 16;
 
-/// Bytes of a write that is committed with others, and how many are at most: together they fit the smallest memtable.
+/// Limits on the size of a call that is batched with others, and on the calls per batch. A full
+/// batch fits in the smallest memtable.
 const SMALL_BYTES_MAX: usize = 4 << 10;
 const RUN_COUNT_MAX: usize = 64;
-/// What a change takes there beside key and value.
+/// The memtable overhead of one change, in addition to its key and value.
 const CHANGE_BYTES: usize = 128;
 
-/// Kinds of calls that are carried out together.
+/// The kind of a small call. Consecutive calls of the same kind are executed as one batch.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Small {
     Read(Table),
@@ -65,36 +68,38 @@ impl Small {
     }
 }
 
-/// A database as a store.
+/// A [`Store`] backed by a `treering_lsm` database.
 #[derive(Debug)]
 pub struct LsmStore {
     db: Db,
-    /// What keyspaces are made with.
+    /// The options for new keyspaces.
     options: KeyspaceOptions,
     tables: RwLock<BTreeMap<Table, Keyspace>>,
     /// The first incarnation number written since it was last read, or 0.
     first_birth: AtomicU64,
 }
 
-/// How far a call has come that was begun and not waited for.
+/// The state of a call started with [`LsmStore::begin`].
 pub enum Progress {
-    /// It is done.
+    /// The call has completed.
     Done(Result<Reply, StoreError>),
-    /// Blocks are being read from the device.
+    /// The call is waiting for disk reads. The future yields its reply.
     Reading(Pin<Box<dyn Future<Output = Result<Reply, StoreError>> + Send>>),
-    /// It takes as long as it takes: to be called on a thread that may wait.
+    /// The call is a scan. Run the closure on a thread that may block.
     Scanning(Box<dyn FnOnce() -> Result<Reply, StoreError> + Send>),
-    /// The changes are made and survive the death of the process; to be answered once a [`Call::Write`] that is synced, and was begun later, is done.
+    /// The changes are applied and survive a process crash, but are not synced yet. Reply once a
+    /// synced [`Call::Write`] that started later has completed.
     Unsynced,
 }
 
 impl LsmStore {
-    /// The store in an open database, which should hold nothing else. `options` are for the keyspaces that will be made.
+    /// Creates a store in `db`, which should hold no other data. `options` apply to the keyspaces
+    /// that the store creates.
     pub fn new(db: Db, options: KeyspaceOptions) -> LsmStore {
         LsmStore { db, options, tables: RwLock::default(), first_birth: AtomicU64::new(0) }
     }
 
-    /// The database.
+    /// Returns the underlying database.
     pub fn db(&self) -> &Db {
         &self.db
     }
@@ -118,7 +123,8 @@ impl LsmStore {
         let mut options = self.options.clone();
         if let Table::Sums(_) = table {
             options.merge_operator = Some(Counter.name().to_owned());
-            // Every write adds a few bytes here, and only whole tablets are read: filters would serve nobody, and the fewer compactions there are, the more operands each of them folds.
+            // Every write adds a few bytes here, and reads scan whole tablets. Filters would be
+            // useless, and less frequent compactions each combine more merge operands.
             options.filter = FilterPolicy::None;
             options.compression.fill(Compression::None);
             options.level0_tables = SUM_TABLES;
@@ -154,7 +160,7 @@ impl LsmStore {
         })
     }
 
-    /// Reads system keys, one of which is [`BIRTH_KEY`].
+    /// Reads system keys, one of which is [`INCARNATION_KEY`].
     fn read_with_birth(&self, keys: &[Bytes]) -> Result<Reply, Error> {
         self.first_birth.store(0, Ordering::Relaxed);
         let (keyspace, mark) = (self.table_to_read(Table::System)?, self.db.high_water_mark()?);
@@ -169,28 +175,32 @@ impl LsmStore {
         keys.iter().map(read).collect::<Result<_, Error>>().map(Reply::Values)
     }
 
-    /// Calls `visit` with the place and the value of the keys that memory alone can tell of, as [`Keyspace::visit_cached`].
+    /// Calls `visit` with the index and value of each key that can be resolved from memory. See
+    /// [`Keyspace::visit_cached`].
     pub fn visit_cached(
         &self,
         table: Table,
         keys: &[&[u8]],
         visit: impl FnMut(usize, Option<&[u8]>),
     ) {
-        // What is left out for an error takes a `Call::Read`, which says why.
+        // The error can be ignored: the caller reads the skipped keys with `Call::Read`, which
+        // reports it.
         let _ =
             self.table(table).and_then(|it| it.visit_cached(keys, &ReadOptions::default(), visit));
     }
 
-    /// What memory alone can tell of these keys, in their order. Of one that cannot be read it can tell nothing: a [`Call::Read`] says why.
+    /// Looks up `keys` in memory only, and returns the results in the same order. An error yields
+    /// `Cached::Unknown`, and the [`Call::Read`] that follows reports it.
     fn read_cached(&self, table: Table, keys: &[&[u8]]) -> Vec<Cached> {
         let Ok(keyspace) = self.table(table) else { return vec![Cached::Unknown; keys.len()] };
         let found = keyspace.multi_get_cached(keys, &ReadOptions::default());
         found.into_iter().map(|found| found.unwrap_or(Cached::Unknown)).collect()
     }
 
-    /// Begins a call and waits for no device: whatever is left of it sees the store as it is now. Writes still wait where the engine slows them down.
+    /// Starts a call without waiting for disk I/O. Any remaining work sees the store as of this
+    /// moment. Writes can still block while the storage engine throttles them.
     pub fn begin(&self, call: &Call) -> Progress {
-        // The exception: a node that is starting has nothing else to do than to wait for this sync.
+        // This is the one sync that blocks here. A starting node has nothing else to do.
         if let Call::Write { changes, is_synced: true } = call
             && let Some(written) = self.write_first_birth(changes)
         {
@@ -216,7 +226,10 @@ impl LsmStore {
         begun.unwrap_or_else(failed)
     }
 
-    /// As [`LsmStore::begin`] for one call after the other, and says how far each has come. Small calls of one kind that follow each other are one read or one commit of the engine; if that fails, all of its writes have.
+    /// Starts each call in order, like [`LsmStore::begin`], and returns their states.
+    ///
+    /// Consecutive small calls of the same kind are combined into one read or one commit. If that
+    /// commit fails, all of its writes fail.
     pub fn begin_all(&self, calls: &[Call]) -> Vec<Progress> {
         let mut begun = Vec::with_capacity(calls.len());
         let runs = calls.chunk_by(|one, next| Small::of(one) == Small::of(next));
@@ -236,7 +249,8 @@ impl LsmStore {
         begun
     }
 
-    /// Reads, or conditional writes, of one key each. Of those none changes the key of another: who asks sees to that.
+    /// Starts a batch of single-key reads or single-key conditional writes. The caller must ensure
+    /// that no call in the batch changes the key of another.
     fn begin_keyed(&self, table: Table, run: &[Call], begun: &mut Vec<Progress>) {
         let keys: Vec<&[u8]> = run.iter().flat_map(keys_of).map(|key| &key[..]).collect();
         let mut held = Vec::new();
@@ -335,7 +349,8 @@ impl LsmStore {
         is_synced: bool,
     ) -> Result<Reply, Error> {
         let mut batch = WriteBatch::new();
-        // Looked up under one lock: there are hundreds of thousands of small batches a second.
+        // Take the lock once for all changes, because this runs hundreds of thousands of times per
+        // second.
         let tables = self.tables.read().unwrap_or_else(|poisoned| poisoned.into_inner());
         for change in changes.clone() {
             let table = match change {
@@ -391,7 +406,7 @@ fn page(
         }
         let (key, value) = entry?;
         bytes += key.len() + value.len();
-        // Copied: many small values would keep a block each.
+        // Copy the value. Otherwise each small value could pin a whole block.
         entries.push((Bytes::from(key), Bytes::copy_from_slice(&value)));
     }
     Ok(Reply::Page { entries, is_last: true })

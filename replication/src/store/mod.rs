@@ -1,10 +1,15 @@
-//! Floor 4: what replication wants of a storage engine, as values.
+//! The interface between replication and the storage engine.
 //!
-//! Nothing here reads or writes. A state machine asks with a [`Call`], whoever drives it carries the call out on a [`Store`] and hands back the [`Reply`]: at once from memory, later from the
-//! device, or never, when the process dies first.
+//! The state machines do no I/O. They emit a [`Call`], and the node's driver executes it on a
+//! [`Store`] and passes back the [`Reply`]. The reply may come immediately, after disk I/O, or
+//! never if the process crashes first.
 //!
-//! A store is a few sorted [`Table`]s. Three things are asked of it: the changes of one [`Call::Write`] or [`Call::WriteIf`] are made together or not at all; a write is seen by every read that is asked for after its reply;
-//! writes come back after a crash as a prefix, with all that were synced. `treering_lsm` gives all three.
+//! A store consists of several sorted [`Table`]s and must guarantee the following, as
+//! `treering_lsm` does:
+//!
+//! 1. The changes of one [`Call::Write`] or [`Call::WriteIf`] are atomic.
+//! 2. A write is visible to every read issued after its reply.
+//! 3. After a crash, the store recovers a prefix of the writes that includes all synced ones.
 
 mod key;
 #[cfg(feature = "lsm")]
@@ -23,70 +28,80 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A sorted map of the store.
+/// A sorted key-value map within the store, like a column family.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Table {
-    /// Records by stored key.
+    /// A keyspace's records, by stored key.
     Records(KeyspaceId),
-    /// The leaves of the Merkle trees: sums of hashes, by leaf. Changed by [`Change::Add`] only.
+    /// A keyspace's Merkle leaf digests. Each is the sum of the hashes of the records in the leaf,
+    /// and is updated only with [`Change::Add`].
     Sums(KeyspaceId),
-    /// The keys of records that hold no value for ever: deleted ones, and those that expire.
+    /// A keyspace's tombstone index: the keys of records that are deleted or will expire, and can
+    /// eventually be purged.
     Graves(KeyspaceId),
-    /// What a node keeps for itself: its births, floors, hints, the cluster as it saw it last.
+    /// The node's own state: its incarnation number, watermarks, hints and the last known cluster
+    /// state.
     System,
 }
 
-/// Stored keys; mostly one, which then needs no memory of its own.
+/// A list of stored keys. The common case of one key needs no allocation.
 pub type Keys = SmallVec<[Bytes; 1]>;
 
-/// One change of a write.
+/// One change within a write.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Change {
-    /// A value for a key.
+    /// Sets the value of a key.
     Put(Table, Bytes, Bytes),
-    /// No value for a key.
+    /// Deletes a key.
     Delete(Table, Bytes),
-    /// A number is added to the 8 bytes of a leaf in [`Table::Sums`] (little-endian, wrapping; 0 if there are none), without reading them.
+    /// Adds a number to a leaf digest in [`Table::Sums`] without reading it. The digest is a
+    /// little-endian 64-bit integer that starts at 0 and wraps around.
     Add(KeyspaceId, Leaf, i64),
-    /// All keys of a span go.
+    /// Deletes all keys in a span.
     DeleteSpan(Table, Span),
 }
 
-/// What is asked of the store.
+/// An operation on the store.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Call {
-    /// The values of some keys, as of one moment.
+    /// Reads the values of the keys from one consistent snapshot.
     Read(Table, Keys),
-    /// The entries of a span from its start on, until they take so many bytes; at least one, if there is any.
+    /// Reads entries from the start of the span until their size reaches the given number of bytes.
+    /// Returns at least one entry unless the span is empty.
     Scan(Table, Span, usize),
-    /// All of these changes or none.
+    /// Applies changes atomically.
     Write {
-        /// In this order.
+        /// The changes, applied in order.
         changes: Vec<Change>,
-        /// The reply comes when they survive a loss of power; otherwise when they survive the death of the process.
+        /// If true, the reply is sent once the changes survive a power failure. Otherwise it is
+        /// sent once they survive a process crash.
         is_synced: bool,
     },
-    /// All of these changes, if the values under some keys are those that the asker takes them for; otherwise none, and the answer is what they are. Also if that must be read from the device first. Whoever asks sees to it that
-    /// nobody else changes the keys meanwhile.
+    /// Applies changes atomically if the current values of `keys` have the expected hashes.
+    ///
+    /// Otherwise it changes nothing and returns the current values. It may also do that if the
+    /// values first have to be read from disk. The caller must prevent concurrent changes to the
+    /// keys.
     WriteIf {
-        /// Where the keys are.
+        /// The table that contains `keys`.
         table: Table,
-        /// Whose values are looked at.
+        /// The keys whose values are compared.
         keys: Keys,
-        /// By key what [`hash_of`] makes of the value.
+        /// The expected [`hash_of`] each key's value.
         hashes: SmallVec<[u64; 1]>,
-        /// As of [`Call::Write`]; not synced.
+        /// The changes, applied like an unsynced [`Call::Write`].
         changes: Vec<Change>,
     },
 }
 
-/// The hash by which [`Call::WriteIf`] knows a value: XXH3.
+/// Returns the hash that [`Call::WriteIf`] compares: XXH3 of the value.
 #[inline]
 pub fn hash_of(value: &[u8]) -> u64 {
     xxh3_64(value)
 }
 
-/// True if these are the values that [`Call::WriteIf`] speaks of.
+/// Returns whether all `values` exist and have the given `hashes`, which is the condition of
+/// [`Call::WriteIf`].
 pub fn are_held(values: &[Option<Bytes>], hashes: &[u64]) -> bool {
     let is_held = |(value, hash): (&Option<Bytes>, &u64)| {
         value.as_ref().is_some_and(|value| hash_of(value) == *hash)
@@ -94,41 +109,42 @@ pub fn are_held(values: &[Option<Bytes>], hashes: &[u64]) -> bool {
     values.len() == hashes.len() && values.iter().zip(hashes).all(is_held)
 }
 
-/// What the store answers.
+/// The result of a successful [`Call`].
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Reply {
-    /// To [`Call::Read`], in its order; also to a [`Call::WriteIf`] that has changed nothing.
+    /// The values for a [`Call::Read`] in request order, or for a [`Call::WriteIf`] that changed
+    /// nothing.
     Values(Vec<Option<Bytes>>),
-    /// To [`Call::Scan`].
+    /// The result of a [`Call::Scan`].
     Page {
-        /// In order.
+        /// The keys and values, in key order.
         entries: Vec<(Bytes, Bytes)>,
-        /// Nothing comes behind them in the span.
+        /// Whether the span has no further entries.
         is_last: bool,
     },
-    /// To [`Call::Write`] and [`Call::WriteIf`].
+    /// A [`Call::Write`] or [`Call::WriteIf`] was applied.
     Written,
 }
 
-/// Why a store did not do what it was asked. Whether a write was made is then not known.
+/// Why a store call failed. A failed write may or may not have been applied.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum StoreError {
-    /// The disk is full; it may have room again.
+    /// The disk is full. Later calls may succeed once space is freed.
     #[error("the disk is full")]
     NoSpace,
-    /// What was read has a wrong checksum. A replica never answers with it, and never copies it to others.
-    #[error("the data are damaged")]
+    /// The data is corrupt. A replica never returns such data or copies it to other replicas.
+    #[error("the stored data is corrupt")]
     Damaged,
-    /// Nothing will work before the store is opened again.
+    /// The store is unusable until it is reopened.
     #[error("the store has failed")]
     Failed,
 }
 
-/// A storage engine under replication.
+/// The storage engine that holds a node's replicated data.
 pub trait Store {
-    /// Carries out a call.
+    /// Executes a call and blocks until it completes.
     ///
     /// # Errors
-    /// [`StoreError`].
+    /// A [`StoreError`] if the disk is full, the data is corrupt or the store has failed.
     fn carry_out(&self, call: &Call) -> Result<Reply, StoreError>;
 }

@@ -1,16 +1,20 @@
-//! The roots of the Merkle trees that a store holds: to see whether replicas are equal without asking for their records.
+//! Computes the roots of a store's Merkle trees, so that replicas can be compared without reading
+//! their records.
 
 use super::{Call, Leaf, Reply, Span, Store, StoreError, Table};
 use crate::base::ids::KeyspaceId;
 use crate::base::token::Tablets;
 
-/// Sums that are read together.
+/// The number of bytes of leaf digests to read per scan.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// By tablet the sum over its leaves: equal where replicas hold the same versions of the same keys, but for one chance in 2^64; 0 where there is nothing. Reads some bytes for each leaf, and no record.
+/// Returns the Merkle root of each tablet: the sum of its leaf digests, or 0 for an empty tablet.
+///
+/// Replicas with the same versions of the same keys have equal roots. Different replicas collide
+/// with probability 2^-64. This reads a few bytes per leaf and no records.
 ///
 /// # Errors
-/// [`StoreError`].
+/// A [`StoreError`] if a scan fails or a leaf digest is corrupt.
 pub fn roots(store: &impl Store, id: KeyspaceId, tablets: Tablets) -> Result<Vec<u64>, StoreError> {
     let mut roots = vec![0u64; tablets.count() as usize];
     let mut rest = Some(Span { start: bytes::Bytes::new(), end: None });

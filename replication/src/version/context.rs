@@ -1,37 +1,38 @@
-//! Contexts: which writes of one key were seen.
+//! Version vectors, which record the writes of one key that have been seen.
 //!
-//! For each incarnation the largest counter: it stands for all dots of this key up to there. That is right because an incarnation makes a dot of a key only on top of the record that holds all
-//! its earlier dots of that key.
+//! A version vector stores the highest counter of each node incarnation. That entry covers all of
+//! the incarnation's writes to the key up to that counter. This is valid because a coordinator
+//! always applies a new write on top of a record that includes its own earlier writes to the key.
 
 use super::dot::{Dot, Incarnation};
 use crate::base::error::{Error, Result};
 use serde::{Deserialize, Serialize, Serializer};
 use smallvec::SmallVec;
 
-/// A version vector over incarnations.
+/// A version vector with one counter per node incarnation.
 #[derive(Clone, Debug, Default, Deserialize, Eq, Hash, PartialEq)]
 #[serde(try_from = "Vec<u8>")]
 pub struct Context {
-    /// Rising by incarnation, one entry each, no counter 0.
+    /// Sorted by incarnation, without duplicates. No counter is 0.
     pub(super) seen: SmallVec<[(Incarnation, u64); 3]>,
 }
 
 impl Context {
-    /// Nothing was seen.
+    /// The version vector that covers no writes.
     pub const EMPTY: Context = Context { seen: SmallVec::new_const() };
 
-    /// True if this write was seen, or one of its incarnation after it.
+    /// Returns whether the vector includes `dot` or a later dot of the same incarnation.
     #[inline]
     pub fn covers(&self, dot: Dot) -> bool {
         self.counter(dot.incarnation) >= dot.counter
     }
 
-    /// True if everything that `other` saw was seen.
+    /// Returns whether this vector covers every dot that `other` covers.
     pub fn covers_all(&self, other: &Context) -> bool {
         other.seen.iter().all(|&(incarnation, counter)| self.covers(Dot { incarnation, counter }))
     }
 
-    /// Notes a write, and so all before it of its incarnation.
+    /// Adds `dot`, and with it all earlier dots of its incarnation.
     pub fn add(&mut self, dot: Dot) {
         match self.seen.binary_search_by_key(&dot.incarnation, |entry| entry.0) {
             Ok(at) => self.seen[at].1 = self.seen[at].1.max(dot.counter),
@@ -39,17 +40,17 @@ impl Context {
         }
     }
 
-    /// Notes all that `other` saw.
+    /// Merges `other` into this vector, keeping the higher counter of each incarnation.
     pub fn join(&mut self, other: &Context) {
         self.dots(other).for_each(|dot| self.add(dot));
     }
 
-    /// The last write seen of each incarnation.
+    /// Returns the highest dot of each incarnation.
     pub fn last_dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.dots(self)
     }
 
-    /// True if nothing was seen.
+    /// Returns whether the vector covers no writes.
     pub fn is_empty(&self) -> bool {
         self.seen.is_empty()
     }
@@ -72,7 +73,9 @@ impl TryFrom<Vec<u8>> for Context {
     }
 }
 
-/// As bytes in one piece, which postcard writes like the list of them that is read: every answer has a context.
+/// Serializes the encoding as one byte string. Postcard writes the same bytes as for the `Vec<u8>`
+/// that is deserialized, but faster, which matters because every response contains a version
+/// vector.
 impl Serialize for Context {
     fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.encode())

@@ -1,30 +1,35 @@
-//! Dots: the name of one write, for ever.
+//! Identifiers of writes: dots, which coordinators assign, and operation ids, which clients choose.
 
 use crate::base::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// One life of a node's data. It ends when the process ends, when a write of it fails, and when the data are lost or replaced by a backup; then dots of the next one begin, which no
-/// replica has seen. (Reusing an actor after a loss is how Riak's issue 679 lost acknowledged writes: the new write bore a number that others had already seen.)
+/// A period during which a node assigns dots from one counter.
+///
+/// An incarnation ends when the process exits, when a local write fails, or when the node's data is
+/// lost or restored from a backup. The next incarnation uses dots that no replica has seen. Reusing
+/// an actor id after data loss is how Riak lost acknowledged writes (Riak issue 679): a new write
+/// got a version that other replicas had already seen.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct Incarnation {
-    /// Whose.
+    /// The node that assigns the dots.
     pub node: NodeId,
-    /// Larger than that of every life before: seconds of the wall clock, or one more than the last.
+    /// The incarnation number, which is larger than all earlier ones of the node. It is the
+    /// wall-clock time in seconds, or the previous number plus 1 if that is larger.
     pub birth: u64,
 }
 
-/// One write, named by the replica that coordinated it.
+/// The globally unique id of a write, assigned by the replica that coordinates it.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct Dot {
-    /// The life that it was made in.
+    /// The coordinator's incarnation.
     pub incarnation: Incarnation,
-    /// Counts the writes of that life, over all keys, from 1.
+    /// The sequence number of the write within the incarnation, across all keys. Starts at 1.
     pub counter: u64,
 }
 
 impl Dot {
-    /// For hashing: always as many bytes.
+    /// Returns a fixed-length encoding for hashing.
     #[inline]
     pub(super) fn to_bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];
@@ -35,17 +40,19 @@ impl Dot {
     }
 }
 
-/// What a client calls one write, however often it tries it. Drawn at random; 0 stands for none.
+/// A random id that a client chooses for a write and reuses when it retries the write. 0 means that
+/// the write has no id.
 #[derive(
     Clone, Copy, Debug, Default, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize,
 )]
 pub struct OperationId(pub u64);
 
 impl OperationId {
-    /// A write that is never tried again.
+    /// The id of a write that is never retried.
     pub const NONE: OperationId = OperationId(0);
 
-    /// True if both are the same operation, not merely both nameless.
+    /// Returns whether both ids identify the same operation. [`OperationId::NONE`] matches nothing,
+    /// not even itself.
     #[inline]
     pub fn is(self, other: OperationId) -> bool {
         self == other && self != OperationId::NONE

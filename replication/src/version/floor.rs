@@ -1,11 +1,14 @@
-//! Floors: which writes of one tablet a replica is known to have seen, whatever it still holds of them.
+//! Stable watermarks, which record the writes to a tablet that all of its replicas have seen.
 //!
-//! A replica that has no record of a key, but a floor above a dot of it, has seen that write and knows that it was replaced or deleted. So a deleted key can be forgotten
-//! altogether, and a copy of it that arrives a month later is recognised as old news. Floors rise only when a round of anti-entropy has been through all replicas of the
-//! tablet (the `repair` floor); no clock has a say in it.
+//! If a replica's watermark covers a write's dot but the replica has no record of the key, then the
+//! write was replaced or deleted. Tombstones below the watermark can therefore be purged: a stale
+//! copy of the value is still recognized as obsolete, however late it arrives. A watermark advances
+//! only after an anti-entropy round that included all replicas of the tablet. It does not depend on
+//! clocks.
 //!
-//! The idea is that of node-wide clocks in "Concise Server-Wide Causality Management for Eventually Consistent Data Stores" (Goncalves, Almeida, Baquero, Fonte, DAIS 2015), kept
-//! here per tablet and beside dotted version vectors per key.
+//! The idea comes from the node-wide clocks in "Concise Server-Wide Causality Management for
+//! Eventually Consistent Data Stores" (Goncalves, Almeida, Baquero and Fonte, DAIS 2015). Here they
+//! are kept per tablet, in addition to a dotted version vector per key.
 
 use super::dot::{Dot, Incarnation};
 use crate::base::error::{Error, Result};
@@ -13,28 +16,33 @@ use crate::base::ids::NodeId;
 use crate::base::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// By node the last write that is known to be seen everywhere, with all of that node's before it, earlier incarnations included.
+/// A set of writes, represented by the latest dot of each node. A dot covers all earlier writes of
+/// its node, including those of earlier incarnations.
+///
+/// The stable watermark of a tablet holds the writes that every replica has seen.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
 pub struct Floor {
-    /// Rising by node, one entry each: birth, then counter.
+    /// The (incarnation number, counter) of each node's latest dot. Sorted by node, without
+    /// duplicates.
     pub(super) last: Vec<(NodeId, (u64, u64))>,
-    /// No forgotten write has a later time than this. New ones get a later one, as they would if the old record were still there.
+    /// An upper bound on the timestamps of purged writes. New writes get a later timestamp, as they
+    /// would if the purged record still existed.
     pub time: Timestamp,
 }
 
 impl Floor {
-    /// Nothing is known.
+    /// The watermark that covers no writes.
     pub const NONE: Floor = Floor { last: Vec::new(), time: Timestamp(0) };
 
-    /// True if the write was seen.
+    /// Returns whether `dot` is at or below the watermark.
     #[inline]
     pub fn covers(&self, dot: Dot) -> bool {
         let own = (dot.incarnation.birth, dot.counter);
         self.last.iter().any(|&(node, last)| node == dot.incarnation.node && own <= last)
     }
 
-    /// Raises the floor of a node to this write of it.
+    /// Raises the entry of the dot's node to `dot`, unless it is already higher.
     pub fn raise(&mut self, dot: Dot) {
         let (node, last) = (dot.incarnation.node, (dot.incarnation.birth, dot.counter));
         match self.last.binary_search_by_key(&node, |entry| entry.0) {
@@ -43,18 +51,19 @@ impl Floor {
         }
     }
 
-    /// Knows nothing of the writes of a node any more.
+    /// Removes the entry of `node`, so that none of its writes are covered.
     pub fn forget(&mut self, node: NodeId) {
         self.last.retain(|entry| entry.0 != node);
     }
 
-    /// Knows what either knew.
+    /// Merges `other` into this watermark, keeping the higher entry of each node and the later
+    /// time.
     pub fn join(&mut self, other: &Floor) {
         other.dots().for_each(|dot| self.raise(dot));
         self.time = self.time.max(other.time);
     }
 
-    /// The last write seen of each node.
+    /// Returns the latest covered dot of each node.
     pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.last.iter().map(|&(node, (birth, counter))| Dot {
             incarnation: Incarnation { node, birth },

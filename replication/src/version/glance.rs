@@ -1,32 +1,36 @@
-//! What a reader is told of a record with one sibling or none, as nearly all are, without taking the record apart.
+//! A zero-copy view of an encoded record, used by the read fast path. It supports records with at
+//! most one sibling, which is nearly all of them.
 
 use super::dot::OperationId;
 use crate::base::coding::{put_bytes, put_varint};
 use crate::base::time::Timestamp;
 
-/// Parts of the bytes of a record: nothing is copied and nothing allocated.
+/// The parts of a record that a read returns, borrowed from its encoding without copying or
+/// allocating.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Glance<'a> {
-    /// `None` if it is deleted, has expired, or was never written.
+    /// The value, or `None` if the key is deleted, has expired or was never written.
     pub value: Option<&'a [u8]>,
-    /// Of the write, also if that was a deletion; 0 if there was none.
+    /// The timestamp of the write or deletion, or 0 if there was none.
     pub time: Timestamp,
-    /// When the value goes by itself, in milliseconds since 1970.
+    /// The expiry time, in milliseconds since the Unix epoch.
     pub expires: Option<u64>,
-    /// As [`Context::encode`](super::Context::encode) makes it.
+    /// The record's version vector, as encoded by
+    /// [`VersionVector::encode`](super::VersionVector::encode).
     pub context: &'a [u8],
-    /// The client's name for the write.
+    /// The client's id for the write.
     pub operation: OperationId,
 }
 
 impl<'a> Glance<'a> {
-    /// A value that has no version, or nothing at all.
+    /// Creates a view of a value without version information, or of a missing key if `value` is
+    /// `None`.
     pub const fn plain(value: Option<&'a [u8]>) -> Glance<'a> {
         let (context, operation) = (&[0], OperationId::NONE);
         Glance { value, time: Timestamp(0), expires: None, context, operation }
     }
 
-    /// Appends what its reader has [`Seen`](super::Seen), as postcard writes that.
+    /// Appends the postcard encoding of the record's [`CausalContext`](super::CausalContext).
     #[inline]
     pub fn put_seen(&self, bytes: &mut Vec<u8>) {
         put_bytes(bytes, self.context);

@@ -1,9 +1,17 @@
-//! Floor 1: which of two values is the newer one, and when neither is.
+//! Causality tracking: decides whether one value of a key replaces another or is concurrent with
+//! it.
 //!
-//! Every write gets a [`Dot`], a name that no other write ever has. What is stored under a key is a [`Record`]: the values that nobody has replaced yet (*siblings*), and a [`Context`]
-//! that says which dots were seen. Two records are joined without asking anybody: a value that is in one of them and seen by the other was replaced there. These are the dotted version
-//! vector sets of Preguica, Baquero, Almeida, Fonte and Goncalves ("Dotted Version Vectors: Logical Clocks for Optimistic Replication", 2010), with three things of ours:
-//! incarnations, so that lost state never reuses a dot; [`Floor`]s, which let deleted keys go without a clock; and operation ids, which make a retry no second write.
+//! Every write gets a globally unique id, its [`Dot`]. Each key stores a [`Record`], which holds
+//! the values that have not been replaced (*siblings*) and a [`VersionVector`] of the dots it has
+//! seen. Two records can be merged without coordination: if one record has seen a value's dot but
+//! no longer holds the value, then the value was replaced.
+//!
+//! These are the dotted version vector sets of Preguica, Baquero, Almeida, Fonte and Goncalves
+//! ("Dotted Version Vectors: Logical Clocks for Optimistic Replication", 2010), with 3 extensions:
+//!
+//! - [`Incarnation`]s ensure that a node never reuses a dot after it loses state.
+//! - [`Watermark`]s allow tombstones to be purged without relying on clocks.
+//! - [`OperationId`]s make retries idempotent.
 
 mod context;
 mod dot;

@@ -1,14 +1,24 @@
-//! Records: what a replica stores under a key.
+//! The record that a replica stores for each key, and the rules for updating and merging it.
 //!
-//! Promises, each with a test in `tests/versions.rs`:
-//! 1. **Joining is a join.** In whatever order, and however often, replicas exchange records, they end with the same siblings and the same context.
-//! 2. **Nothing vanishes unseen.** A value goes only when a write that has seen it (by its context, or because its coordinator held it) replaces it; under last-writer-wins
-//!    also when a later write exists.
-//! 3. **Siblings are bounded by concurrency**, not by the number of writes: a hundred writers that take turns with stale contexts leave as many siblings as there are stale ones at a time.
-//! 4. **A retry is no second write.** An operation id is one value, whichever replicas gave it dots.
+//! A record holds the key's concurrent values (*siblings*) and a version vector. Each sibling has a
+//! *dot*, the unique id that its coordinator assigned. A retried write can get a different dot from
+//! each coordinator that it reaches, so records also track the client's operation ids, including
+//! those of recently superseded values.
 //!
-//! A deletion is a sibling without a value. It has a time and a dot as every write, so it wins and loses like one; beside values of writes that it has not seen it is left out
-//! of answers.
+//! Guarantees, each tested in `tests/versions.rs`:
+//! 1. **Merging converges.** Regardless of the order and number of merges, replicas end with the
+//!    same siblings and the same version vector.
+//! 2. **No unseen value is lost.** A value is removed only by a write that has seen it, through its
+//!    causal context or because its coordinator held the value. Under last-writer-wins, any later
+//!    write also removes it.
+//! 3. **Siblings are bounded by concurrency**, not by the number of writes. 100 writers that
+//!    alternate with stale contexts leave only as many siblings as there are stale contexts at one
+//!    time.
+//! 4. **Retries are idempotent.** An operation id yields one value, even if several coordinators
+//!    assigned it dots.
+//!
+//! A deletion is a sibling without a value (a tombstone). It has a timestamp and a dot, and takes
+//! part in conflicts like any write. If it is concurrent with values, reads return only the values.
 
 use super::context::Context;
 use super::dot::{Dot, OperationId};
@@ -20,69 +30,76 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// With so many siblings an answer warns: contexts are not being passed back.
+/// Above this number of siblings, responses warn that writers are not passing back causal contexts.
 pub const SIBLING_COUNT_WARNED: usize = 25;
-/// A write that would leave more is refused. Replicas that took writes without knowing of each other may have more together.
+/// A write that would leave more siblings than this is rejected. Merging replicas that accepted
+/// writes independently can still exceed the limit.
 pub const SIBLING_COUNT_MAX: usize = 100;
-/// Replaced operations that a record remembers, the latest: about 16 bytes each.
+/// The number of most recently superseded operations that a record keeps to deduplicate retries.
+/// Each takes about 16 bytes.
 pub const SETTLED_COUNT_MAX: usize = 8;
-/// Operations that were tried twice are remembered besides, until nobody can know another name of them. With so many no more are taken.
+/// The limit on superseded operations that were retried. A record keeps them in addition to the
+/// others, until no duplicate with another dot can appear. At the limit it accepts no more.
 pub const AGAIN_COUNT_MAX: usize = 32;
 
-/// What becomes of values that do not know each other.
+/// How a keyspace resolves concurrent writes to a key.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub enum Conflict {
-    /// All are kept until a write has seen them.
+    /// All concurrent values are kept until a write that has seen them replaces them.
     #[default]
     Siblings,
-    /// The one with the latest time is kept, the others are lost.
+    /// Only the value with the latest timestamp is kept.
     LastWriterWins,
 }
 
-/// One value that nobody has replaced.
+/// A value or tombstone that has not been replaced. A key has several after concurrent writes.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Sibling {
-    /// The write.
+    /// The id that the coordinator assigned to the write.
     pub dot: Dot,
-    /// When its coordinator thought it was.
+    /// The timestamp that the coordinator assigned to the write.
     pub time: Timestamp,
-    /// The client's name for it.
+    /// The client's id for the write.
     pub operation: OperationId,
-    /// It was named by a second try. The first one may have named it too, where nobody knows of that yet.
+    /// Whether the write was retried. Another attempt may have a different dot on a replica that
+    /// has not been merged with this one yet.
     pub is_again: bool,
-    /// From this millisecond since 1970 on it counts as deleted.
+    /// The expiry time, in milliseconds since the Unix epoch. From then on, the value counts as
+    /// deleted.
     pub expires: Option<u64>,
-    /// `None` for a deletion.
+    /// The value, or `None` for a tombstone.
     pub value: Option<Bytes>,
 }
 
 impl Sibling {
-    /// True if there is a value at this time (milliseconds since 1970).
+    /// Returns whether this is a value that has not expired at `now_millis` (since the Unix epoch).
     #[inline]
     pub fn is_live(&self, now_millis: u64) -> bool {
         self.value.is_some() && self.expires.is_none_or(|expires| now_millis < expires)
     }
 
-    /// Later writes are larger; no two are equal.
+    /// Returns a key that totally orders writes by timestamp. Larger is later.
     #[inline]
     fn age(&self) -> (Timestamp, Dot) {
         (self.time, self.dot)
     }
 }
 
-/// What a client has seen of a key; passed back with a write, it says what this replaces.
+/// The versions of a key that a client has seen. A write that passes it back replaces exactly those
+/// versions.
 ///
-/// The operations are there for writes that were tried twice: each try may have got a dot of its own, of which the client has seen only one.
+/// It includes operation ids because each attempt of a retried write may have its own dot, and the
+/// client may have seen only one of them.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Seen {
-    /// The writes.
+    /// The dots that the client has seen.
     pub context: Context,
-    /// The operations whose values it was given.
+    /// The operations whose values the client received.
     pub operations: Vec<OperationId>,
 }
 
 impl Seen {
-    /// Nothing: what is written with it replaces nothing.
+    /// The empty context. A write with it replaces nothing.
     pub const NOTHING: Seen = Seen { context: Context::EMPTY, operations: Vec::new() };
 
     fn covers(&self, sibling: &Sibling) -> bool {
@@ -91,29 +108,30 @@ impl Seen {
     }
 }
 
-/// A write that is put on top of a record.
+/// A write to apply to a record.
 #[derive(Clone, Debug)]
 pub struct Put {
-    /// The value with its name.
+    /// The new value or tombstone, with its dot.
     pub sibling: Sibling,
-    /// What the writer had seen, and so replaces. `None`: whatever the record holds.
+    /// The versions that the write replaces. `None` replaces all siblings in the record.
     pub seen: Option<Seen>,
 }
 
-/// Most records have one.
+/// A list of siblings. Most records have exactly one, which is stored inline.
 pub(super) type Siblings = SmallVec<[Sibling; 1]>;
 
-/// An operation whose value was replaced.
+/// An operation whose value was replaced, kept to deduplicate retries.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Settled {
-    /// Of the write.
+    /// The timestamp of the write.
     pub(super) time: Timestamp,
     pub(super) operation: OperationId,
-    /// The operation that replaced it; [`OperationId::NONE`] if nobody knows.
+    /// The operation that replaced it, or [`OperationId::NONE`] if that is unknown.
     pub(super) by: OperationId,
-    /// That of the write, or of the one that replaced it.
+    /// The dot of the write, or of the write that replaced it.
     pub(super) dot: Dot,
-    /// As of [`Sibling`]: should the other name turn up, this record has to know it.
+    /// Whether the write was retried. If so, the entry is kept to recognize a duplicate with
+    /// another dot.
     pub(super) is_again: bool,
 }
 
@@ -123,33 +141,40 @@ impl Settled {
     }
 }
 
-/// Everything that is stored under a key.
+/// The stored state of one key: its siblings, its version vector and its recently superseded
+/// operations.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Record {
-    /// The writes of this key that were seen.
+    /// The writes of this key that the record has seen.
     pub(super) context: Context,
-    /// By dot, rising.
+    /// Sorted by dot.
     pub(super) siblings: Siblings,
-    /// Operations that were replaced, rising by the times of their writes: so that whoever joins whom, the latest are kept, and all that were tried twice.
+    /// Superseded operations, sorted by timestamp so that the same ones are kept in any merge
+    /// order: the most recent ones, and all retried ones.
     pub(super) settled: SmallVec<[Settled; 1]>,
-    /// The last writes of operations that were replaced and are remembered no more.
+    /// The highest dots of the operations that were evicted from `superseded`.
     pub(super) forgotten: Context,
 }
 
 impl Record {
-    /// The writes that were seen.
+    /// Returns the version vector of the writes that the record has seen.
     pub fn context(&self) -> &Context {
         &self.context
     }
 
-    /// For a client that is given the siblings: passed back, it replaces them all.
+    /// Returns the causal context for a client that reads the record. A write with this context
+    /// replaces all current siblings.
     pub fn seen(&self) -> Seen {
         let operations = self.siblings.iter().map(|sibling| sibling.operation);
         let operations = operations.filter(|it| *it != OperationId::NONE).collect();
         Seen { context: self.context.clone(), operations }
     }
 
-    /// For the client of a write, which had seen `before` of the key (`None`: whatever was there): passed back, it replaces this write, and nothing that stands beside it and was never read.
+    /// Returns the causal context for the client that wrote `operation`. It covers that write, but
+    /// no sibling that the client has never read.
+    ///
+    /// `before` returns the context that the client sent with the write, or `None` for a blind
+    /// write.
     pub fn seen_by_writer(
         &self,
         operation: OperationId,
@@ -160,10 +185,12 @@ impl Record {
         }
         let mut seen = before().unwrap_or(Seen::NOTHING);
         seen.operations.push(operation);
-        // What it names besides was replaced by this write, and is remembered with it.
+        // The write superseded the context's other operations and the record tracks them, so only
+        // the most recent are needed.
         seen.operations.drain(..seen.operations.len().saturating_sub(SETTLED_COUNT_MAX));
         if let Some(own) = self.siblings.iter().find(|it| it.operation.is(operation)) {
-            // A dot stands for all before it of its incarnation.
+            // A dot covers all earlier dots of its incarnation, so add it only if that covers no
+            // unread sibling.
             let hides = |it: &Sibling| {
                 it.dot.incarnation == own.dot.incarnation && it.dot.counter < own.dot.counter
             };
@@ -174,22 +201,23 @@ impl Record {
         seen
     }
 
-    /// The values and deletions that nobody has replaced.
+    /// Returns the values and tombstones that have not been replaced.
     pub fn siblings(&self) -> &[Sibling] {
         &self.siblings
     }
 
-    /// True if nothing was ever written.
+    /// Returns whether the record has seen no writes.
     pub fn is_empty(&self) -> bool {
         self.context.is_empty()
     }
 
-    /// The sibling with the latest time, deletions included: the one value of a register.
+    /// Returns the sibling with the latest timestamp, which may be a tombstone. This is the key's
+    /// value when it is treated as a register.
     pub fn latest(&self) -> Option<&Sibling> {
         self.siblings.iter().max_by_key(|sibling| sibling.age())
     }
 
-    /// The values to be shown at this time: those that live, the latest first.
+    /// Returns the values that have not expired at `now_millis`, newest first.
     pub fn live(&self, now_millis: u64) -> Vec<&Sibling> {
         let mut live: Vec<&Sibling> =
             self.siblings.iter().filter(|sibling| sibling.is_live(now_millis)).collect();
@@ -197,7 +225,7 @@ impl Record {
             return live;
         }
         live.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.age()));
-        // An operation that several replicas have named is one value.
+        // An operation with several dots is still one value, so keep only its latest attempt.
         let later = live.clone();
         let mut at = 0;
         live.retain(|sibling| {
@@ -207,7 +235,8 @@ impl Record {
         live
     }
 
-    /// What became of an operation: `Some(true)` if its value is here, `Some(false)` if it was here and was replaced, `None` if it is not known.
+    /// Looks up an operation. Returns `Some(true)` if it is a current sibling, `Some(false)` if it
+    /// was superseded, and `None` if it is unknown.
     pub fn knows(&self, operation: OperationId) -> Option<bool> {
         if self.siblings.iter().any(|sibling| sibling.operation.is(operation)) {
             return Some(true);
@@ -215,23 +244,29 @@ impl Record {
         self.settled.iter().any(|settled| settled.operation.is(operation)).then_some(false)
     }
 
-    /// True if an operation that is not known may have been here all the same, and was forgotten; `before` are writes that were named before anybody had heard of it. The times of writes do not tell that: a clock that was
-    /// behind for a moment would have a write made twice, and bring back what had been replaced.
+    /// Returns whether an unknown operation may have been applied to this record and evicted since.
+    /// `before` covers writes that certainly predate the operation's first attempt.
+    ///
+    /// Timestamps cannot decide this. If a clock was briefly behind, the write would be applied
+    /// twice and resurrect a replaced value.
     pub fn may_have_forgotten(&self, before: &Floor) -> bool {
         self.forgotten.last_dots().any(|dot| !before.covers(dot))
     }
 
-    /// True if it remembers operations that were tried twice: another name for them may still turn up.
+    /// Returns whether the record tracks superseded operations that were retried, whose duplicates
+    /// may still arrive with another dot.
     pub fn awaits_names(&self) -> bool {
         self.settled.iter().any(|settled| settled.is_again)
     }
 
-    /// True if it remembers so many of them that it takes no more.
+    /// Returns whether the record tracks [`RETRIED_COUNT_MAX`] retried operations and can accept no
+    /// more.
     pub fn is_full_of_names(&self) -> bool {
         self.settled.iter().filter(|settled| settled.is_again).count() >= AGAIN_COUNT_MAX
     }
 
-    /// An operation that is known was tried again: another name of it may turn up.
+    /// Marks a known operation as retried, because a duplicate with another dot may arrive. Does
+    /// nothing if the record is at the retry limit.
     pub fn mark_again(&mut self, operation: OperationId) {
         if self.is_full_of_names() {
             return;
@@ -242,7 +277,8 @@ impl Record {
         settled.for_each(|it| it.is_again = true);
     }
 
-    /// Whatever was named under the floor has been seen by all: no other name of it will turn up.
+    /// Clears the retry mark of the superseded operations that `watermark` covers. All replicas
+    /// have seen those writes, so no duplicate can arrive.
     pub fn settle_names(&mut self, floor: &Floor) {
         for settled in self.settled.iter_mut().filter(|it| floor.covers(it.dot)) {
             settled.is_again = false;
@@ -250,9 +286,10 @@ impl Record {
         self.forget_earliest();
     }
 
-    /// Puts a new write on top. Its dot must be new, and its time later than that of all siblings here.
+    /// Applies a new write. Its dot must be new, and its timestamp later than those of all
+    /// siblings.
     pub fn put(&mut self, put: Put, conflict: Conflict) {
-        debug_assert!(!self.context.covers(put.sibling.dot), "a dot is used once");
+        debug_assert!(!self.context.covers(put.sibling.dot), "a dot must not be reused");
         let seen = put.seen.as_ref().filter(|_| !planted(Bug::ContextIgnored));
         let replaced = match seen {
             Some(seen) => {
@@ -271,16 +308,19 @@ impl Record {
         self.resolve(conflict);
     }
 
-    /// The same without the values, to tell another replica what is here.
+    /// Returns a copy without the values, for sending the record's version to another replica.
     pub fn without_values(&self) -> Record {
         let mut record = self.clone();
         record.siblings.iter_mut().for_each(|sibling| sibling.value = None);
         record
     }
 
-    /// An operation that was to replace whatever was there has met values that its coordinator did not hold: here beside it, or in what another replica held. It replaces those that are earlier. Returns whether there were any.
+    /// Makes the blind write `operation` replace earlier values that its coordinator did not have.
+    /// Returns whether it replaced any.
     ///
-    /// Only earlier ones, or two writes at the same time could replace each other; and nothing that has replaced the operation there.
+    /// The values are this record's other siblings and those in `held`, another replica's record.
+    /// Only earlier values are replaced, because otherwise two concurrent writes could replace each
+    /// other. Nothing is replaced unless `operation` is still a sibling in both records.
     pub fn replace_earlier(&mut self, operation: OperationId, held: &Record) -> bool {
         let is_own = |it: &&Sibling| it.operation.is(operation);
         let Some(own) = self.siblings.iter().find(is_own).cloned() else { return false };
@@ -288,7 +328,8 @@ impl Record {
             return false;
         }
         let goes = |it: &Sibling| !it.operation.is(operation) && it.age() < own.age();
-        // A dot stands for all before it of its incarnation.
+        // A dot covers all earlier dots of its incarnation, so skip a dot that would also cover a
+        // surviving sibling.
         let hides = |it: &Sibling| {
             let stays = held.siblings.iter().chain(&self.siblings).filter(|stays| !goes(stays));
             let mut same = stays.filter(|stays| stays.dot.incarnation == it.dot.incarnation);
@@ -302,7 +343,8 @@ impl Record {
         !gone.is_empty()
     }
 
-    /// Takes in what another replica holds under the same key. `own` and `others` are the floors of the two replicas for the tablet.
+    /// Merges another replica's record for the same key into this one. `own` and `others` are the
+    /// two replicas' watermarks for the tablet.
     pub fn join(&mut self, other: &Record, conflict: Conflict, own: &Floor, others: &Floor) {
         let have_both = !self.siblings.is_empty() && !other.siblings.is_empty();
         let holds = |dot: Dot| other.siblings.iter().any(|sibling| sibling.dot == dot);
@@ -323,20 +365,22 @@ impl Record {
         self.settle(&gone, None);
         let latest = self.drop_settled(gone);
         if let Some(latest) = latest.filter(|_| have_both && self.siblings.is_empty()) {
-            // What says who has replaced whom was forgotten. Something has to stay.
+            // Each side removed the other's values, and the entries that would resolve this were
+            // evicted. Keep the latest value, so that one survives.
             self.settled.retain(|it| it.operation != latest.operation);
             self.insert(latest);
         }
         self.resolve(conflict);
     }
 
-    /// True if both have seen the same writes and hold the same ones.
+    /// Returns whether both records have the same version vector and the same sibling dots.
     pub fn is_same_version<'a>(&'a self, other: &'a Record) -> bool {
         let dots = |record: &'a Record| record.siblings.iter().map(|sibling| sibling.dot);
         self.context == other.context && dots(self).eq(dots(other))
     }
 
-    /// True if nothing would be lost by forgetting the key: no value lives at `before_millis`, and the floor covers every write of it.
+    /// Returns whether the record can be purged: no value is live at `before_millis`, `watermark`
+    /// covers all of its writes, and no duplicate of a retried write can arrive.
     pub fn can_be_forgotten(&self, floor: &Floor, before_millis: u64) -> bool {
         !self.awaits_names()
             && self.siblings.iter().all(|sibling| !sibling.is_live(before_millis))
@@ -344,12 +388,15 @@ impl Record {
                 || planted(Bug::TombstoneByClock))
     }
 
-    /// A hash of key and version for the Merkle tree: equal where context and siblings are. Values are not looked at, for a dot has one value.
+    /// Returns a hash of the key and the record's version for the Merkle tree.
+    ///
+    /// It covers the version vector and the sibling dots. The values need not be hashed, because a
+    /// dot identifies its value.
     pub fn version_hash(&self, key: &[u8]) -> u64 {
         let (context, siblings) = (self.context.last_dots(), self.siblings.iter());
         let dots = context.chain(siblings.map(|sibling| sibling.dot)).map(Dot::to_bytes);
         let count = self.context.seen.len() + self.siblings.len();
-        // Mostly there are a few, which need no list that could grow.
+        // Avoid a heap allocation in the common case of few dots.
         let (mut few, many): ([[u8; 24]; 6], Vec<[u8; 24]>);
         let dots = if count <= 6 {
             few = [[0; 24]; 6];
@@ -359,7 +406,7 @@ impl Record {
             many = dots.collect();
             &many[..]
         };
-        // The count tells which of them are the context's.
+        // The seed separates the version vector's dots from the siblings' dots.
         let version = xxh3_64_with_seed(dots.as_flattened(), self.context.seen.len() as u64);
         xxh3_64_with_seed(key, version)
     }
@@ -379,7 +426,7 @@ impl Record {
         gone
     }
 
-    /// One value in all where the last writer wins.
+    /// Under last-writer-wins, discards all siblings but the latest.
     fn resolve(&mut self, conflict: Conflict) {
         if self.siblings.len() < 2 {
             return;
@@ -391,10 +438,14 @@ impl Record {
         }
     }
 
-    /// Drops values whose operation was replaced under another name, and decides about those that one side holds and the other has seen go.
+    /// Completes a merge. Removes the siblings whose operation was superseded under another dot,
+    /// and decides whether to restore each of the `candidates`, which one side held and the other
+    /// had removed. Returns the latest sibling that is dropped.
     ///
-    /// Two writes that were tried twice may have replaced each other, each where the other's first try was. Then each is gone on one side, and the later one has to stay: a value goes only if what has replaced it, or
-    /// has replaced that in turn, is here or was forgotten. Returns the latest of those that go.
+    /// Two retried writes can supersede each other, each on the replica that had the other's first
+    /// attempt. Each is then removed on one side, but the later one must survive. A value is
+    /// therefore dropped only if its chain of superseding operations leads to a current sibling or
+    /// to an unknown operation.
     fn drop_settled(&mut self, mut doubtful: Siblings) -> Option<Sibling> {
         let settled = &self.settled;
         let is_settled = |it: &Sibling| settled.iter().any(|by| by.operation.is(it.operation));
@@ -421,7 +472,8 @@ impl Record {
         latest
     }
 
-    /// True unless all that is known to have replaced an operation was replaced by the same operation in turn.
+    /// Returns whether `operation` was really replaced. The result is false if every chain of
+    /// superseding operations ends in a cycle.
     fn was_replaced(&self, operation: OperationId) -> bool {
         let mut asked: SmallVec<[OperationId; 4]> = SmallVec::from_slice(&[operation]);
         let mut at = 0;
@@ -447,7 +499,8 @@ impl Record {
         false
     }
 
-    /// Remembers the operations of values that are gone, unless another value of the same operation is here. `by` has replaced them, if that is known.
+    /// Records the operations of the `removed` siblings as superseded, unless another attempt of
+    /// the same operation is still a sibling. `by` is the write that replaced them, if known.
     fn settle(&mut self, gone: &[Sibling], by: Option<&Sibling>) {
         let by = by.map_or(OperationId::NONE, |by| by.operation);
         for sibling in gone {
@@ -475,7 +528,8 @@ impl Record {
         self.forget_earliest();
     }
 
-    /// Of those that were tried once only the latest are remembered.
+    /// Evicts the oldest superseded operations that were not retried, down to
+    /// [`SUPERSEDED_COUNT_MAX`].
     fn forget_earliest(&mut self) {
         if self.settled.len() <= SETTLED_COUNT_MAX {
             return;
@@ -483,7 +537,7 @@ impl Record {
         let plain = self.settled.iter().filter(|settled| !settled.is_again).count();
         for _ in SETTLED_COUNT_MAX..plain {
             let earliest = self.settled.iter().position(|settled| !settled.is_again);
-            let gone = self.settled.remove(earliest.expect("there are more than that"));
+            let gone = self.settled.remove(earliest.expect("the loop evicts fewer entries than it counted"));
             self.forgotten.add(gone.dot);
         }
     }

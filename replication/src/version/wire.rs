@@ -1,17 +1,32 @@
-//! Records, contexts and floors as bytes: in the engine, between replicas, and in the hands of clients.
+//! The binary encoding of records, version vectors and watermarks, used on disk, between replicas
+//! and in client contexts.
 //!
 //! ```text
-//! record:   version u8 = 3 | context | siblings: count varint, each: | settled: count varint, each: | forgotten: count varint, each: dot
-//!   dot:      entry of the context varint | its counter less this one varint
-//!   sibling:  flags u8 | dot | time u64 | operation u64 if flag 4 | expires varint if flag 2 | value: length varint, bytes if flag 1
-//!   settled:  flags u8 | dot | time as less than that before it varint | operation u64 | operation that replaced it u64 if flag 16      the latest first
-//! context:  entries: count varint, each: node varint | birth varint | counter varint       rising by node and birth
-//! floor:    time u64 | entries: count varint, each: node varint | birth varint | counter varint   rising by node
+//! record:          version u8 = 3 | version vector
+//!                  | count varint | sibling...
+//!                  | count varint | superseded...      newest first
+//!                  | count varint | dot...             evicted operations
+//!   dot:           index into the version vector varint
+//!                  | counter of that entry minus counter of the dot varint
+//!   sibling:       flags u8 | dot | time u64 | operation u64 if flag 4
+//!                  | expires varint if flag 2 | (length varint | value) if flag 1
+//!   superseded:    flags u8 | dot | previous time minus this time varint | operation u64
+//!                  | superseding operation u64 if flag 16
+//! version vector:  count varint | entry...             ascending by node and incarnation
+//! watermark:       time u64 | count varint | entry...  ascending by node
+//!   entry:         node varint | incarnation number varint | counter varint
 //! ```
 //!
-//! Words are little-endian. A dot refers to the context, which covers it, so that one value costs about 30 bytes on top. What was replaced last comes first: mostly by the operation
-//! before it, and the first by that of the first sibling, which then need not be named again. So each costs about 16 bytes. Decoding trusts nothing: what these functions do not write is
-//! [`Error::Malformed`]. A [`Glance`], which is for what the own store holds, checks only the form: not the numbers of context and dots.
+//! Fixed-width integers are little-endian. A dot is encoded relative to the record's version
+//! vector, which covers it, so a record with one value has about 30 bytes of overhead.
+//!
+//! Superseded operations are stored newest first, each relative to the previous entry, and the
+//! first relative to the first sibling. An operation was usually replaced by that previous one,
+//! whose id is then omitted, so each entry takes about 16 bytes.
+//!
+//! The decoders treat their input as untrusted and return [`Error::Malformed`] if it is invalid.
+//! [`RecordView`] is meant for records from the local store. It checks only the structure, not the
+//! numbers in the version vector and the dots.
 
 use super::context::Context;
 use super::dot::{Dot, Incarnation, OperationId};
@@ -30,23 +45,23 @@ const VERSION: u8 = 3;
 const HAS_VALUE: u8 = 1;
 const EXPIRES: u8 = 2;
 const HAS_OPERATION: u8 = 4;
-/// It was named by a second try.
+/// The write was retried.
 const IS_AGAIN: u8 = 8;
-/// It was replaced by another operation than the one before it.
+/// The id of the superseding operation follows, because it is not the previous entry's operation.
 const HAS_BY: u8 = 16;
 
 impl Context {
-    /// As bytes, which a client gets and passes back.
+    /// Encodes the version vector. Clients receive these bytes and pass them back.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(1 + 12 * self.seen.len());
         self.put(&mut bytes);
         bytes
     }
 
-    /// From [`Context::encode`].
+    /// Decodes the output of [`VersionVector::encode`].
     ///
     /// # Errors
-    /// [`Error::Malformed`].
+    /// [`Error::Malformed`] if the encoding is invalid.
     pub fn decode(bytes: &[u8]) -> Result<Context> {
         let mut context = Context::EMPTY;
         whole(bytes, "context", |rest| context.fill(rest))?;
@@ -62,7 +77,7 @@ impl Context {
         }
     }
 
-    /// Takes an empty one off the front.
+    /// Decodes entries from the front of `bytes` into this vector, which must be empty.
     fn fill(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let mut last = None;
         for _ in 0..take_varint(bytes)? {
@@ -80,7 +95,7 @@ impl Context {
 }
 
 impl Floor {
-    /// As bytes.
+    /// Encodes the watermark.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(9 + 12 * self.last.len());
         bytes.extend_from_slice(&self.time.0.to_le_bytes());
@@ -93,12 +108,12 @@ impl Floor {
         bytes
     }
 
-    /// From [`Floor::encode`].
+    /// Decodes the output of [`Watermark::encode`].
     ///
     /// # Errors
-    /// [`Error::Malformed`].
+    /// [`Error::Malformed`] if the encoding is invalid.
     pub fn decode(bytes: &[u8]) -> Result<Floor> {
-        whole(bytes, "floor", |bytes| {
+        whole(bytes, "watermark", |bytes| {
             let time = Timestamp(take_u64(bytes)?);
             let mut last: Vec<(NodeId, (u64, u64))> = Vec::new();
             for _ in 0..take_varint(bytes)? {
@@ -114,7 +129,7 @@ impl Floor {
 }
 
 impl Record {
-    /// As bytes.
+    /// Encodes the record.
     pub fn encode(&self) -> Vec<u8> {
         let values = self.siblings.iter().map(|it| it.value.as_ref().map_or(0, Bytes::len));
         let values: usize = values.map(|length| length + 40).sum();
@@ -124,7 +139,7 @@ impl Record {
         bytes
     }
 
-    /// Appends what [`Record::encode`] makes.
+    /// Appends the record's encoding to `bytes`.
     pub fn encode_to(&self, bytes: &mut Vec<u8>) {
         bytes.push(VERSION);
         self.context.put(bytes);
@@ -150,25 +165,26 @@ impl Record {
         self.forgotten.last_dots().for_each(|dot| self.put_dot(dot, bytes));
     }
 
-    /// From [`Record::encode`]. Values are parts of `bytes`, not copies.
+    /// Decodes the output of [`Record::encode`]. The values share the memory of `bytes`.
     ///
     /// # Errors
-    /// [`Error::Malformed`].
+    /// [`Error::Malformed`] if the encoding is invalid.
     pub fn decode(bytes: &Bytes) -> Result<Record> {
         let mut record = Record::default();
         record.fill(bytes)?;
         Ok(record)
     }
 
-    /// As [`Record::decode`], into an empty record where it lies: some hundred bytes need not be moved. After an error it is worth nothing.
+    /// Like [`Record::decode`], but decodes into this record, which must be empty. This avoids
+    /// moving a struct of several hundred bytes.
     ///
     /// # Errors
-    /// [`Error::Malformed`].
+    /// [`Error::Malformed`] if the encoding is invalid. The record must then be discarded.
     pub fn fill(&mut self, bytes: &Bytes) -> Result<()> {
         whole(bytes, "record", |rest| self.take(bytes, rest))
     }
 
-    /// True if the bytes begin as those of a record that this version writes.
+    /// Returns whether `bytes` starts with the record format version that this release writes.
     pub fn has_known_form(bytes: &[u8]) -> bool {
         bytes.first() == Some(&VERSION)
     }
@@ -178,7 +194,7 @@ impl Record {
             return None;
         }
         self.context.fill(rest)?;
-        // Any number: joined, replicas may have more than one of them takes.
+        // Accept any count, because merged records can exceed the sibling limit for writes.
         let count = take_varint(rest)?;
         for _ in 0..count {
             let sibling = take_sibling(&self.context, whole, rest)?;
@@ -189,7 +205,8 @@ impl Record {
         }
         let count = take_varint(rest)?;
         let room = count.min(SETTLED_COUNT_MAX as u64) as usize;
-        // One needs no memory of its own. More do, and have it for the next write, too.
+        // One entry is stored inline. If the list needs the heap anyway, reserve space for the
+        // entry that the next write adds.
         self.settled.reserve_exact(room + usize::from(room > 1));
         let mut before = self.before_settled();
         for _ in 0..count {
@@ -216,17 +233,18 @@ impl Record {
         Some(())
     }
 
-    /// What the time and the replacing operation of the latest settled one are told by.
+    /// Returns the timestamp and operation relative to which the newest superseded entry is
+    /// encoded.
     fn before_settled(&self) -> (Timestamp, OperationId) {
         let first = self.siblings.first();
         first.map_or((Timestamp(0), OperationId::NONE), |first| (first.time, first.operation))
     }
 
-    /// As an entry of the context, which covers it.
+    /// Appends `dot`, relative to the entry of the version vector that covers it.
     fn put_dot(&self, dot: Dot, bytes: &mut Vec<u8>) {
         let seen = &self.context.seen;
         let entry = seen.iter().position(|entry| entry.0 == dot.incarnation);
-        let entry = entry.expect("the context covers every dot of a record");
+        let entry = entry.expect("a record's version vector covers all of its dots");
         put_varint(bytes, entry as u64);
         put_varint(bytes, seen[entry].1 - dot.counter);
     }
@@ -253,12 +271,15 @@ impl Record {
 }
 
 impl<'a> Glance<'a> {
-    /// From [`Record::encode`], at this time (milliseconds since 1970). `None` unless the bytes have the form of a record with one sibling.
+    /// Parses the output of [`Record::encode`]. The value is omitted if it has expired at
+    /// `now_millis` (since the Unix epoch).
+    ///
+    /// Returns `None` unless the bytes are a well-formed record with exactly one sibling.
     #[inline]
     pub fn of(record: &'a [u8], now_millis: u64) -> Option<Glance<'a>> {
         let start = record.strip_prefix(&[VERSION])?;
         let mut rest = start;
-        // A reader passes the context on as it is, and needs no dot.
+        // A read returns the version vector in encoded form and needs no dots, so skip them.
         for _ in 0..take_varint(&mut rest)? {
             skip_varints::<3>(&mut rest)?;
         }
@@ -267,7 +288,8 @@ impl<'a> Glance<'a> {
         let flags = take_u8(&mut rest)?;
         take_varint(&mut rest).and(take_varint(&mut rest))?;
         let Written { time, operation, expires, value } = Written::take(flags, &mut rest)?;
-        // What stands behind it is for writers; that it ends with the record shows that the value is whole.
+        // Only writes need the remaining fields. Skip them anyway: if they end exactly at the end
+        // of the record, the value is complete.
         for _ in 0..take_varint(&mut rest)? {
             let has_by = take_u8(&mut rest)? & HAS_BY != 0;
             skip_varints::<3>(&mut rest)?;
@@ -287,7 +309,7 @@ fn take_sibling(context: &Context, whole: &Bytes, rest: &mut &[u8]) -> Option<Si
     Some(Sibling { dot, time, operation, is_again, expires, value })
 }
 
-/// What stands behind the dot of a sibling.
+/// The fields of an encoded sibling that follow its dot.
 struct Written<'a> {
     time: Timestamp,
     operation: OperationId,
@@ -325,7 +347,8 @@ fn take_dot(context: &Context, rest: &mut &[u8]) -> Option<Dot> {
     Some(Dot { incarnation, counter })
 }
 
-/// All of `bytes` as one thing.
+/// Runs `take` on `bytes` and requires it to consume all of them. `what` names the structure in the
+/// error.
 fn whole<T>(
     bytes: &[u8],
     what: &'static str,
@@ -336,7 +359,7 @@ fn whole<T>(
         Some(taken) if rest.is_empty() => Ok(taken),
         _ => {
             let at = bytes.len() - rest.len();
-            Err(Error::malformed(what, format!("{} bytes, wrong at about byte {at}", bytes.len())))
+            Err(Error::malformed(what, format!("invalid encoding near byte {at} of {}", bytes.len())))
         }
     }
 }
