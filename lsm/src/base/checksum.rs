@@ -1,17 +1,19 @@
-//! CRC-32C over bytes *and* the place where they belong.
+//! CRC-32C checksums that cover both the data and its location.
 //!
-//! A block that is intact but stands in the wrong file or at the wrong offset must not pass, so the file's identity and
-//! the offset are fed to the checksum before the bytes (as TigerBeetle and RocksDB's format_version 6 do).
+//! An intact block in the wrong file or at the wrong offset must fail verification, so the file's
+//! identity and the offset are fed to the CRC before the data. TigerBeetle and RocksDB's
+//! `format_version` 6 do the same.
 
 use crate::base::planted::{Bug, planted};
 
-/// CRC-32C of `bytes` that belong to `owner` (a table id, WAL epoch, ...) at `offset`.
+/// Returns the CRC-32C of `bytes` stored at `offset` in `owner` (such as a table id or a WAL
+/// epoch).
 #[inline]
 pub fn context_checksum(owner: u64, offset: u64, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(context_seed(owner, offset), bytes)
 }
 
-/// The running CRC after the context, to be continued with [`extend`].
+/// Returns the CRC of `owner` and `offset` alone. Add the data with [`extend`].
 #[inline]
 pub fn context_seed(owner: u64, offset: u64) -> u32 {
     let (owner, offset) = if planted(Bug::PlaceIgnored) { (0, 0) } else { (owner, offset) };
@@ -21,7 +23,7 @@ pub fn context_seed(owner: u64, offset: u64) -> u32 {
     crc32c::crc32c(&context)
 }
 
-/// Continues a running CRC.
+/// Returns the running CRC `crc` extended with `bytes`.
 #[inline]
 pub fn extend(crc: u32, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, bytes)

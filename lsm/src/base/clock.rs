@@ -1,39 +1,43 @@
-//! Time comes in here. The engine never reads a clock of its own.
+//! The clock abstraction. The storage engine reads time only through [`Clock`], so tests can
+//! control it.
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// A monotonic clock that can also wait.
+/// A source of monotonic time, wall-clock time and CPU time that can also sleep.
 pub trait Clock: Send + Sync + Debug {
-    /// Time since some fixed point; never goes back.
+    /// Returns the time since an arbitrary fixed point. The result never decreases.
     fn now(&self) -> Duration;
-    /// Time since 1970 (UTC), as the machine says: may jump. Only what must be known after a restart is measured by it. A clock that is
-    /// not the machine's has no other time than `now`.
+    /// Returns the wall-clock time since the Unix epoch, which may jump in either direction. It is
+    /// used only for times that must survive a restart. The default implementation returns
+    /// [`now`](Clock::now).
     fn wall(&self) -> Duration {
         self.now()
     }
-    /// Returns after about `duration`.
+    /// Blocks the calling thread for approximately `duration`.
     fn sleep(&self, duration: Duration);
-    /// CPU time that the calling thread has used; for the statistics only. Zero on a clock that is not the machine's.
+    /// Returns the CPU time used by the calling thread. It is used only for statistics. The default
+    /// implementation returns zero.
     fn thread_cpu(&self) -> Duration {
         Duration::ZERO
     }
-    /// CPU time that all threads of the process have used; background work rests by it. Zero on a clock that is not the machine's.
+    /// Returns the CPU time used by all threads of the process. Background jobs are throttled based
+    /// on it. The default implementation returns zero, which disables that throttling.
     fn process_cpu(&self) -> Duration {
         Duration::ZERO
     }
 }
 
-/// The machine's monotonic clock.
+/// A [`Clock`] backed by the operating system's clocks.
 #[derive(Debug)]
 pub struct SystemClock {
     start: Instant,
 }
 
 impl SystemClock {
-    /// A clock that starts at zero now.
-    #[allow(clippy::disallowed_methods, reason = "this file owns the clock")]
+    /// Creates a clock whose monotonic time starts at zero.
+    #[allow(clippy::disallowed_methods, reason = "only `SystemClock` may use real time")]
     pub fn new() -> SystemClock {
         SystemClock { start: Instant::now() }
     }
@@ -50,12 +54,12 @@ impl Clock for SystemClock {
         self.start.elapsed()
     }
 
-    #[allow(clippy::disallowed_methods, reason = "this file owns the clock")]
+    #[allow(clippy::disallowed_methods, reason = "only `SystemClock` may use real time")]
     fn wall(&self) -> Duration {
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
 
-    #[allow(clippy::disallowed_methods, reason = "this file owns the clock")]
+    #[allow(clippy::disallowed_methods, reason = "only `SystemClock` may use real time")]
     fn sleep(&self, duration: Duration) {
         std::thread::sleep(duration);
     }
@@ -69,10 +73,10 @@ impl Clock for SystemClock {
     }
 }
 
-/// What one of the system's CPU clocks says; zero where it is refused.
+/// Reads one of the system's CPU-time clocks. Returns zero if the call fails.
 fn cpu_time(clock: libc::clockid_t) -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the call writes into the timespec and nowhere else.
+    // SAFETY: `time` is a valid `timespec`, and the call writes to no other memory.
     let failed = unsafe { libc::clock_gettime(clock, &mut time) } != 0;
     if failed {
         return Duration::ZERO;
@@ -80,7 +84,8 @@ fn cpu_time(clock: libc::clockid_t) -> Duration {
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
 }
 
-/// A clock that moves only when told: each `now` adds one microsecond, each `sleep` its duration.
+/// A deterministic [`Clock`] for tests. Each call to `now` advances it by 1 microsecond, and
+/// `sleep` advances it by the given duration without blocking.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     nanos: AtomicU64,

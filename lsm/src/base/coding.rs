@@ -1,11 +1,12 @@
-//! Little-endian fixed integers and LEB128 varints.
+//! Encoding and decoding of little-endian fixed-width integers and LEB128 varints.
 //!
-//! Decoders take `&mut &[u8]`, advance it, and answer `None` where the bytes run out or overflow: the caller knows
-//! the file and offset and makes the error.
+//! Each `take_*` function decodes from the front of a `&mut &[u8]` and advances the slice. It
+//! returns `None` if the input is truncated or the value overflows. The caller, which knows the
+//! file and offset, turns that into an error.
 
-/// Longest encoding of a `u32`.
+/// Maximum length of a varint-encoded `u32`.
 pub const VARINT32_BYTES_MAX: usize = 5;
-/// Longest encoding of a `u64`.
+/// Maximum length of a varint-encoded `u64`.
 pub const VARINT64_BYTES_MAX: usize = 10;
 
 /// Appends `value` as a varint.
@@ -18,7 +19,8 @@ pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// Writes `value` as a varint to the start of `out` and returns its length. `out` holds at least ten bytes.
+/// Writes `value` as a varint at the start of `out` and returns the encoded length. `out` must be
+/// at least [`VARINT64_BYTES_MAX`] bytes long.
 #[inline]
 pub fn write_varint(out: &mut [u8], mut value: u64) -> usize {
     let mut length = 0;
@@ -31,7 +33,7 @@ pub fn write_varint(out: &mut [u8], mut value: u64) -> usize {
     length + 1
 }
 
-/// Takes a varint from the front of `input`.
+/// Decodes a varint.
 #[inline]
 pub fn take_varint(input: &mut &[u8]) -> Option<u64> {
     let &first = input.first()?;
@@ -58,13 +60,13 @@ fn take_varint_slow(input: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Takes a varint that must fit `u32`.
+/// Decodes a varint that must fit in a `u32`.
 #[inline]
 pub fn take_varint32(input: &mut &[u8]) -> Option<u32> {
     u32::try_from(take_varint(input)?).ok()
 }
 
-/// Takes `length` raw bytes.
+/// Splits off and returns the first `length` bytes of `input`.
 #[inline]
 pub fn take_bytes<'a>(input: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
     let (head, tail) = input.split_at_checked(length)?;
@@ -72,19 +74,19 @@ pub fn take_bytes<'a>(input: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
     Some(head)
 }
 
-/// Appends a varint length and the bytes.
+/// Appends `bytes`, prefixed with their length as a varint.
 pub fn put_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// Takes a varint length and that many bytes.
+/// Decodes a length-prefixed byte string written by [`put_prefixed`].
 pub fn take_prefixed<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(take_varint(input)?).ok()?;
     take_bytes(input, length)
 }
 
-/// Takes a little-endian `u32`.
+/// Decodes a little-endian `u32`.
 #[inline]
 pub fn take_u32(input: &mut &[u8]) -> Option<u32> {
     let (head, tail) = input.split_first_chunk::<4>()?;
@@ -92,7 +94,7 @@ pub fn take_u32(input: &mut &[u8]) -> Option<u32> {
     Some(u32::from_le_bytes(*head))
 }
 
-/// Takes a little-endian `u64`.
+/// Decodes a little-endian `u64`.
 #[inline]
 pub fn take_u64(input: &mut &[u8]) -> Option<u64> {
     let (head, tail) = input.split_first_chunk::<8>()?;

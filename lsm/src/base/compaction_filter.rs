@@ -1,7 +1,8 @@
-//! Compaction filters: code of the user that compactions ask whether an entry is still wanted.
+//! Compaction filters: user callbacks that remove or modify entries during compaction.
 //!
-//! A filter is a matter of the running program, not of the data: nothing on disk names it, and a database opens without it. What it removes or
-//! changes counts as written in the moment in which the compaction takes effect.
+//! A filter belongs to the running program. It is not recorded on disk, and the database can be
+//! opened without it. A filter's changes behave like writes made at the moment the compaction's
+//! output is installed.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
@@ -10,50 +11,70 @@ use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-/// What a filter is asked about.
+/// An entry passed to [`CompactionFilter::filter`].
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct FilterEntry<'a> {
-    /// The key.
+    /// The entry's key.
     pub key: &'a [u8],
-    /// Its value.
+    /// The entry's value.
     pub value: &'a [u8],
-    /// Position of the write in the order of all commits; 0 for one that is so old that nobody can ask any more.
+    /// Sequence number of the write. It is 0 if an earlier compaction zeroed it because the entry
+    /// is visible to every reader.
     pub sequence: SequenceNumber,
-    /// Level that the compaction writes to, 1 to 6.
+    /// Output level of the compaction, from 1 to 6.
     pub level: usize,
 }
 
-/// What is to become of an entry.
+/// A [`CompactionFilter`]'s decision for one entry.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum FilterVerdict {
-    /// It stays.
+    /// Keep the entry unchanged.
     #[default]
     Keep,
-    /// It goes, as if it had been deleted: older versions of its key do not come back.
+    /// Remove the entry as if the key had been deleted. Older versions of the key do not reappear.
     Remove,
-    /// It gets this value.
+    /// Replace the entry's value with this one.
     Replace(Vec<u8>),
 }
 
-/// Decides about entries while they are compacted. Given in
-/// [`Options::compaction_filters`](crate::Options::compaction_filters), for a keyspace by its name.
+/// A callback that removes or modifies entries during compaction, for example to garbage-collect
+/// data by application rules.
 ///
-/// It is asked about values that no live snapshot sees, and that nothing newer in the same compaction hides; not about deletes, nor about operands that are
-/// yet to be merged, but about the value that a compaction makes of them. One entry may be asked about many times, or never: compactions do not come at fixed times, and flushes do not ask. While a keyspace has a
-/// filter its tables are not moved down unread.
+/// Register a filter under the name of its keyspace in
+/// [`Options::compaction_filters`](crate::Options::compaction_filters).
 ///
-/// Snapshots stay repeatable: a compaction in which the filter removed or changed something is done again without it if somebody has meanwhile taken a
-/// snapshot that is still held. Cursors keep what they saw. Transactions see what was removed as a change, as they do deletes.
+/// # When the filter runs
 ///
-/// A filter that panics, or makes a value that is too long, keeps the entry; [`Stats::filter_failures`](crate::Stats::filter_failures) counts it.
+/// The filter is called for each value that is not visible to a live snapshot and not shadowed by a
+/// newer entry in the same compaction. It is not called for tombstones or merge operands, but it is
+/// called for the value that a compaction produces by merging operands.
+///
+/// An entry may be filtered many times or never, because compactions run on no fixed schedule and
+/// flushes do not call the filter. Trivial moves are disabled in a keyspace that has a filter, so
+/// every table is filtered on its way to the next level.
+///
+/// # Consistency
+///
+/// Snapshot reads remain repeatable. If a snapshot is taken during a compaction in which the filter
+/// changed an entry, and that snapshot is still live when the compaction finishes, the compaction
+/// is rerun without the filter. Open cursors are unaffected. Transactions treat a removal as a
+/// change to the key, as they do a delete.
+///
+/// # Failures
+///
+/// If the filter panics or returns a value longer than
+/// [`limits::VALUE_BYTES_MAX`](crate::limits::VALUE_BYTES_MAX), the entry is kept unchanged and
+/// [`Stats::filter_failures`](crate::Stats::filter_failures) is incremented.
+///
+/// # Examples
 ///
 /// ```
 /// use std::sync::Arc;
 /// use treering_lsm::{CompactionFilter, Db, FilterEntry, FilterVerdict, Options};
 ///
-/// /// Sessions end by themselves once their counter is used up.
+/// /// Removes sessions whose counter has reached zero.
 /// #[derive(Debug)]
 /// struct Sessions;
 ///
@@ -74,39 +95,41 @@ pub enum FilterVerdict {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub trait CompactionFilter: Send + Sync + Debug {
-    /// Decides about one entry. Called from background threads, several at once; it must not use the database.
+    /// Decides whether to keep, remove or replace `entry`.
+    ///
+    /// Background threads call this method concurrently. It must not access the database.
     fn filter(&self, entry: &FilterEntry<'_>) -> FilterVerdict;
 }
 
-/// The filters of a database, by the names of their keyspaces.
+/// The compaction filters of a database, indexed by keyspace name.
 #[derive(Clone, Debug, Default)]
 pub struct CompactionFilters {
     list: Vec<(String, Arc<dyn CompactionFilter>)>,
 }
 
 impl CompactionFilters {
-    /// Those that were given.
+    /// Creates the registry from pairs of keyspace name and filter.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] for two of one keyspace.
+    /// Returns [`Error::InvalidOption`] if a keyspace has more than one filter.
     pub fn with(given: &[(String, Arc<dyn CompactionFilter>)]) -> Result<CompactionFilters> {
         for (index, (name, _)) in given.iter().enumerate() {
             if given[..index].iter().any(|(other, _)| other == name) {
-                let detail = format!("two for keyspace {name:?}; give one that does what both do");
+                let detail = format!("keyspace {name:?} has more than one filter; combine them into a single filter");
                 return Err(Error::invalid_option("compaction_filters", detail));
             }
         }
         Ok(CompactionFilters { list: given.to_vec() })
     }
 
-    /// That of a keyspace.
+    /// Returns the filter for `keyspace`, if it has one.
     pub fn of(&self, keyspace: &str) -> Option<Arc<dyn CompactionFilter>> {
         let found = self.list.iter().find(|(name, _)| name == keyspace);
         found.map(|(_, filter)| Arc::clone(filter))
     }
 }
 
-/// What the filter says; `None` if it failed.
+/// Runs `filter` on `entry`. Returns `None` if the filter panics or returns an oversized value.
 pub fn filtered(filter: &dyn CompactionFilter, entry: &FilterEntry<'_>) -> Option<FilterVerdict> {
     match catch_unwind(AssertUnwindSafe(|| filter.filter(entry))).ok()? {
         FilterVerdict::Replace(value) if value.len() > VALUE_BYTES_MAX => None,

@@ -1,61 +1,68 @@
-//! What every sorted source of entries can do: memtables, tables, levels and their merge.
+//! The internal iterator interface, implemented by the memtable, table, level and merging cursors.
+//! It corresponds to RocksDB's `InternalIterator`.
 
 use crate::base::error::Result;
 use crate::base::key::{SequenceNumber, Tag};
 use crate::base::slice::PinnedSlice;
 
-/// Where a cursor is to go.
+/// The destination of a seek.
 #[derive(Clone, Copy, Debug)]
 pub enum Target<'a> {
-    /// To the first entry.
+    /// The first entry.
     First,
-    /// To the last entry.
+    /// The last entry.
     Last,
-    /// To the first entry at or after a key and a tag.
+    /// The first entry at or after the given user key and tag.
     At(&'a [u8], Tag),
-    /// To the last entry whose user key is below a key.
+    /// The last entry whose user key is less than the given key.
     Before(&'a [u8]),
 }
 
-/// A position in a sorted run of entries (user key ascending, tag descending).
+/// A cursor over entries sorted by user key ascending, then by tag descending.
 ///
-/// `key`, `tag`, `value` and `pin_value` may be called only while `valid`; the slices live until the next move. After an
-/// `Err` the cursor is not valid.
+/// `key`, `tag`, `value` and `pin_value` require a valid cursor. The returned slices are borrowed
+/// until the next move. A move that returns an error leaves the cursor invalid.
 pub trait EntryCursor {
-    /// True while the cursor stands on an entry.
+    /// Returns true if the cursor is positioned at an entry.
     fn valid(&self) -> bool;
-    /// The user key.
+    /// Returns the user key of the current entry.
     fn key(&self) -> &[u8];
-    /// Sequence number and kind.
+    /// Returns the tag (sequence number and kind) of the current entry.
     fn tag(&self) -> Tag;
-    /// The value; empty for a tombstone.
+    /// Returns the value of the current entry, which is empty for a tombstone.
     fn value(&self) -> &[u8];
-    /// The value, kept alive by itself, without a copy where the source allows.
+    /// Returns the value as a slice that outlives the cursor, without copying if the source allows.
     fn pin_value(&self) -> PinnedSlice;
     /// Moves to the first entry.
     fn seek_to_first(&mut self) -> Result<()>;
     /// Moves to the last entry.
     fn seek_to_last(&mut self) -> Result<()>;
-    /// Moves to the first entry at or after (`key`, `tag`): same key with a tag not above `tag`, or a larger key.
+    /// Moves to the first entry at or after (`key`, `tag`): an entry for `key` whose tag is at most
+    /// `tag`, or else the first entry with a greater key.
     fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()>;
-    /// Moves to the last entry whose user key is below `key`.
+    /// Moves to the last entry whose user key is less than `key`.
     fn seek_before(&mut self, key: &[u8]) -> Result<()>;
-    /// Moves on by one entry. Only while valid.
+    /// Moves to the next entry. Requires a valid cursor.
     fn next(&mut self) -> Result<()>;
-    /// Moves back by one entry. Only while valid.
+    /// Moves to the previous entry. Requires a valid cursor.
     fn prev(&mut self) -> Result<()>;
-    /// Moves on over what a range delete hides: by at least one entry, and on to the first key not below `key` (`None`: to the end) where all
-    /// that is passed is older than `below`. Only while valid, on a key below `key`.
+    /// Skips forward over entries covered by a range delete that ends at `key` (`None` if
+    /// unbounded) and has sequence number `below`.
+    ///
+    /// Always advances by at least one entry. May advance as far as the first key at or after
+    /// `key`, provided that every skipped entry is older than `below`. Requires a valid cursor at a
+    /// key less than `key`.
     fn next_past(&mut self, key: Option<&[u8]>, below: SequenceNumber) -> Result<()> {
         let _one_step = (key, below);
         self.next()
     }
-    /// As `next_past`, backward: on to the last key below `key`. Only on a key not below `key`.
+    /// Like `next_past`, but skips backward, at most to the last key less than `key`. Requires a
+    /// valid cursor at a key greater than or equal to `key`.
     fn prev_past(&mut self, key: &[u8], below: SequenceNumber) -> Result<()> {
         let _one_step = (key, below);
         self.prev()
     }
-    /// Moves to where `target` says.
+    /// Moves to `target`.
     fn go(&mut self, target: Target<'_>) -> Result<()> {
         match target {
             Target::First => self.seek_to_first(),
@@ -64,7 +71,7 @@ pub trait EntryCursor {
             Target::Before(key) => self.seek_before(key),
         }
     }
-    /// Moves to the first key not below `key`; to the end without one.
+    /// Moves to the first key at or after `key`, or past the last entry if `key` is `None`.
     fn leave_for(&mut self, key: Option<&[u8]>) -> Result<()> {
         match key {
             Some(key) => self.seek(key, Tag::MAX),
@@ -92,7 +99,8 @@ pub trait EntryCursor {
     fn load_value(&mut self) -> Result<()> {
         Ok(())
     }
-    /// Moves all of `cursors` to the same place. They may share their waiting: for the device, for memory.
+    /// Moves all `cursors` to `target`. Implementations may overlap the cursors' disk reads and CPU
+    /// cache misses.
     fn go_all(cursors: &mut [Self], target: Target<'_>) -> Result<()>
     where
         Self: Sized,

@@ -1,186 +1,204 @@
-//! The one error type of the crate.
+//! The crate's error type.
 //!
-//! A variant carries where (file, offset), what was expected and found, and what the reader should do.
-//! Operating errors and damaged data are values of this type; only programmer errors panic.
+//! Each variant carries the context of the failure (such as the file, the offset, and the expected
+//! and actual values), and its message suggests a remedy. Operating errors and corrupt data are
+//! returned as errors. Only programmer errors panic.
 
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The result of every fallible call of this crate.
+/// The result type of every fallible operation in this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Everything that can go wrong, with what to do about it.
+/// An error returned by the storage engine.
 ///
-/// Cheap to clone: a failed write group hands the same error to each of its members.
+/// Errors are cheap to clone, so that a failed group commit can return the same error to every
+/// writer in the group.
 ///
-/// `Debug` says as much as `Display`, behind the name of the variant: so `unwrap`, and a `main` that returns this error, tell people what to do, too.
+/// The `Debug` output is the variant name followed by the `Display` message. An `unwrap`, or a
+/// `main` that returns this error, therefore also prints the suggested remedy.
 ///
 /// ```
 /// use treering_lsm::{Db, Options};
 /// # let directory = tempfile::tempdir()?;
 /// let db = Db::open(directory.path(), Options::default())?;
 /// let error = db.keyspace("ages").unwrap_err();
-/// assert_eq!(error.to_string(), r#"no keyspace named "ages"; create it with Db::create_keyspace"#);
+/// let expected = r#"no keyspace named "ages"; create it with Db::create_keyspace"#;
+/// assert_eq!(error.to_string(), expected);
 /// assert_eq!(format!("{error:?}"), format!("KeyspaceNotFound: {error}"));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The operating system refused an operation on a file.
+    /// An operating system call failed.
     #[error("{operation} {}: {source}", path.display())]
     Io {
-        /// What was tried: "read", "write", "sync", "open", ...
+        /// The operation that failed, such as "read", "write", "sync" or "open".
         operation: &'static str,
-        /// The file or directory.
+        /// The file or directory being accessed.
         path: PathBuf,
-        /// The system's own words.
+        /// The underlying error.
         source: Arc<io::Error>,
     },
-    /// Bytes on disk are not what was written. Restore the file from a checkpoint or a replica.
-    #[error("damaged data in {} at offset {offset}: {detail}; restore this file from a checkpoint or replica", path.display())]
+    /// Data on disk is corrupt. Restore the file from a checkpoint or a replica.
+    #[error("corrupt data in {} at offset {offset}: {detail}; restore this file from a checkpoint or replica", path.display())]
     Corruption {
-        /// The damaged file.
+        /// The corrupt file.
         path: PathBuf,
-        /// Offset in bytes of the first damaged structure.
+        /// Byte offset of the first corrupt structure.
         offset: u64,
-        /// What was expected and what was found.
+        /// Description of the corruption, with the expected and actual values.
         detail: String,
     },
-    /// The directory exists but holds no Treering database, and creating one was not asked for or is unsafe.
+    /// The directory exists but does not contain a Treering database, and creating one there was
+    /// not requested or would be unsafe.
     #[error("{} is not a Treering database: {detail}", path.display())]
     NotADatabase {
-        /// The directory.
+        /// The directory that was opened.
         path: PathBuf,
-        /// What is missing or in the way, and what to do.
+        /// Description of the missing or unexpected files, with a remedy.
         detail: String,
     },
-    /// A file was written by a newer release.
-    #[error("{} has format version {found}, this release reads up to {supported}; open it with a newer release", path.display())]
+    /// A file was written by a newer release, in a format that this release cannot read.
+    #[error("{} has format version {found}, but this release supports only versions up to {supported}; open it with a newer release", path.display())]
     NewerFormat {
-        /// The file.
+        /// The unreadable file.
         path: PathBuf,
-        /// Version found in the file.
+        /// The file's format version.
         found: u32,
-        /// Newest version that this release reads.
+        /// The newest format version that this release supports.
         supported: u32,
     },
-    /// Another process, or another handle of this process, has the database open.
-    #[error("{} is open elsewhere (lock file held); close the other handle (in this process its clones, keyspaces and feeds hold it, too) or choose another directory", path.display())]
+    /// The database is already open, in this process or in another one.
+    #[error("{} is open elsewhere (its lock file is held); close the other handle or use a different directory (within this process, clones, keyspace handles and change feeds also keep the database open)", path.display())]
     Locked {
         /// The database directory.
         path: PathBuf,
     },
-    /// A database is there, where none was to be: [`Options::error_if_exists`](crate::Options::error_if_exists).
-    #[error("{} holds a database already, and error_if_exists is set; choose another directory", path.display())]
+    /// The database already exists and
+    /// [`Options::error_if_exists`](crate::Options::error_if_exists) is set.
+    #[error("{} already contains a database and error_if_exists is set; use a different directory", path.display())]
     DatabaseExists {
         /// The database directory.
         path: PathBuf,
     },
-    /// The disk is full. Reads go on; writes resume by themselves when space returns.
-    #[error("no space left for {}; free some space, writes then resume by themselves", path.display())]
+    /// The disk is full or the disk quota is exceeded. Reads still work, and the database accepts
+    /// writes again automatically once space is available.
+    #[error("no space left on device for {}; free some disk space and writes will resume automatically", path.display())]
     NoSpace {
-        /// The file that could not grow.
+        /// The file that could not be created or extended.
         path: PathBuf,
     },
-    /// An earlier write or sync of the WAL or manifest failed. Reads go on; reopen the database to write again.
-    #[error("the database stopped taking writes after: {cause}; reopen it to write again")]
+    /// The database is poisoned: it rejects all writes because of an earlier unrecoverable failure,
+    /// such as a failed write or sync of the WAL or manifest. Reads still work. Reopen the database
+    /// to resume writing.
+    #[error("the database stopped accepting writes after an earlier error: {cause}; reopen it to resume writing")]
     Poisoned {
-        /// The first failure.
+        /// The error that poisoned the database.
         cause: Arc<Error>,
     },
-    /// A key is empty, or longer than [`limits::KEY_BYTES_MAX`](crate::limits::KEY_BYTES_MAX).
-    #[error("a key of {length} bytes; keys are 1 to {max} bytes long")]
+    /// A key is empty or longer than [`limits::KEY_BYTES_MAX`](crate::limits::KEY_BYTES_MAX).
+    #[error("invalid key length of {length} bytes; keys must be 1 to {max} bytes long")]
     KeyTooLarge {
         /// Length of the key in bytes.
         length: usize,
-        /// The limit in bytes.
+        /// Maximum key length in bytes.
         max: usize,
     },
     /// A value is longer than [`limits::VALUE_BYTES_MAX`](crate::limits::VALUE_BYTES_MAX).
     #[error(
-        "a value of {length} bytes; values are at most {max} bytes long; split it over several keys"
+        "value of {length} bytes exceeds the limit of {max} bytes; split it across several keys"
     )]
     ValueTooLarge {
         /// Length of the value in bytes.
         length: usize,
-        /// The limit in bytes.
+        /// Maximum value length in bytes.
         max: usize,
     },
     /// A batch is larger than [`limits::BATCH_BYTES_MAX`](crate::limits::BATCH_BYTES_MAX).
-    #[error("a batch of {length} bytes; batches are at most {max} bytes; write it in parts")]
+    #[error("batch of {length} bytes exceeds the limit of {max} bytes; split it into smaller batches")]
     BatchTooLarge {
         /// Encoded size of the batch in bytes.
         length: usize,
-        /// The limit in bytes.
+        /// Maximum batch size in bytes.
         max: usize,
     },
-    /// An option is out of range or contradicts another.
-    #[error("option {option}: {detail}")]
+    /// An option or argument is out of range or conflicts with another one.
+    #[error("invalid option {option}: {detail}")]
     InvalidOption {
-        /// Name of the option.
+        /// Name of the option or argument.
         option: &'static str,
-        /// What was given and what is possible.
+        /// Description of the problem and of the allowed values.
         detail: String,
     },
-    /// No keyspace of this name; create it first.
+    /// No keyspace has this name. Create it with
+    /// [`Db::create_keyspace`](crate::Db::create_keyspace).
     #[error("no keyspace named {name:?}; create it with Db::create_keyspace")]
     KeyspaceNotFound {
-        /// The name asked for.
+        /// The requested name.
         name: String,
     },
-    /// A keyspace of this name is there already.
-    #[error("a keyspace named {name:?} exists already; open it with Db::keyspace")]
+    /// A keyspace with this name already exists. Open it with
+    /// [`Db::keyspace`](crate::Db::keyspace).
+    #[error("a keyspace named {name:?} already exists; open it with Db::keyspace")]
     KeyspaceExists {
-        /// The name asked for.
+        /// The requested name.
         name: String,
     },
-    /// The keyspace of this handle was dropped. Nothing was read or written.
-    #[error("keyspace {name:?} was dropped; make a new one with Db::create_keyspace")]
+    /// The handle refers to a keyspace that has been dropped. Nothing was read or written.
+    #[error("keyspace {name:?} was dropped; create a new one with Db::create_keyspace")]
     KeyspaceDropped {
-        /// Its name.
+        /// Name of the dropped keyspace.
         name: String,
     },
-    /// Another commit came first: nothing of this transaction was written. Run it again from its beginning.
+    /// The transaction conflicts with a concurrent commit. None of its writes were applied. Retry
+    /// the transaction from the start.
     #[error(
-        "key {} of keyspace {keyspace:?} was changed since this transaction began; run the transaction again",
+        "transaction conflict: key {} in keyspace {keyspace:?} was modified after the transaction began; retry the transaction",
         key.escape_ascii()
     )]
     Conflict {
-        /// Name of the keyspace.
+        /// Name of the keyspace that contains the key.
         keyspace: String,
-        /// A key that the transaction relies on and that was changed.
+        /// A key that the transaction depends on and that was modified concurrently.
         key: Vec<u8>,
     },
-    /// A merge operator could not make a value of what was written to a key. Nothing is lost: put or delete the key, or mend the operator.
+    /// The merge operator failed to compute a key's value. The operands are preserved. Overwrite or
+    /// delete the key, or reopen the database with a fixed operator.
     #[error(
-        "merge operator {operator:?} failed on key {}: {detail}; put or delete the key, or open with a mended operator",
+        "merge operator {operator:?} failed on key {}: {detail}; overwrite or delete the key, or reopen the database with a fixed operator",
         key.escape_ascii()
     )]
     Merge {
-        /// Name of the operator.
+        /// Name of the merge operator.
         operator: String,
-        /// The key.
+        /// The key being merged.
         key: Vec<u8>,
-        /// What it says.
+        /// The operator's error message, or another description of the failure.
         detail: String,
     },
-    /// Changes that somebody wants to follow are not kept (any more), or never were: a number that the database has not come to (`wanted` is above
-    /// `oldest` then) is of another database, or of commits that a loss of power took back. Copy the data anew, from a snapshot or checkpoint, and follow from there.
+    /// The requested change feed position is not available.
+    ///
+    /// If `wanted` is less than `oldest`, the changes are no longer retained, or were never
+    /// recorded. If `wanted` is greater than `oldest`, the position is ahead of the database: it
+    /// belongs to another database or to commits lost in a power failure. In both cases, copy the
+    /// data again from a snapshot or checkpoint and resume the feed from there.
     #[error("{}", changes_gone(*wanted, *oldest))]
     ChangesGone {
-        /// The sequence number that is missing.
+        /// The sequence number that was requested but is not available.
         wanted: u64,
-        /// The next one that is there, or will be.
+        /// The next available sequence number, which may be that of a future commit.
         oldest: u64,
     },
-    /// The database was opened by [`Db::open_read_only`](crate::Db::open_read_only). Nothing was written.
+    /// A write was attempted on a database opened with
+    /// [`Db::open_read_only`](crate::Db::open_read_only). Nothing was written.
     #[error("the database was opened read-only; open it with Db::open to write")]
     ReadOnly,
-    /// The database was closed.
-    #[error("the database is closed; open it again")]
+    /// The database has been closed.
+    #[error("the database is closed; reopen it to continue")]
     Closed,
     /// The handle was inherited through `fork`. Nothing was read or written.
     #[error(
@@ -190,7 +208,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Wraps an operating system error; a full disk becomes [`Error::NoSpace`].
+    /// Wraps an operating system error. `ENOSPC` and `EDQUOT` become [`Error::NoSpace`], and all
+    /// other errors become [`Error::Io`].
     pub fn io(operation: &'static str, path: &Path, source: io::Error) -> Error {
         match source.raw_os_error() {
             Some(libc::ENOSPC) | Some(libc::EDQUOT) => Error::NoSpace { path: path.to_owned() },
@@ -198,17 +217,17 @@ impl Error {
         }
     }
 
-    /// Damage found in `path` at `offset`.
+    /// Creates an [`Error::Corruption`] for the data at `offset` in `path`.
     pub fn corruption(path: &Path, offset: u64, detail: impl Into<String>) -> Error {
         Error::Corruption { path: path.to_owned(), offset, detail: detail.into() }
     }
 
-    /// An option that cannot be used.
+    /// Creates an [`Error::InvalidOption`].
     pub fn invalid_option(option: &'static str, detail: impl Into<String>) -> Error {
         Error::InvalidOption { option, detail: detail.into() }
     }
 
-    /// The name of the variant.
+    /// Returns the name of the variant.
     fn name(&self) -> &'static str {
         match self {
             Error::Io { .. } => "Io",
@@ -235,13 +254,14 @@ impl Error {
         }
     }
 
-    /// True where the same call may succeed later without a reopen.
+    /// Returns true if the error is transient, so the same call may succeed later without reopening
+    /// the database. Only [`Error::NoSpace`] is transient.
     pub fn is_retry_safe(&self) -> bool {
         matches!(self, Error::NoSpace { .. })
     }
 }
 
-/// What is printed by `unwrap` and by a `main` that returns the error. All fields are in the words of `Display`.
+/// Prints the variant name and the `Display` message, which includes every field.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {self}", self.name())
@@ -249,15 +269,15 @@ impl fmt::Debug for Error {
 }
 
 fn changes_gone(wanted: u64, oldest: u64) -> String {
-    let advice = "copy the data anew and follow from there";
+    let advice = "copy the data again from a snapshot or checkpoint and resume the feed from there";
     if wanted > oldest {
         return format!(
-            "sequence number {} lies ahead of the database, which has come to {}: it is of another database, or of commits that a loss of power took back; {advice}",
+            "sequence number {} is ahead of the database's latest sequence number {}, so it belongs to another database or to commits lost in a power failure; {advice}",
             wanted - 1,
             oldest - 1
         );
     }
     format!(
-        "changes from sequence number {wanted} on are not to be had, those from {oldest} on are; {advice}, or keep more (change_log_bytes)"
+        "change feed position {wanted} is no longer available (the oldest available position is {oldest}); {advice}, or raise change_log_bytes to retain more changes"
     )
 }

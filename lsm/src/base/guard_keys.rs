@@ -1,27 +1,30 @@
-//! Guard keys: where the tables of a keyspace are always cut, so that a range between two of them is made of whole tables.
+//! Guard keys: user-chosen keys at which flushes and compactions always start a new table.
 //!
-//! Whoever moves, drops or exports such ranges (tablets, tenants, days) then touches no table of its neighbours. Fragmented LSM trees use guards
-//! to partition levels (Raju and others, "PebblesDB", SOSP 2017); here they only cut.
+//! The range between two guard keys therefore consists of whole tables, and can be moved, dropped
+//! or exported without touching the tables of neighbouring ranges. Typical ranges are tablets,
+//! tenants or days. The idea comes from the guards that partition the levels of a fragmented LSM
+//! tree (Raju et al., "PebblesDB", SOSP 2017), but here guards only determine table boundaries.
 
 use crate::base::error::{Error, Result};
 use crate::base::limits::KEY_BYTES_MAX;
 
-/// Most guard keys of a keyspace.
+/// Maximum number of guard keys in a keyspace.
 pub const GUARD_COUNT_MAX: usize = 1 << 16;
-/// Most bytes of all guard keys of a keyspace together.
+/// Maximum total size in bytes of a keyspace's guard keys.
 pub const GUARD_BYTES_MAX: usize = 4 << 20;
 
-/// Sorted keys, each the first of a range.
+/// A sorted set of guard keys. Each key is the inclusive start of a range.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct GuardKeys {
     keys: Vec<Vec<u8>>,
 }
 
 impl GuardKeys {
-    /// These keys, in any order.
+    /// Creates a set from `keys`, which may be unsorted and contain duplicates.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] for too many of them, [`Error::KeyTooLarge`] for one that is no key.
+    /// Returns [`Error::InvalidOption`] if the keys exceed [`GUARD_COUNT_MAX`] or
+    /// [`GUARD_BYTES_MAX`], and [`Error::KeyTooLarge`] if a key is empty or too long.
     pub fn new<'k>(keys: impl IntoIterator<Item = &'k [u8]>) -> Result<GuardKeys> {
         let mut sorted: Vec<Vec<u8>> = Vec::new();
         let mut bytes = 0;
@@ -32,7 +35,7 @@ impl GuardKeys {
             bytes += key.len();
             if sorted.len() == GUARD_COUNT_MAX || bytes > GUARD_BYTES_MAX {
                 let detail = format!(
-                    "up to {GUARD_COUNT_MAX} keys of {GUARD_BYTES_MAX} bytes together are possible; give coarser ones"
+                    "the limit is {GUARD_COUNT_MAX} keys with a total size of {GUARD_BYTES_MAX} bytes; use fewer or shorter guard keys"
                 );
                 return Err(Error::invalid_option("guard_keys", detail));
             }
@@ -43,31 +46,32 @@ impl GuardKeys {
         Ok(GuardKeys { keys: sorted })
     }
 
-    /// In order.
+    /// Returns the keys in ascending order.
     pub fn keys(&self) -> &[Vec<u8>] {
         &self.keys
     }
 
-    /// True if a table from `smallest` to `largest` should be two.
+    /// Returns true if a guard key splits the key range `smallest..=largest`.
     pub fn cut(&self, smallest: &[u8], largest: &[u8]) -> bool {
         let next = self.keys.partition_point(|guard| &guard[..] <= smallest);
         self.keys.get(next).is_some_and(|guard| &guard[..] <= largest)
     }
 
-    /// For a walk over ascending keys.
+    /// Returns a tracker that detects guard crossings in an ascending sequence of keys.
     pub fn walk(&self) -> GuardWalk<'_> {
         GuardWalk { rest: &self.keys }
     }
 }
 
-/// Says of ascending keys where a guard lies between one and the one before.
+/// Detects when an ascending sequence of keys crosses a guard key.
 #[derive(Debug)]
 pub struct GuardWalk<'a> {
     rest: &'a [Vec<u8>],
 }
 
 impl GuardWalk<'_> {
-    /// True if a guard lies at `key`, or between it and the key before.
+    /// Advances to `key`. Returns true if a guard key is greater than the previous key and less
+    /// than or equal to `key`.
     #[inline]
     pub fn passes(&mut self, key: &[u8]) -> bool {
         match self.rest.first() {

@@ -1,46 +1,43 @@
-//! Histograms of durations that many threads record into at once.
+//! Latency histograms that support concurrent recording.
 //!
 //! ```text
-//! nanoseconds:  0..128 one by one │ 128..256 by 2 │ 256..512 by 4 │ ... 64 buckets for each doubling
+//! nanoseconds:  0..128 by 1 │ 128..256 by 2 │ 256..512 by 4 │ ... 64 buckets per power of 2
 //! ```
 //!
-//! An array of counters as in HdrHistogram with two significant digits: what is read out is less than 1/64 above what was recorded.
-//! A record is one addition and a look at the largest and smallest, on a copy (*stripe*) that few other threads use; the mean is that
-//! of the middles of the buckets.
+//! The buckets are laid out as in HdrHistogram with 2 significant digits, so a reported value
+//! exceeds the recorded one by less than 1/64. Recording increments one counter and checks the
+//! minimum and maximum. To reduce contention, each thread records into one of several copies
+//! (*stripes*) of the counters. The mean is estimated from the bucket midpoints, because keeping an
+//! exact sum would roughly double the cost of recording.
 //!
-//! Own code, for `hdrhistogram` records with `&mut self`. 5 M records of 300 to 1323 ns by each thread, in ns a record, the loop's own
-//! 5 and 8 included, medians of seven interleaved rounds on 2 cores that others used too:
+//! The `hdrhistogram` crate is not used because it records through `&mut self`, and putting it
+//! behind a mutex is 2 to 3 times slower than this implementation.
 //!
-//! | threads | this | `hdrhistogram` 7 behind a mutex | one `hdrhistogram` per thread, with no lock for the snapshot |
-//! | --- | --- | --- | --- |
-//! | 1 | 15 (10 to 20) | 28 (23 to 48) | 14 (10 to 20) |
-//! | 2 | 32 (22 to 37) | 86 (68 to 123) | 26 (16 to 38) |
-//!
-//! An exact sum, one more addition, made it 33 and 55.
-//!
-//! Promises: 1. Recording takes no lock, never allocates and never waits. 2. Nothing that was recorded is lost, but what is
-//! recorded while it is reset may go either way. 3. A snapshot taken while others record misses at most what they are just at.
+//! Guarantees:
+//! 1. Recording never locks, allocates or blocks.
+//! 2. No sample is lost, except that a sample recorded during a reset may or may not be kept.
+//! 3. A snapshot can miss only the samples that are being recorded concurrently with it.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Linear steps of each doubling, as a power of two.
+/// Base-2 logarithm of the number of linear buckets per power of 2.
 const STEP_BITS: u32 = 6;
 const STEPS: usize = 1 << STEP_BITS;
-/// Longest duration that is told apart: 2^42 ns, 73 minutes. Longer ones count as that.
+/// Longest duration that can be recorded, about 73 minutes. Longer ones are clamped to it.
 const NANOS_MAX: u64 = (1 << 42) - 1;
 const BUCKETS: usize = bucket_of(NANOS_MAX) + 1;
-/// Copies, so that threads rarely meet.
+/// Number of copies of the counters. More copies reduce contention between threads.
 const STRIPES: usize = 4;
 
-/// The bucket of a number of nanoseconds.
+/// Returns the index of the bucket that contains `nanos`.
 const fn bucket_of(nanos: u64) -> usize {
     let shift = (63 - (nanos | 1).leading_zeros()).saturating_sub(STEP_BITS);
     ((shift as usize) << STEP_BITS) + (nanos >> shift) as usize
 }
 
-/// The largest number of nanoseconds in a bucket.
+/// Returns the inclusive upper bound of `bucket` in nanoseconds.
 fn upper_edge(bucket: usize) -> u64 {
     if bucket < 2 * STEPS {
         return bucket as u64;
@@ -69,7 +66,7 @@ impl Stripe {
     }
 }
 
-/// See the head of the file.
+/// A lock-free histogram of durations.
 pub struct Histogram {
     stripes: [Stripe; STRIPES],
 }
@@ -81,7 +78,7 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Counts a duration.
+    /// Records one sample.
     #[inline]
     pub fn record(&self, duration: Duration) {
         let nanos = duration.as_nanos().min(u128::from(NANOS_MAX)) as u64;
@@ -95,7 +92,7 @@ impl Histogram {
         }
     }
 
-    /// What was recorded so far.
+    /// Returns a summary of the samples recorded so far.
     pub fn snapshot(&self) -> Latency {
         let mut counts = vec![0u64; BUCKETS];
         for stripe in &self.stripes {
@@ -138,7 +135,7 @@ impl Histogram {
         }
     }
 
-    /// Starts over.
+    /// Discards all samples.
     pub fn reset(&self) {
         for stripe in &self.stripes {
             stripe.counts.iter().for_each(|count| count.store(0, Ordering::Relaxed));
@@ -163,28 +160,30 @@ impl fmt::Debug for Histogram {
     }
 }
 
-/// How long something took, over all times that it was done. Quantiles are at most 1.6 % above the truth, never below; so
-/// far may the mean be off both ways.
+/// A summary of the latency distribution of one kind of operation.
+///
+/// Percentiles are never below the true value and at most 1.6% above it. The mean is within 1.6% of
+/// the true value.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct Latency {
-    /// How often; without any, all else is zero.
+    /// Number of samples. If it is 0, all other fields are zero.
     pub count: u64,
-    /// The shortest.
+    /// Minimum latency.
     pub min: Duration,
-    /// The average.
+    /// Mean latency.
     pub mean: Duration,
-    /// Half took at most this.
+    /// Median latency.
     pub p50: Duration,
-    /// 90 % took at most this.
+    /// 90th percentile.
     pub p90: Duration,
-    /// 99 %.
+    /// 99th percentile.
     pub p99: Duration,
-    /// 99.9 %.
+    /// 99.9th percentile.
     pub p99_9: Duration,
-    /// 99.99 %.
+    /// 99.99th percentile.
     pub p99_99: Duration,
-    /// The longest.
+    /// Maximum latency.
     pub max: Duration,
 }
 
@@ -199,7 +198,7 @@ mod tests {
         for bucket in 0..BUCKETS {
             let upper = upper_edge(bucket);
             assert_eq!(bucket_of(upper), bucket);
-            assert_eq!(bucket_of(edge), bucket, "from {edge}");
+            assert_eq!(bucket_of(edge), bucket, "lower bound {edge}");
             edge = upper + 1;
         }
         assert_eq!(edge, NANOS_MAX + 1);
@@ -222,7 +221,7 @@ mod tests {
             assert_eq!(found.max.as_nanos() as u64, all[all.len() - 1]);
             let (mean, exact) =
                 (found.mean.as_nanos() as u64, all.iter().sum::<u64>() / found.count);
-            assert!(mean.abs_diff(exact) <= exact / 64 + 1, "seed {seed}: {mean} {exact}");
+            assert!(mean.abs_diff(exact) <= exact / 64 + 1, "seed {seed}: mean {mean}, expected {exact}");
             for (share, quantile) in [(0.5, found.p50), (0.9, found.p90), (0.999, found.p99_9)] {
                 let rank = (all.len() as f64 * share).ceil() as usize;
                 let (exact, quantile) = (all[rank - 1], quantile.as_nanos() as u64);

@@ -1,38 +1,41 @@
-//! Ids and the order of entries.
+//! Identifiers, sequence numbers and the sort order of entries.
 //!
-//! An entry is a user key, a *tag* (sequence number and kind) and a value. Entries sort by user key ascending
-//! (bytewise), then by tag descending, so that the newest version of a key comes first.
+//! An entry consists of a user key, a *tag* (sequence number and kind) and a value. Entries sort by
+//! user key ascending (bytewise), then by tag descending, so the newest version of a key comes
+//! first.
 
-/// Position of a write in the one order of all commits of a database. 56 bits are used.
+/// The position of a write in the database's total commit order. Only the low 56 bits are used.
 pub type SequenceNumber = u64;
 
-/// Largest sequence number; a read at it sees everything.
+/// The largest sequence number. A read at this sequence number sees all writes.
 pub const SEQUENCE_MAX: SequenceNumber = (1 << 56) - 1;
 
-/// Number of a file of the database; never used twice.
+/// Identifies a file within a database. File numbers are never reused.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct FileNumber(pub u64);
 
-/// Number of a keyspace; never used twice. The default keyspace is 0.
+/// Identifies a keyspace within a database. Ids are never reused. The default keyspace has id 0.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct KeyspaceId(pub u32);
 
-/// What an entry says about its key. The discriminants are on disk.
+/// The type of an entry or batch operation. The discriminants are part of the on-disk format.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 #[repr(u8)]
 pub enum Kind {
-    /// The key is gone (a tombstone); the value is empty.
+    /// A tombstone that deletes the key. The value is empty.
     Delete = 0,
-    /// The key has this value.
+    /// Sets the key to the value.
     Put = 1,
-    /// All keys from this one to before the one in the value are gone. In batches only: memtables and manifest keep ranges by themselves.
+    /// Deletes the keys from this key (inclusive) to the key stored in the value (exclusive).
+    /// Occurs only in batches: memtables and the manifest store range deletes separately.
     DeleteRange = 2,
-    /// An operand for the value before it; see `base/merge.rs`.
+    /// A merge operand, applied to the key's previous value by a
+    /// [`MergeOperator`](crate::MergeOperator).
     Merge = 3,
 }
 
 impl Kind {
-    /// Decodes the kind of an operation; `None` for one that this release does not know.
+    /// Decodes the kind of a batch operation. Returns `None` for an unknown kind.
     #[inline]
     pub fn from_u8(byte: u8) -> Option<Kind> {
         match byte {
@@ -44,19 +47,20 @@ impl Kind {
         }
     }
 
-    /// As `from_u8`, of an entry of a block: there are no ranges among them.
+    /// Decodes the kind of a block entry. Like `from_u8`, but also rejects `DeleteRange`, which
+    /// never occurs in a block.
     #[inline]
     pub fn of_entry(byte: u8) -> Option<Kind> {
         Kind::from_u8(byte).filter(|&kind| kind != Kind::DeleteRange)
     }
 }
 
-/// Sequence number and kind in one word: `sequence << 8 | kind`.
+/// A sequence number and a kind packed as `sequence << 8 | kind`.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Tag(pub u64);
 
 impl Tag {
-    /// The largest tag: sorts before every version of a key.
+    /// The largest tag. It sorts before every version of a key.
     pub const MAX: Tag = Tag(u64::MAX);
 
     /// Packs a sequence number and a kind.
@@ -66,26 +70,27 @@ impl Tag {
         Tag(sequence << 8 | kind as u64)
     }
 
-    /// The tag at which a read at `sequence` starts: newest version not newer than `sequence`.
+    /// Returns the seek tag for a read at `sequence`. Seeking to it finds the newest version whose
+    /// sequence number is at most `sequence`.
     #[inline]
     pub fn seek(sequence: SequenceNumber) -> Tag {
         Tag(sequence << 8 | 0xff)
     }
 
-    /// The sequence number.
+    /// Returns the sequence number.
     #[inline]
     pub fn sequence(self) -> SequenceNumber {
         self.0 >> 8
     }
 
-    /// The kind byte as stored.
+    /// Returns the raw kind byte.
     #[inline]
     pub fn kind_byte(self) -> u8 {
         self.0 as u8
     }
 
-    /// The kind of an entry, so never that of a range. Tags are only made from known kinds (decoders refuse others), so an unknown
-    /// byte reads as `Put`.
+    /// Returns the entry's kind, which is never `DeleteRange`. Decoders reject unknown kinds, so
+    /// every byte other than `Delete` and `Merge` is treated as `Put`.
     #[inline]
     pub fn kind(self) -> Kind {
         const DELETE: u8 = Kind::Delete as u8;
@@ -98,9 +103,11 @@ impl Tag {
     }
 }
 
-/// First eight bytes of `key` after `skip` bytes, big-endian, zero-padded: compares like the bytes themselves.
+/// Returns the *head* of `key`: the 8 bytes after the first `skip` bytes, zero-padded, as a
+/// big-endian integer. This is also known as an abbreviated key.
 ///
-/// Equal heads say nothing; compare the keys then.
+/// For keys that share the skipped prefix, unequal heads order the same way as the keys. If the
+/// heads are equal, the caller must compare the full keys.
 #[inline]
 pub fn head(key: &[u8], skip: usize) -> u64 {
     let rest = key.get(skip..).unwrap_or(&[]);
@@ -114,7 +121,8 @@ pub fn head(key: &[u8], skip: usize) -> u64 {
     }
 }
 
-/// Length of the common prefix of two keys. Eight bytes a step: builders call it for every entry.
+/// Returns the length of the common prefix of two keys. Compares 8 bytes at a time, because block
+/// builders call it for every entry.
 #[inline]
 pub fn common_prefix(left: &[u8], right: &[u8]) -> usize {
     let length = left.len().min(right.len());

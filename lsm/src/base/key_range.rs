@@ -1,16 +1,19 @@
-//! Ranges of keys, as callers write them.
+//! Key ranges in the public API.
 //!
-//! `RangeBounds<K>` of the standard library leaves open what `K` is in `..`, and the caller would have to say it there. So ranges are a trait of their own,
-//! with one implementation for each way of writing one, whatever the keys in it are.
+//! With the standard `RangeBounds<K>`, the compiler cannot infer `K` for `..`, so callers would
+//! need a type annotation. [`KeyRange`] avoids that with a separate implementation for each range
+//! syntax.
 
 use crate::base::error::{Error, Result};
 use std::ops::{
     Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive,
 };
 
-/// A range of keys: `..`, `"a".."b"`, `from..`, `..=to` or a pair of [`Bound`]s, with keys of any type that can be seen as bytes (`&[u8]`, `Vec<u8>`, `&str`, arrays).
+/// A range of keys: `..`, `"a".."b"`, `from..`, `..=to` or a pair of [`Bound`]s. The keys can be of
+/// any type that implements `AsRef<[u8]>`, such as `&[u8]`, `Vec<u8>`, `&str` or a byte array.
 ///
-/// Both ends have one type. Literals of bytes whose lengths differ are two: write `&b"a"[..]..&b"bcd"[..]`, or `"a".."bcd"`.
+/// Both bounds must have the same type. Byte string literals of different lengths have different
+/// types, so write `&b"a"[..]..&b"bcd"[..]` or `"a".."bcd"` instead.
 ///
 /// ```
 /// # let directory = tempfile::tempdir()?;
@@ -31,10 +34,10 @@ use std::ops::{
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a range of keys",
     label = "not a range of keys",
-    note = "ranges are written `..`, `from..to`, `from..`, `..=to` and so on, with keys like `&[u8]`, `Vec<u8>` or `&str`; numbers become keys that sort by `to_be_bytes()`"
+    note = "use a range such as `..`, `from..to`, `from..` or `..=to` with keys of a type such as `&[u8]`, `Vec<u8>` or `&str`; convert unsigned integers to sortable keys with `to_be_bytes()`"
 )]
 pub trait KeyRange {
-    /// Where it begins, and where it ends.
+    /// Returns the start and end bounds.
     fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>);
 }
 
@@ -64,7 +67,7 @@ key_range!(
     (Bound<K>, Bound<K>)
 );
 
-/// The first key of a range, and the key after its last.
+/// Converts `range` to an inclusive lower bound and an exclusive upper bound. `None` is unbounded.
 pub(crate) fn bounds_of(range: &impl KeyRange) -> (Option<Vec<u8>>, Option<Vec<u8>>) {
     let after = |key: &[u8]| [key, &[0]].concat();
     let (start, end) = range.bounds();
@@ -81,10 +84,11 @@ pub(crate) fn bounds_of(range: &impl KeyRange) -> (Option<Vec<u8>>, Option<Vec<u
     (lower, upper)
 }
 
-/// The bounds of a range as a range delete has them: the first key, and the first that stays, empty without end. `None` for no keys.
+/// Converts `range` to the bounds of a range delete: an inclusive start and an exclusive end, where
+/// an empty end is unbounded. Returns `None` for an empty range and an error for an inverted one.
 pub(crate) fn range_to_delete(range: &impl KeyRange) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
     let (lower, upper) = bounds_of(range);
-    // The smallest key there is.
+    // `[0]` is the smallest valid key.
     let start = lower.filter(|start| !start.is_empty()).unwrap_or_else(|| vec![0]);
     match upper {
         None => Ok(Some((start, Vec::new()))),
@@ -101,7 +105,7 @@ pub(crate) fn range_to_delete(range: &impl KeyRange) -> Result<Option<(Vec<u8>, 
                 return Ok(None);
             }
             let detail = format!(
-                "it ends at {:?}, before it begins at {:?}; give the smaller key first",
+                "the range ends at {:?}, before it begins at {:?}; put the smaller key first",
                 end.escape_ascii().to_string(),
                 start.escape_ascii().to_string()
             );
@@ -120,7 +124,7 @@ mod tests {
 
     #[test]
     fn every_way_to_write_a_range_means_the_same_keys() {
-        // Guards: no way of writing one leaves out its last key, or takes one more.
+        // Every range syntax must include or exclude exactly the right boundary keys.
         let (a, b) = (Some(b"a".to_vec()), Some(b"b".to_vec()));
         let after_b = Some(b"b\0".to_vec());
         assert_eq!(of(..), (None, None));

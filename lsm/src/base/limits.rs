@@ -1,34 +1,38 @@
-//! Every limit of the engine, as a number. Documentation and checks take them from here.
+//! The fixed limits of the storage engine.
 
-/// Longest key in bytes (64 KiB).
+/// Maximum key length in bytes (64 KiB).
 pub const KEY_BYTES_MAX: usize = 64 << 10;
 
-/// Longest value in bytes (64 MiB).
+/// Maximum value length in bytes (64 MiB).
 pub const VALUE_BYTES_MAX: usize = 64 << 20;
 
-/// Largest encoded batch in bytes (1 GiB).
+/// Maximum encoded size of a write batch in bytes (1 GiB).
 pub const BATCH_BYTES_MAX: usize = 1 << 30;
 
-/// Longest keyspace name in bytes.
+/// Maximum length of a keyspace name in bytes.
 pub const KEYSPACE_NAME_BYTES_MAX: usize = 255;
 
-/// Most keyspaces that are ever made in one database; dropped ones count.
+/// Maximum number of keyspaces created over the lifetime of a database, including dropped ones.
 pub const KEYSPACE_COUNT_MAX: usize = 1 << 16;
 
-/// Number of levels of a keyspace, L0 included.
+/// Number of levels in a keyspace, including L0.
 pub const LEVEL_COUNT: usize = 7;
 
-/// Newest format version that this release reads and the one that it writes.
+/// The on-disk format version that this release writes, which is also the newest one it can read.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// Largest file number, log epoch and count of things in one file. No database gets this far; larger ones are damage.
+/// Maximum file number, WAL epoch, or item count within one file. No database reaches this value,
+/// so a larger one indicates corruption.
 pub const NUMBER_MAX: u64 = (1 << 56) - 1;
 
-/// Numbers that only grow (file numbers, epochs, sequence numbers, LSNs) are damage above this share of their limit when a database is
-/// opened. A lifetime of writes does not get there, and from there the database might run into the limit while it is open.
+/// Safety factor for monotonic counters (file numbers, epochs, sequence numbers and LSNs).
+///
+/// Opening a database reports corruption if a counter exceeds its maximum divided by this factor.
+/// No real workload reaches that value, and a counter that starts above it could overflow while the
+/// database is open.
 pub const NUMBER_SHARE_MAX: u64 = 2;
 
-/// Alignment of direct I/O in bytes: offsets, lengths and addresses.
+/// Alignment in bytes of the offsets, lengths and buffer addresses used for direct I/O.
 pub const IO_ALIGN: usize = 4096;
 
 const _: () = assert!(KEY_BYTES_MAX + VALUE_BYTES_MAX + 64 < BATCH_BYTES_MAX);

@@ -1,8 +1,9 @@
-//! Merge operators: values that are changed by what is added to them, without being read first.
+//! Merge operators, which update a value without reading it first.
 //!
-//! A merge writes an *operand*. The value of the key is what the operator makes of the last put and of the operands after it; it is
-//! computed when the key is read, and once and for all when a flush or compaction meets put and operands together. The idea and the two
-//! functions are RocksDB's ("Merge Operator", 2013).
+//! A merge writes an *operand*. The key's value is the result of applying all later operands to the
+//! most recent put. It is computed on every read until a flush or compaction processes the put and
+//! the operands together and stores the result. The design follows RocksDB ("Merge Operator",
+//! 2013): `merge` corresponds to its full merge and `combine` to its partial merge.
 //!
 //! ```text
 //!   put k 5 | merge k +1 | merge k +2        get k = merge(k, Some(5), [+1, +2]) = 8
@@ -23,20 +24,35 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-/// What the operands of a keyspace mean.
+/// Defines how the operands written by [`Keyspace::merge`](crate::Keyspace::merge) are applied to a
+/// key's value.
 ///
-/// Both functions are called by readers, flushes and compactions, from several threads at once, and must give the same for the same
-/// arguments. A failure (or a panic, which counts as one) is the answer of whoever reads the key; flushes and compactions then keep the
-/// operands as they are, so nothing is lost.
+/// To use a custom operator, register it in
+/// [`Options::merge_operators`](crate::Options::merge_operators) and put its name in
+/// [`KeyspaceOptions::merge_operator`](crate::KeyspaceOptions::merge_operator). [`Counter`],
+/// [`Append`] and [`SetUnion`] are built in and need no registration.
+///
+/// Reads, flushes and compactions call the operator concurrently from several threads. Its methods
+/// must be deterministic.
+///
+/// If `merge` returns an error or panics, reading the key fails with [`Error::Merge`]. Flushes and
+/// compactions keep the operands in that case, so no data is lost.
 pub trait MergeOperator: fmt::Debug + Send + Sync {
-    /// Its name, kept in the manifest: a database opens only with an operator of this name at hand. Change it when the meaning of
-    /// operands changes.
+    /// Returns the operator's name, which is stored in the manifest of a database that uses it.
+    ///
+    /// The database can then be opened only if an operator with this name is available. Change the
+    /// name whenever the meaning of the operands changes.
     fn name(&self) -> &str;
 
-    /// The value after `operands`, oldest first, were added to `existing`; `None` if there is no value before them.
+    /// Applies `operands`, oldest first, to `existing` and returns the new value. `existing` is
+    /// `None` if the key had no value before the first operand.
+    ///
+    /// The result must not be longer than
+    /// [`limits::VALUE_BYTES_MAX`](crate::limits::VALUE_BYTES_MAX).
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// Returns a message that describes the problem, such as a malformed value or operand. Readers
+    /// receive it in [`Error::Merge`].
     fn merge(
         &self,
         key: &[u8],
@@ -44,15 +60,19 @@ pub trait MergeOperator: fmt::Debug + Send + Sync {
         operands: &[&[u8]],
     ) -> std::result::Result<Vec<u8>, String>;
 
-    /// One operand that does what these do one after the other, oldest first, whatever the value before them is; `None` if there is none.
-    /// With it, operands do not pile up while the value lies deep below.
+    /// Combines `operands`, oldest first, into a single equivalent operand (a partial merge).
+    ///
+    /// For every existing value, applying the result must have the same effect as applying
+    /// `operands` in order. Returns `None` if the operands cannot be combined, as the default
+    /// implementation always does. Implementing this method keeps operands from accumulating while
+    /// the key's base value is in a deeper level.
     fn combine(&self, key: &[u8], operands: &[&[u8]]) -> Option<Vec<u8>> {
         let _not_possible = (key, operands);
         None
     }
 }
 
-/// The operators that a database knows, by name.
+/// The merge operators available to a database, indexed by name.
 #[derive(Clone, Debug)]
 pub struct MergeOperators {
     list: Vec<Arc<dyn MergeOperator>>,
@@ -65,16 +85,16 @@ impl Default for MergeOperators {
 }
 
 impl MergeOperators {
-    /// Those that are supplied, and `others`.
+    /// Creates a registry of the built-in operators and `custom`.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] for a name that is empty or there twice.
+    /// Returns [`Error::InvalidOption`] if a name is empty or duplicated.
     pub fn with(others: &[Arc<dyn MergeOperator>]) -> Result<MergeOperators> {
         let mut operators = MergeOperators::default();
         for operator in others {
             let name = operator.name();
             if name.is_empty() || operators.list.iter().any(|known| known.name() == name) {
-                let detail = format!("two operators are named {name:?}, or it is no name");
+                let detail = format!("operator name {name:?} is empty or already in use; give each operator a unique, non-empty name");
                 return Err(Error::invalid_option("merge_operators", detail));
             }
             operators.list.push(Arc::clone(operator));
@@ -82,17 +102,17 @@ impl MergeOperators {
         Ok(operators)
     }
 
-    /// The operator of a keyspace whose options ask for `name`.
+    /// Returns the operator called `name`, or `None` if `name` is `None`.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] if there is no such operator.
+    /// Returns [`Error::InvalidOption`] if no operator has that name.
     pub fn find(&self, name: Option<&str>) -> Result<Option<Arc<dyn MergeOperator>>> {
         let Some(name) = name else { return Ok(None) };
         let found = self.list.iter().find(|operator| operator.name() == name);
         found.cloned().map(Some).ok_or_else(|| {
             let known: Vec<&str> = self.list.iter().map(|operator| operator.name()).collect();
             let detail = format!(
-                "a keyspace needs the operator {name:?}; give it in Options::merge_operators (there are {})",
+                "a keyspace requires the merge operator {name:?}, which is not registered; add it to Options::merge_operators (available: {})",
                 known.join(", ")
             );
             Error::invalid_option("merge_operators", detail)
@@ -100,10 +120,11 @@ impl MergeOperators {
     }
 }
 
-/// The value of `key` after `operands`, oldest first.
+/// Applies `operands`, oldest first, to `existing` and returns the value of `key`.
 ///
 /// # Errors
-/// [`Error::Merge`].
+/// Returns [`Error::Merge`] if there is no operator, or if it fails, panics or returns an oversized
+/// value.
 pub fn merged(
     operator: Option<&dyn MergeOperator>,
     key: &[u8],
@@ -119,16 +140,17 @@ pub fn merged(
     match catch_unwind(AssertUnwindSafe(|| operator.merge(key, existing, operands))) {
         Ok(Ok(value)) if value.len() > VALUE_BYTES_MAX => {
             let detail =
-                format!("it made {} bytes, a value has up to {VALUE_BYTES_MAX}", value.len());
+                format!("the merged value of {} bytes exceeds the limit of {VALUE_BYTES_MAX} bytes", value.len());
             failed(operator.name(), detail)
         }
         Ok(Ok(value)) => Ok(value),
         Ok(Err(detail)) => failed(operator.name(), detail),
-        Err(_) => failed(operator.name(), "it panicked".to_owned()),
+        Err(_) => failed(operator.name(), "the operator panicked".to_owned()),
     }
 }
 
-/// One operand for several, oldest first, if the operator has one.
+/// Combines `operands`, oldest first, into one. Returns `None` if the operator cannot combine them,
+/// panics or returns an oversized operand.
 pub fn combined(operator: &dyn MergeOperator, key: &[u8], operands: &[&[u8]]) -> Option<Vec<u8>> {
     let combined = catch_unwind(AssertUnwindSafe(|| operator.combine(key, operands))).ok()?;
     combined.filter(|operand| operand.len() <= VALUE_BYTES_MAX)
@@ -150,7 +172,7 @@ mod tests {
             _: Option<&[u8]>,
             _: &[&[u8]],
         ) -> std::result::Result<Vec<u8>, String> {
-            panic!("on purpose")
+            panic!("deliberate panic")
         }
     }
 
@@ -168,7 +190,7 @@ mod tests {
         assert!(MergeOperators::with(&[Arc::new(Counter)]).is_err());
         let bad = operators.find(Some("bad")).unwrap();
         let error = merged(bad.as_deref(), b"k", None, &[b"x"]).unwrap_err();
-        assert!(matches!(error, Error::Merge { ref detail, .. } if detail == "it panicked"));
+        assert!(matches!(error, Error::Merge { ref detail, .. } if detail == "the operator panicked"));
         assert!(merged(None, b"k", None, &[b"x"]).is_err());
         assert_eq!(combined(&Bad, b"k", &[b"x"]), None);
     }

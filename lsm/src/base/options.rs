@@ -1,4 +1,7 @@
-//! What a caller may choose. Few fields: what memory, cores and the device say is derived.
+//! Database and keyspace options.
+//!
+//! There are deliberately few options. Other settings are derived from the memory limit, the number
+//! of cores and the storage device.
 
 use crate::base::compaction_filter::CompactionFilter;
 use crate::base::error::{Error, Result};
@@ -7,45 +10,51 @@ use crate::base::merge::MergeOperator;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What `Ok` means for a write. See DURABILITY.md.
+/// The durability guarantee of a successful write. See `docs/durability.md` for details.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Durability {
-    /// `Ok` means that the write survives the loss of power.
+    /// The WAL is synced to disk before the write returns, so the write survives a power failure.
     Sync,
-    /// `Ok` means that the write survives the death of the process (kill -9). After power loss the state is some prefix
-    /// of the commit order that contains every `Sync` write.
+    /// The write is logged to the WAL but not synced, so it survives a process crash (including
+    /// `kill -9`) but may be lost in a power failure. After a power failure, the database recovers
+    /// to a prefix of the commit order that includes every acknowledged `Sync` write.
     #[default]
     Buffered,
-    /// No WAL: the write is lost with the process unless a flush came in between.
+    /// The write bypasses the WAL. It is lost when the process exits or the database is closed,
+    /// unless its memtable has been flushed by then.
     None,
 }
 
-/// Which body of the I/O door is used for real files.
+/// Selects the I/O backend for file access.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum IoChoice {
-    /// io_uring where the kernel allows it, else `posix`. The environment variable `TREERING_IO=posix|uring` overrides.
+    /// Use io_uring if the kernel allows it, and fall back to `Posix` otherwise. Setting the
+    /// environment variable `TREERING_IO` to `posix` or `uring` overrides this choice.
     #[default]
     Auto,
-    /// io_uring or an error.
+    /// Use io_uring. Opening the database fails if io_uring is unavailable.
     Uring,
-    /// Plain system calls and threads.
+    /// Use blocking system calls and a thread pool.
     Posix,
 }
 
-/// How a data block is compressed. The discriminants are on disk.
+/// The compression algorithm for data blocks. The discriminants are part of the on-disk format.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 #[repr(u8)]
 pub enum Compression {
-    /// Stored as it is.
+    /// No compression.
     None = 0,
-    /// LZ4 block format: fast both ways. Needs the cargo feature `lz4`, which is on by default.
+    /// LZ4 block format, which compresses and decompresses quickly. Requires the Cargo feature
+    /// `lz4`, which is enabled by default.
     Lz4 = 1,
-    /// Zstandard, level 3: about half of LZ4's size at a third of its speed. Needs the cargo feature `zstd`.
+    /// Zstandard at level 3. Produces about half the size of LZ4 at about a third of the speed.
+    /// Requires the Cargo feature `zstd`.
     Zstd = 2,
 }
 
 impl Compression {
-    /// Whether this program was built with it. Where not, a keyspace that asks for it is refused, and so is a table that has it.
+    /// Returns true if this build supports the algorithm. Opening a keyspace or reading a table
+    /// that uses an unsupported algorithm fails with [`Error::InvalidOption`].
     pub fn is_built_in(self) -> bool {
         match self {
             Compression::None => true,
@@ -54,88 +63,146 @@ impl Compression {
         }
     }
 
-    /// # Errors
-    /// [`Error::InvalidOption`] if this program was built without it: `who` wants it.
+    /// Returns [`Error::InvalidOption`] if this build does not support the algorithm. `subject`
+    /// names the keyspace or file that uses it, for the error message.
     pub(crate) fn check_built_in(self, who: &str) -> Result<()> {
         if self.is_built_in() {
             return Ok(());
         }
         let feature = format!("{self:?}").to_lowercase();
         let detail = format!(
-            "{who} is compressed with {feature}, which this program was built without; build it with the feature {feature:?} of treering-lsm"
+            "{who} uses {feature} compression, which this build does not support; rebuild with the {feature:?} feature of treering-lsm enabled"
         );
         Err(Error::invalid_option("compression", detail))
     }
 }
 
-/// Which filter a table carries for point reads.
+/// The kind of Bloom filter stored in each table. Filters let point lookups skip tables that do not
+/// contain the key.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum FilterPolicy {
-    /// No filter: every candidate table costs a block search.
+    /// No filter. A lookup searches a data block in every table whose key range contains the key.
     None,
-    /// All probes of a key in one 64-byte line. The faster one; `bits` per key, 10 gives about 1 % false positives.
+    /// A blocked Bloom filter, which keeps all probes for a key within one 64-byte cache line. This
+    /// is the faster filter. 10 bits per key give a false positive rate of about 1%.
     Blocked {
-        /// Bits per key, 1 to 40.
+        /// Bits per key, from 1 to 40.
         bits: u8,
     },
-    /// The classic Bloom filter of the `bloomfilter` crate; slightly fewer false positives, several times slower.
+    /// A classic Bloom filter, from the `bloomfilter` crate. It has a slightly lower false positive
+    /// rate than `Blocked`, but is several times slower.
     Standard {
-        /// Bits per key, 1 to 40.
+        /// Bits per key, from 1 to 40.
         bits: u8,
     },
 }
 
-/// Choices for a whole database. `Options::default()` is meant to be right for most.
+/// Options that apply to a whole database, passed to [`Db::open`](crate::Db::open).
+///
+/// The defaults suit most workloads. Start from `Options::default()` and set the fields that you
+/// need.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// Bytes that memtables, block cache, filters, indexes, the log's ring and compaction buffers may hold together.
-    /// Default 512 MiB, minimum 4 MiB. More gives a larger block cache.
+    /// Memory budget in bytes, shared by the memtables, block cache, filters, indexes, WAL ring
+    /// buffer and compaction buffers. The block cache gets the part that the others do not need, so
+    /// raising the limit enlarges the cache.
     ///
-    /// The resident memory (RSS) of the process is another number: on top comes what the allocator keeps of freed memory, and what callers pin (values, cursors and the
-    /// memtables under them); what is reserved but not in use is missing from it. Measured with glibc's allocator, after 1 GB was written and then read at random: 95 to 102 MiB (128 for a moment) under
-    /// a limit of 64 MiB, 230 to 341 MiB under one of 256 MiB, with [`direct_io`](Options::direct_io) or without; 53 and 166 MiB in a process that only read. The page cache, through which
-    /// tables go without `direct_io`, is not RSS, but it counts in the memory of a container (cgroup), where the kernel takes it back when there is need.
+    /// This is not a limit on the resident set size (RSS). RSS also includes freed memory that the
+    /// allocator retains and memory that callers pin (values, cursors and the memtables they refer
+    /// to), and it excludes budget that is reserved but unused. As a guide, these figures were
+    /// measured with glibc's allocator, with and without [`direct_io`](Options::direct_io):
+    ///
+    /// | `memory_limit` | RSS after writing 1 GB and reading it at random | RSS when only reading |
+    /// | --- | --- | --- |
+    /// | 64 MiB | 95 to 102 MiB (briefly 128 MiB) | 53 MiB |
+    /// | 256 MiB | 230 to 341 MiB | 166 MiB |
+    ///
+    /// Without `direct_io`, tables also occupy the page cache. The page cache is not part of RSS.
+    /// It counts toward a container's (cgroup's) memory usage, but the kernel reclaims it under
+    /// pressure.
+    ///
+    /// Default: 512 MiB. Minimum: 4 MiB.
     pub memory_limit: u64,
-    /// Bytes of one memtable. `None` derives a twelfth of `memory_limit`, between 256 KiB and 64 MiB. Up to three are
-    /// held at once, so three of them must fit `memory_limit`. Larger ones mean fewer, larger flushes.
-    pub write_buffer_bytes: Option<u64>,
-    /// Durability of writes that do not name one. Default [`Durability::Buffered`].
-    pub durability: Durability,
-    /// Make the database if the directory holds none. Default true.
-    pub create_if_missing: bool,
-    /// Fail if a database is there already. Default false.
-    pub error_if_exists: bool,
-    /// Background flush and compaction threads. `None` derives the number of cores, between 2 and 16. They run at low priority, and rest while the process uses more than four fifths of
-    /// its cores: a container that uses up its CPU quota is stopped as a whole.
-    pub background_jobs: Option<usize>,
-    /// Body of the I/O door for real files. Default [`IoChoice::Auto`].
-    pub io: IoChoice,
-    /// Read and write tables with O_DIRECT, past the page cache. Default false. With it, `memory_limit` bounds all the memory that the
-    /// database uses, the kernel's included, and compaction pushes nobody's pages out; without it the page cache is a second cache.
-    pub direct_io: bool,
-    /// The most table files that stay open; at least 1. A table that was closed is reopened by the
-    /// next read that misses the block cache. Its filter and index stay in memory.
+    /// Size of one memtable in bytes, from 16 KiB to 1 GiB. Larger memtables mean fewer, larger
+    /// flushes. Up to 3 memtables exist at once, and together they must fit in `memory_limit`.
     ///
-    /// With `None`, the default, the database shares one limit with all others in the process that
-    /// set none: half of the soft `RLIMIT_NOFILE`. Each reading thread can exceed it by one file.
-    /// The WAL, the manifest and tables being written need about 10 descriptors more per database,
-    /// and all io_uring queues of the process at most an eighth of `RLIMIT_NOFILE`.
+    /// Default: `None`, which uses 1/12 of `memory_limit`, clamped to between 256 KiB and 64 MiB.
+    pub write_buffer_bytes: Option<u64>,
+    /// Durability of writes that do not specify their own.
+    ///
+    /// Default: [`Durability::Buffered`].
+    pub durability: Durability,
+    /// If true, the database is created if it does not exist.
+    ///
+    /// Default: true.
+    pub create_if_missing: bool,
+    /// If true, opening fails with [`Error::DatabaseExists`] if the database already exists.
+    ///
+    /// Default: false.
+    pub error_if_exists: bool,
+    /// Number of background threads for flushes and compactions, from 1 to 64.
+    ///
+    /// The threads run at low priority. They are also throttled while the process uses more than
+    /// 80% of its cores, because a container that exhausts its CPU quota has all of its threads
+    /// paused.
+    ///
+    /// Default: `None`, which uses the number of cores, clamped to between 2 and 16.
+    pub background_jobs: Option<usize>,
+    /// The I/O backend for file access.
+    ///
+    /// Default: [`IoChoice::Auto`].
+    pub io: IoChoice,
+    /// If true, tables are read and written with `O_DIRECT`, bypassing the page cache.
+    ///
+    /// With direct I/O, `memory_limit` also bounds the kernel memory used to cache tables, and
+    /// compactions do not evict other data from the page cache. Without it, the page cache acts as
+    /// a second cache below the block cache.
+    ///
+    /// Default: false.
+    pub direct_io: bool,
+    /// Maximum number of table files to keep open. Must be at least 1.
+    ///
+    /// A closed table keeps its filter and index in memory, and is reopened by the next read that
+    /// misses the block cache. Each reading thread can exceed the limit by one file. Each database
+    /// needs about 10 more descriptors for the WAL, the manifest and tables being written. The
+    /// io_uring queues of the process together use at most 1/8 of `RLIMIT_NOFILE`.
+    ///
+    /// Default: `None`. All databases in the process that use the default share one limit, which is
+    /// half of the soft `RLIMIT_NOFILE`.
     pub max_open_files: Option<usize>,
-    /// Merge operators beside those that are supplied ([`Counter`](crate::Counter), [`Append`](crate::Append),
-    /// [`SetUnion`](crate::SetUnion)). Every one that a keyspace of the database names must be here.
+    /// Custom merge operators, in addition to the built-in [`Counter`](crate::Counter),
+    /// [`Append`](crate::Append) and [`SetUnion`](crate::SetUnion). The list must include every
+    /// custom operator that a keyspace of the database uses, or opening fails.
+    ///
+    /// Default: empty.
     pub merge_operators: Vec<Arc<dyn MergeOperator>>,
-    /// Filters that compactions ask, each with the name of its keyspace, which need not be there yet. Default none. See
-    /// [`CompactionFilter`].
+    /// Compaction filters, each paired with the name of its keyspace. The keyspace does not have to
+    /// exist yet, and can have at most one filter. See [`CompactionFilter`].
+    ///
+    /// Default: empty.
     pub compaction_filters: Vec<(String, Arc<dyn CompactionFilter>)>,
-    /// Keep commits for [`Db::changes`](crate::Db::changes): so many bytes of them in files, beside those of the memtables. Default 0: none, and no feed. One opening
-    /// without them ends what was kept: whoever followed must begin anew.
-    /// With it each commit is copied once more in memory (memtables count twice against `memory_limit`), and each flush writes a second file.
+    /// Bytes of committed changes to retain on disk for the change feed
+    /// ([`Db::changes`](crate::Db::changes)), in addition to the changes that have not been flushed
+    /// yet.
+    ///
+    /// When the change log is enabled, each commit is copied once more in memory, so memtables
+    /// count twice against `memory_limit`, and each flush writes an additional file. Opening the
+    /// database even once with a value of 0 discards the retained changes, and consumers must then
+    /// resynchronize.
+    ///
+    /// Default: 0, which disables the change feed.
     pub change_log_bytes: u64,
-    /// Keep histograms of how long operations take, for [`Db::histograms`](crate::Db::histograms). Default false: then they cost nothing. On,
-    /// each get, write and seek pays for two looks at the clock, and they take about 600 KiB beside `memory_limit`.
+    /// If true, the database records latency histograms for
+    /// [`Db::histograms`](crate::Db::histograms).
+    ///
+    /// This adds 2 clock reads to each get, write and seek, and uses about 600 KiB outside
+    /// `memory_limit`. Disabled histograms cost nothing.
+    ///
+    /// Default: false.
     pub histograms: bool,
-    /// Options of the default keyspace, used when the database is made. Later [`Keyspace::set_options`](crate::Keyspace::set_options) changes them.
+    /// Options for the default keyspace. They are used only when the database is created. To change
+    /// them later, call [`Keyspace::set_options`](crate::Keyspace::set_options).
     pub default_keyspace: KeyspaceOptions,
 }
 
@@ -160,65 +227,68 @@ impl Default for Options {
     }
 }
 
-/// Shortest time that entries may be kept.
+/// Minimum value of [`KeyspaceOptions::ttl`].
 pub const TTL_MIN: Duration = Duration::from_secs(1);
-/// Longest time that entries may be kept, unless for ever.
+/// Maximum value of [`KeyspaceOptions::ttl`] (about 100 years).
 pub const TTL_MAX: Duration = Duration::from_secs(100 * 366 * 24 * 3600);
-/// Longest prefix of keys that filters hold, in bytes.
+/// Maximum value of [`KeyspaceOptions::prefix_bytes`].
 pub const PREFIX_BYTES_MAX: u16 = 256;
-/// Longest name of a merge operator in bytes.
+/// Maximum length of a merge operator's name in bytes.
 pub const OPERATOR_NAME_BYTES_MAX: usize = 256;
-/// Smallest memtable in bytes.
+/// Minimum memtable size in bytes.
 pub const WRITE_BUFFER_BYTES_MIN: u64 = 16 << 10;
-/// Largest memtable in bytes.
+/// Maximum memtable size in bytes.
 pub const WRITE_BUFFER_BYTES_MAX: u64 = 1 << 30;
-/// Memtables that may exist at once: one taking writes, the others being flushed.
+/// Maximum number of memtables that exist at once. One is active and the others are being flushed.
 pub const MEMTABLE_COUNT_MAX: u64 = 3;
-/// Smallest memory limit in bytes.
+/// Minimum value of [`Options::memory_limit`].
 pub const MEMORY_LIMIT_MIN: u64 = 4 << 20;
 
 impl Options {
-    /// Bytes of one memtable, given or derived.
+    /// Returns the effective memtable size in bytes: the configured value, or else the one derived
+    /// from `memory_limit`.
     pub fn write_buffer_bytes(&self) -> u64 {
         self.write_buffer_bytes.unwrap_or((self.memory_limit / 12).clamp(256 << 10, 64 << 20))
     }
 
-    /// Bytes of all memtables that may exist at once.
+    /// Returns the maximum total size of all memtables in bytes, including their change log buffers
+    /// if the change feed is enabled.
     pub fn memtable_bytes_max(&self) -> u64 {
         let copies = if self.change_log_bytes > 0 { 2 } else { 1 };
         self.write_buffer_bytes() * MEMTABLE_COUNT_MAX * copies
     }
 
-    /// Bytes set aside for `jobs` flushes and compactions at once: hashes of the keys of a table, write buffers, and read
-    /// buffers of a dozen inputs each; never more than a quarter of the limit.
+    /// Returns the bytes reserved for `jobs` concurrent flushes and compactions, capped at 25% of
+    /// `memory_limit`. Each job needs the key hashes for one table's filter, write buffers, and
+    /// read buffers for about 12 inputs.
     pub fn job_bytes_max(&self, jobs: usize) -> u64 {
         let hashes = self.default_keyspace.table_bytes / 8;
         let buffers = (self.default_keyspace.table_bytes / 4).min(12 << 20);
         ((hashes + buffers) * jobs as u64).min(self.memory_limit / 4)
     }
 
-    /// Checks ranges and relations between fields.
+    /// Checks that every option is in range and that the options are consistent with each other.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] names the field and what is possible.
+    /// Returns [`Error::InvalidOption`] with the name of the invalid field and its allowed values.
     pub fn validate(&self) -> Result<()> {
         if self.memory_limit < MEMORY_LIMIT_MIN {
             let detail =
-                format!("{} bytes given, at least {MEMORY_LIMIT_MIN} needed", self.memory_limit);
+                format!("got {} bytes, but the minimum is {MEMORY_LIMIT_MIN}", self.memory_limit);
             return Err(Error::invalid_option("memory_limit", detail));
         }
         let buffer = self.write_buffer_bytes();
         if !(WRITE_BUFFER_BYTES_MIN..=WRITE_BUFFER_BYTES_MAX).contains(&buffer) {
             let detail = format!(
-                "{buffer} bytes given, {WRITE_BUFFER_BYTES_MIN} to {WRITE_BUFFER_BYTES_MAX} possible"
+                "got {buffer} bytes, but it must be between {WRITE_BUFFER_BYTES_MIN} and {WRITE_BUFFER_BYTES_MAX}"
             );
             return Err(Error::invalid_option("write_buffer_bytes", detail));
         }
         if self.memtable_bytes_max() > self.memory_limit {
             let detail = format!(
-                "{MEMTABLE_COUNT_MAX} memtables of {buffer} bytes{} do not fit memory_limit {}; lower write_buffer_bytes or raise memory_limit",
+                "{MEMTABLE_COUNT_MAX} memtables of {buffer} bytes{} do not fit in memory_limit ({} bytes); lower write_buffer_bytes or raise memory_limit",
                 if self.change_log_bytes > 0 {
-                    ", each with its commits once more for the change log,"
+                    ", each with a change log buffer of the same size,"
                 } else {
                     ""
                 },
@@ -227,49 +297,86 @@ impl Options {
             return Err(Error::invalid_option("write_buffer_bytes", detail));
         }
         if self.background_jobs.is_some_and(|jobs| !(1..=64).contains(&jobs)) {
-            return Err(Error::invalid_option("background_jobs", "1 to 64 possible"));
+            return Err(Error::invalid_option("background_jobs", "must be between 1 and 64"));
         }
         if self.max_open_files == Some(0) {
-            return Err(Error::invalid_option("max_open_files", "0 given, at least 1 needed"));
+            return Err(Error::invalid_option("max_open_files", "must be at least 1"));
         }
         self.default_keyspace.validate()
     }
 }
 
-/// Choices for one keyspace, kept in the manifest. [`Keyspace::set_options`](crate::Keyspace::set_options) changes them later.
+/// Options for one keyspace. They are stored in the manifest, and can be changed with
+/// [`Keyspace::set_options`](crate::Keyspace::set_options).
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct KeyspaceOptions {
-    /// Uncompressed bytes of a data block, about. Default 4 KiB, 1 KiB to 1 MiB. Larger ones compress and scan better and
-    /// cost more per point read.
+    /// Approximate uncompressed size of a data block in bytes, from 1 KiB to 1 MiB. Larger blocks
+    /// compress better and speed up scans, but make point lookups more expensive.
+    ///
+    /// Default: 4 KiB.
     pub block_bytes: u32,
-    /// Compression by level. Default LZ4 everywhere; none at all in a program that was built without it.
+    /// Compression algorithm for each level, starting with L0.
+    ///
+    /// Default: LZ4 for every level, or no compression if the `lz4` feature is disabled.
     pub compression: [Compression; LEVEL_COUNT],
-    /// Filter of new tables. Default blocked, 10 bits per key.
+    /// Bloom filter for newly written tables.
+    ///
+    /// Default: [`FilterPolicy::Blocked`] with 10 bits per key.
     pub filter: FilterPolicy,
-    /// Bytes at which a table is cut. Default 64 MiB, 16 KiB to 1 GiB.
+    /// Target size of a table (SST file) in bytes, from 16 KiB to 1 GiB. A compaction starts a new
+    /// output table when it reaches this size.
+    ///
+    /// Default: 64 MiB.
     pub table_bytes: u64,
-    /// Bytes of the first level below L0 when it is the last; each further level is `level_fanout` times larger.
-    /// Default 256 MiB.
+    /// Target size in bytes of the base level, which is the level that L0 is compacted into. Must
+    /// be at least 16 KiB. Level sizes are dynamic: the base level starts as the last level and
+    /// moves up as the data grows, and each deeper level is up to `level_fanout` times larger.
+    ///
+    /// Default: 256 MiB.
     pub level_base_bytes: u64,
-    /// Size ratio of neighbouring levels. Default 10, 2 to 100.
+    /// Size ratio between adjacent levels, from 2 to 100.
+    ///
+    /// Default: 10.
     pub level_fanout: u32,
-    /// L0 tables that start a compaction while the database is read; four times as many do while it is only written, or `level_base_bytes` of them. Default 4, 1 to 64.
+    /// Number of L0 tables that triggers a compaction, from 1 to 64.
+    ///
+    /// Under a write-only workload the trigger is 4 times higher, unless the keyspace has a
+    /// compaction filter. A compaction also starts when L0 reaches `level_base_bytes`.
+    ///
+    /// Default: 4.
     pub level0_tables: u32,
-    /// Name of the operator that [`Keyspace::merge`](crate::Keyspace::merge) uses. Default none: merges are refused.
+    /// Name of the [`MergeOperator`] that [`Keyspace::merge`](crate::Keyspace::merge) uses. It
+    /// cannot be changed after the keyspace is created.
+    ///
+    /// Default: `None`, which rejects merges.
     pub merge_operator: Option<String>,
-    /// How long an entry is kept after it was written: at least so long, and then gone within an eighth of it (or three seconds) while
-    /// the database is open. Default: for ever; 1 s to 100 years, in whole milliseconds.
+    /// Time to live of each entry, from 1 second to 100 years, with millisecond resolution.
     ///
-    /// Expired entries are gone for snapshots, too, unless the snapshot is older than this time. Their space comes back as after a range delete: tables that hold nothing else are
-    /// dropped whole. Operands that a flush or compaction has folded expire with the newest of them. What was written in the last 32nd of
-    /// this time before a crash counts as written when the database is opened again. Time is the machine's wall clock; one that jumps ahead makes entries expire earlier by that much.
+    /// An entry is kept for at least this long after it is written. While the database is open, the
+    /// entry then expires within another 1/8 of the TTL (or 3 seconds, if that is longer).
+    ///
+    /// - Expired entries also disappear from snapshots, unless the snapshot is older than the TTL.
+    /// - Space is reclaimed as for a range delete: tables that contain only expired entries are
+    ///   dropped without being rewritten.
+    /// - Merge operands that a flush or compaction has combined expire with the newest of them.
+    /// - Entries written within 1/32 of the TTL before a crash count as written when the database
+    ///   is reopened.
+    /// - Expiry uses the wall clock. If the clock jumps forward, entries expire earlier by that
+    ///   amount.
+    ///
+    /// Default: `None`, which means that entries never expire.
     pub ttl: Option<Duration>,
-    /// Put the first bytes of keys, so many of them, into the filters of new tables. Default none; 1 to 256.
+    /// Length in bytes of the key prefixes to add to the filters of new tables, from 1 to 256.
+    /// Requires a `filter` other than [`FilterPolicy::None`].
     ///
-    /// A scan whose bounds let through only keys that begin with the same so many bytes (as [`Keyspace::prefix`](crate::Keyspace::prefix) with at least as many)
-    /// then passes over tables that hold none of them, without reading a block. Costs the filter one entry more for each such prefix of a table: worth it where
-    /// many keys share one and scans often find nothing. Needs a filter.
+    /// If all keys within a scan's bounds share a prefix of this length, the scan skips the tables
+    /// that do not contain that prefix without reading a data block. This applies, for example, to
+    /// [`Keyspace::prefix`](crate::Keyspace::prefix) with a prefix at least this long. Each
+    /// distinct prefix in a table adds one filter entry, so the option pays off when many keys
+    /// share a prefix and scans often find nothing.
+    ///
+    /// Default: `None`, which disables prefix filtering.
     pub prefix_bytes: Option<u16>,
 }
 
@@ -292,25 +399,27 @@ impl Default for KeyspaceOptions {
 }
 
 impl KeyspaceOptions {
-    /// Checks ranges, and that this program was built with the compressions.
+    /// Checks that every option is in range and that this build supports the chosen compression
+    /// algorithms.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] names the field and what is possible.
+    /// Returns [`Error::InvalidOption`] with the name of the invalid field and its allowed values.
     pub fn validate(&self) -> Result<()> {
         self.check_built_in("a level of the keyspace")?;
         self.check_ranges()
     }
 
-    /// # Errors
-    /// [`Error::InvalidOption`] if `who`, whose options they are, has a compression that this program was built without.
+    /// Returns [`Error::InvalidOption`] if a level uses a compression algorithm that this build
+    /// does not support. `subject` names the owner of the options, for the error message.
     pub(crate) fn check_built_in(&self, who: &str) -> Result<()> {
         self.compression.iter().try_for_each(|compression| compression.check_built_in(who))
     }
 
-    /// What must hold of options in every build: what breaks it on disk is damage.
+    /// Performs the checks that do not depend on Cargo features. Stored options that fail them are
+    /// corrupt.
     ///
     /// # Errors
-    /// As [`validate`](Self::validate).
+    /// Same as [`validate`](Self::validate).
     pub(crate) fn check_ranges(&self) -> Result<()> {
         let check = |good: bool, option: &'static str, detail: &str| {
             if good { Ok(()) } else { Err(Error::invalid_option(option, detail)) }
@@ -318,26 +427,26 @@ impl KeyspaceOptions {
         check(
             (1 << 10..=1 << 20).contains(&self.block_bytes),
             "block_bytes",
-            "1 KiB to 1 MiB possible",
+            "must be between 1 KiB and 1 MiB",
         )?;
         check(
             (16 << 10..=1 << 30).contains(&self.table_bytes),
             "table_bytes",
-            "16 KiB to 1 GiB possible",
+            "must be between 16 KiB and 1 GiB",
         )?;
-        check(self.level_base_bytes >= 16 << 10, "level_base_bytes", "at least 16 KiB needed")?;
-        check((2..=100).contains(&self.level_fanout), "level_fanout", "2 to 100 possible")?;
-        check((1..=64).contains(&self.level0_tables), "level0_tables", "1 to 64 possible")?;
+        check(self.level_base_bytes >= 16 << 10, "level_base_bytes", "must be at least 16 KiB")?;
+        check((2..=100).contains(&self.level_fanout), "level_fanout", "must be between 2 and 100")?;
+        check((1..=64).contains(&self.level0_tables), "level0_tables", "must be between 1 and 64")?;
         let name_bytes = self.merge_operator.as_ref().map_or(1, String::len);
         check(
             (1..=OPERATOR_NAME_BYTES_MAX).contains(&name_bytes),
             "merge_operator",
-            "a name of 1 to 256 bytes possible",
+            "the name must be 1 to 256 bytes long",
         )?;
         check(
             self.ttl.is_none_or(|ttl| (TTL_MIN..=TTL_MAX).contains(&ttl)),
             "ttl",
-            "1 second to 100 years possible",
+            "must be between 1 second and 100 years",
         )?;
         let prefix_is_good = |bytes: u16| {
             (1..=PREFIX_BYTES_MAX).contains(&bytes) && self.filter != FilterPolicy::None
@@ -345,12 +454,12 @@ impl KeyspaceOptions {
         check(
             self.prefix_bytes.is_none_or(prefix_is_good),
             "prefix_bytes",
-            "1 to 256 possible, and only with a filter",
+            "must be between 1 and 256, and requires a filter",
         )?;
         match self.filter {
             FilterPolicy::None => Ok(()),
             FilterPolicy::Blocked { bits } | FilterPolicy::Standard { bits } => {
-                check((1..=40).contains(&bits), "filter", "1 to 40 bits per key possible")
+                check((1..=40).contains(&bits), "filter", "bits per key must be between 1 and 40")
             }
         }
     }

@@ -1,43 +1,48 @@
-//! What the operations of one thread did, counted while somebody measures: see [`Db::measure`](crate::db::Db::measure).
+//! Per-thread performance counters, collected during [`Db::measure`](crate::db::Db::measure).
 //!
-//! Counters are a thread's own. Whoever counts looks first whether its thread is measured, which is one load from the thread's memory
-//! and one branch. One million gets of 500,000 keys in the cache, in builds with and without the counting places, six interleaved runs
-//! of three rounds: median 603 ns a get in both, best 551 and 552, on 2 cores that others used too.
+//! The counters are thread-local. When a thread is not being measured, each instrumentation point
+//! costs one thread-local load and one branch.
 
 use crate::base::clock::Clock;
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What the operations of a thread did while it was measured. Work of the database's own threads is not in it.
+/// Performance counters for the operations that one thread ran inside
+/// [`Db::measure`](crate::db::Db::measure). Work done by the database's background threads is not
+/// included.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct PerfContext {
-    /// Memtables that were searched, in gets.
+    /// Number of memtables searched by gets.
     pub memtables_searched: u64,
-    /// Memtables that were passed by, because their key filter did not know the key.
+    /// Number of memtables skipped because their key filter ruled out the key.
     pub memtables_passed: u64,
-    /// Tables whose key range held the key, in gets of one key.
+    /// Number of tables whose key range contained the key, in single-key gets.
     pub tables_considered: u64,
-    /// Those of the tables whose filter did not know the key.
+    /// Number of considered tables that were skipped because their filter ruled out the key.
     pub filter_negatives: u64,
-    /// Those of the tables that were searched for nothing, although their filter, if they have one, said maybe.
+    /// Number of considered tables that were searched without finding the key, including tables
+    /// that have no filter.
     pub filter_false_positives: u64,
-    /// Tables that scans passed over, because their filter did not know the prefix that all keys between the bounds have.
+    /// Number of tables that scans skipped because their prefix filter ruled out the prefix shared
+    /// by all keys within the scan's bounds.
     pub prefix_negatives: u64,
-    /// Blocks that were read from the device by a plain call: all but those that several keys or sources read together.
+    /// Number of blocks read from disk individually. Excludes blocks read in a batch for several
+    /// keys or sources.
     pub blocks_read: u64,
-    /// Bytes of these as they are stored.
+    /// On-disk size in bytes of the blocks counted in `blocks_read`.
     pub bytes_read: u64,
-    /// Those of the blocks that were compressed.
+    /// Number of blocks counted in `blocks_read` that had to be decompressed.
     pub decompressions: u64,
-    /// Time that reading, checking and decompressing them took.
+    /// Time spent reading, verifying and decompressing the blocks counted in `blocks_read`.
     pub read_time: Duration,
-    /// Time that writes were held back by their price.
+    /// Time that writes were delayed by write throttling.
     pub pace_time: Duration,
-    /// Time that writes waited for a free memtable.
+    /// Time that writes were stalled waiting for a free memtable.
     pub memtable_time: Duration,
-    /// Time that writes of class Sync waited for the device.
+    /// Time that [`Durability::Sync`](crate::Durability::Sync) writes waited for the WAL to be
+    /// synced.
     pub sync_time: Duration,
 }
 
@@ -46,7 +51,7 @@ thread_local! {
     static MEASURED: RefCell<Option<(PerfContext, Arc<dyn Clock>)>> = const { RefCell::new(None) };
 }
 
-/// Counts something, if the thread is measured.
+/// Calls `add` to update the counters if this thread is being measured.
 #[inline(always)]
 pub(crate) fn count(add: impl FnOnce(&mut PerfContext)) {
     if IS_MEASURED.get() {
@@ -63,7 +68,7 @@ fn count_measured(add: impl FnOnce(&mut PerfContext)) {
     });
 }
 
-/// Does the work, and has `add` count how long it took, if the thread is measured.
+/// Runs `work` and, if this thread is being measured, passes the elapsed time to `add`.
 #[inline(always)]
 pub(crate) fn timed<T>(
     add: impl FnOnce(&mut PerfContext, Duration),
@@ -83,7 +88,8 @@ pub(crate) fn timed<T>(
     result
 }
 
-/// Ends a measurement, also when the work panics, and takes up the one around it.
+/// A guard that ends a measurement and restores the enclosing one, even if the measured code
+/// panics.
 struct Measurement {
     outer: Option<(PerfContext, Arc<dyn Clock>)>,
 }
@@ -102,7 +108,8 @@ impl Drop for Measurement {
     }
 }
 
-/// Does the work and says what the calling thread did in it. One inside another takes its counts for itself.
+/// Runs `work` and returns its result with the counters for the calling thread. The counts of a
+/// nested measurement are not added to the enclosing one.
 pub(crate) fn measure<T>(clock: Arc<dyn Clock>, work: impl FnOnce() -> T) -> (T, PerfContext) {
     let outer = MEASURED.replace(Some((PerfContext::default(), clock)));
     IS_MEASURED.set(true);

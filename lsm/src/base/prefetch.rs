@@ -1,10 +1,10 @@
-//! Hints to the CPU: ask for a cache line before it is needed, so that several misses run at once.
+//! Software prefetching, which lets several CPU cache misses overlap.
 
-/// Asks for the cache line at `at`; any address is allowed.
+/// Prefetches the cache line that contains `address`. The address does not have to be valid.
 #[inline]
 pub(crate) fn prefetch(at: *const u8) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
-    // SAFETY: a prefetch faults on no address and changes nothing but the cache; SSE is part of x86-64.
+    // SAFETY: a prefetch never faults and affects only the CPU cache. SSE is part of x86-64.
     unsafe {
         std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(at.cast());
     }
@@ -12,7 +12,7 @@ pub(crate) fn prefetch(at: *const u8) {
     let _ = at;
 }
 
-/// Asks for every line of these bytes.
+/// Prefetches the cache lines of `bytes`.
 #[inline]
 pub(crate) fn prefetch_all(bytes: &[u8]) {
     bytes.chunks(64).for_each(|line| prefetch(line.as_ptr()));

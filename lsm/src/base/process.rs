@@ -34,7 +34,7 @@ impl Process {
         Process(FORKS.load(Ordering::Relaxed))
     }
 
-    /// True unless the caller runs in a forked descendant of this process.
+    /// Returns true unless the caller runs in a forked descendant of this process.
     #[inline]
     pub(crate) fn is_current(self) -> bool {
         self.0 == FORKS.load(Ordering::Relaxed)
@@ -65,7 +65,7 @@ impl<T> ProcessLocal<T> {
         ProcessLocal { value: ManuallyDrop::new(value), process: Process::current() }
     }
 
-    /// The process that created the value.
+    /// Returns the process that created the value.
     #[inline]
     pub(crate) fn process(&self) -> Process {
         self.process

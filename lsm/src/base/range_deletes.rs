@@ -1,99 +1,106 @@
-//! Range deletes, fragmented: for every key the sequence numbers of the range deletes that cover it.
+//! Fragmented range deletes (range tombstones): a map from each key to the sequence numbers of the
+//! range deletes that cover it.
 //!
-//! The ranges are cut at each other's ends into *steps*, so that a look-up is one search in a sorted map, however the ranges overlap:
+//! Overlapping ranges are split at each other's bounds into disjoint *fragments*, so a lookup is a
+//! single search in a sorted map:
 //!
 //! ```text
 //!   delete a..m @5, delete f..z @9          a        f        m        z
 //!                                           | 5      | 9 5    | 9      | -
 //! ```
 //!
-//! A step holds for all keys from its own up to the next one. It says how far an answer holds, so that a scan asks once per step and not
-//! once per key. Fragmentation is what RocksDB does for its tables; here one map holds the range deletes of a whole keyspace.
+//! A fragment extends from its start key to the start of the next one. A lookup also returns these
+//! bounds, so a scan needs one lookup per fragment rather than one per key. RocksDB fragments the
+//! range tombstones of each table in the same way, but here one map covers a whole keyspace.
 //!
-//! Promises:
-//! 1. [`at`](RangeDeletes::at) gives exactly the sequence numbers of the ranges added that hold the key, newest first.
-//! 2. [`tidy`](RangeDeletes::tidy) changes nothing for a reader at a snapshot of its list, or at a later moment than all of the ranges,
-//!    but for what its caller gives up.
+//! Guarantees:
+//! 1. [`fragment_at`](RangeDeletes::fragment_at) returns exactly the sequence numbers of the added
+//!    ranges that contain the key, newest first.
+//! 2. Apart from the range deletes that its caller discards, [`prune`](RangeDeletes::prune) does
+//!    not change the result of a read at one of the given snapshots, or of a read that is newer
+//!    than all ranges.
 //!
-//! Cost: O(log n) for a look-up; adding a range visits every step inside it.
+//! A lookup takes O(log n) time. Adding a range visits every fragment inside it.
 
 use crate::base::key::SequenceNumber;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// Memory of a step beside its key and its sequence numbers.
+/// Memory overhead of a fragment, excluding its key and sequence numbers.
 const STEP_BYTES: usize = 64;
 
 const NUMBER_BYTES: isize = size_of::<SequenceNumber>() as isize;
 
-/// The steps of a range.
+/// Returns the map bounds for `start..end`, where an empty `end` is unbounded.
 fn inside<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
     let until = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
     (Bound::Included(start), until)
 }
 
-/// Some range deletes of one keyspace.
+/// A set of range deletes for one keyspace, stored as disjoint fragments.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct RangeDeletes {
-    /// By first key: the numbers that hold up to the next step, newest first.
+    /// Maps the start key of each fragment to its sequence numbers, newest first.
     steps: BTreeMap<Vec<u8>, Vec<SequenceNumber>>,
     bytes: usize,
 }
 
-/// What holds for a key, and how far.
+/// A key range in which every key is covered by the same range deletes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Step<'a> {
-    /// First key for which it holds; `None`: there is no smaller one.
+    /// Inclusive start key, or `None` if unbounded.
     pub from: Option<&'a [u8]>,
-    /// First key for which it holds no more; `None`: there is no larger one.
+    /// Exclusive end key, or `None` if unbounded.
     pub to: Option<&'a [u8]>,
-    /// The numbers of the range deletes, newest first.
+    /// Sequence numbers of the covering range deletes, newest first.
     pub sequences: &'a [SequenceNumber],
 }
 
 impl Step<'_> {
-    /// The newest range delete that a reader at `snapshot` sees; 0 if there is none.
+    /// Returns the sequence number of the newest range delete visible at `snapshot`, or 0 if there
+    /// is none.
     #[inline]
     pub fn newest(&self, snapshot: SequenceNumber) -> SequenceNumber {
         self.sequences.iter().copied().find(|&sequence| sequence <= snapshot).unwrap_or(0)
     }
 }
 
-/// One range delete, or a part of one.
+/// A single range delete, or a fragment of one.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct RangeDelete {
-    /// First key.
+    /// Inclusive start key.
     pub start: Vec<u8>,
-    /// First key that is not deleted; empty: all keys from `start` on are.
+    /// Exclusive end key. Empty if the range is unbounded.
     pub end: Vec<u8>,
-    /// Position in the order of all commits.
+    /// Sequence number of the range delete.
     pub sequence: SequenceNumber,
 }
 
 impl RangeDeletes {
-    /// True without any.
+    /// Returns true if there are no range deletes.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// Number of steps: twice the number of ranges at most.
+    /// Returns the number of fragments, which is at most twice the number of ranges.
     pub fn len(&self) -> usize {
         self.steps.len()
     }
 
-    /// Memory that it takes.
+    /// Returns the approximate memory usage in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds a range: keys from `start` to before `end`, without end if that is empty.
+    /// Adds a range delete for `start..end`. An empty `end` is unbounded.
     pub fn add(&mut self, start: &[u8], end: &[u8], sequence: SequenceNumber) {
         self.add_superseding(start, end, sequence, SequenceNumber::MAX);
     }
 
-    /// The same where no reader stands between two numbers from `from` on: of those, every step keeps only the newest. So ranges inside
-    /// one another do not make lists that grow with each of them.
+    /// Like [`add`](Self::add), but each affected fragment keeps only the newest of its sequence
+    /// numbers that are at least `supersede_from`. This keeps nested ranges from growing the lists.
+    /// The caller must ensure that no snapshot lies between two such sequence numbers.
     pub fn add_superseding(
         &mut self,
         start: &[u8],
@@ -125,7 +132,8 @@ impl RangeDeletes {
         }
     }
 
-    /// Forgets the numbers up to `sequence` of the keys from `start` to before `end`, without end if that is empty.
+    /// Removes the range deletes with sequence numbers up to and including `sequence` from the keys
+    /// in `start..end`. An empty `end` is unbounded.
     pub fn forget(&mut self, start: &[u8], end: &[u8], sequence: SequenceNumber) {
         if self.steps.is_empty() || (!end.is_empty() && start >= end) {
             return;
@@ -144,7 +152,8 @@ impl RangeDeletes {
         self.join(start, end);
     }
 
-    /// Joins the steps from `start` to `end`, both included, with those before them that are equal.
+    /// Merges each fragment that starts in `start..=end` into its predecessor if both have the same
+    /// sequence numbers.
     fn join(&mut self, start: &[u8], end: &[u8]) {
         let upto = if end.is_empty() { Bound::Unbounded } else { Bound::Included(end) };
         let before = (Bound::Unbounded, Bound::Excluded(start));
@@ -165,7 +174,7 @@ impl RangeDeletes {
         }
     }
 
-    /// Makes a step begin at `key`.
+    /// Ensures that a fragment starts at `key`.
     fn cut(&mut self, key: &[u8]) {
         if self.steps.contains_key(key) {
             return;
@@ -175,7 +184,7 @@ impl RangeDeletes {
         self.steps.insert(key.to_vec(), sequences);
     }
 
-    /// What holds for `key`.
+    /// Returns the fragment that contains `key`.
     #[inline]
     pub fn at(&self, key: &[u8]) -> Step<'_> {
         let upto = (Bound::Unbounded, Bound::Included(key));
@@ -189,7 +198,7 @@ impl RangeDeletes {
         }
     }
 
-    /// The steps that meet the keys from `smallest` to `largest`, both inclusive.
+    /// Returns the fragments that overlap `smallest..=largest`.
     fn meeting(&self, smallest: &[u8], largest: &[u8]) -> impl Iterator<Item = Step<'_>> {
         let mut step = Some(self.at(smallest));
         let largest = largest.to_vec();
@@ -200,7 +209,7 @@ impl RangeDeletes {
         })
     }
 
-    /// The steps in which something is deleted.
+    /// Returns the fragments that are covered by at least one range delete.
     pub fn steps(&self) -> impl Iterator<Item = Step<'_>> {
         let ends = self.steps.keys().skip(1).map(|key| Some(&key[..])).chain([None]);
         let steps = self.steps.iter().zip(ends);
@@ -209,7 +218,7 @@ impl RangeDeletes {
             .map(|((from, sequences), to)| Step { from: Some(from), to, sequences })
     }
 
-    /// The same as single ranges, one for every step and sequence number.
+    /// Returns one [`RangeDelete`] for each sequence number of each fragment.
     pub fn ranges(&self) -> impl Iterator<Item = RangeDelete> {
         self.steps().flat_map(|step| {
             step.sequences.iter().map(move |&sequence| RangeDelete {
@@ -220,18 +229,21 @@ impl RangeDeletes {
         })
     }
 
-    /// The newest range delete that a reader at `snapshot` sees anywhere; 0 if there is none.
+    /// Returns the sequence number of the newest range delete visible at `snapshot` in any
+    /// fragment, or 0 if there is none.
     pub fn newest(&self, snapshot: SequenceNumber) -> SequenceNumber {
         self.steps().map(|step| step.newest(snapshot)).max().unwrap_or(0)
     }
 
-    /// True if some key from `smallest` to `largest` (inclusive) is covered by a range delete newer than `than`.
+    /// Returns true if any key in `smallest..=largest` is covered by a range delete with a sequence
+    /// number greater than `after`.
     pub fn any_newer(&self, smallest: &[u8], largest: &[u8], than: SequenceNumber) -> bool {
         self.meeting(smallest, largest)
             .any(|step| step.sequences.first().is_some_and(|&newest| newest > than))
     }
 
-    /// The first key from `lower` to before `upper` that a range delete newer than `than` covers.
+    /// Returns the first key in `lower..upper` that is covered by a range delete with a sequence
+    /// number greater than `after`.
     pub fn first_newer(
         &self,
         lower: Option<&[u8]>,
@@ -252,8 +264,8 @@ impl RangeDeletes {
         }
     }
 
-    /// Steps that meet the keys from `smallest` to `largest` (inclusive) and hold a range delete newer than `than` and not newer than
-    /// `upto`.
+    /// Counts the fragments that overlap `smallest..=largest` and have a sequence number greater
+    /// than `after` and at most `upto`.
     pub fn count_between(
         &self,
         smallest: &[u8],
@@ -264,8 +276,8 @@ impl RangeDeletes {
         self.meeting(smallest, largest).filter(|step| step.newest(upto) > than).count()
     }
 
-    /// The oldest reader for whom every key from `smallest` to `largest` (inclusive) is covered by a range delete newer than `than`;
-    /// `None` if that is nobody.
+    /// Returns the oldest snapshot at which every key in `smallest..=largest` is covered by a range
+    /// delete with a sequence number greater than `after`, or `None` if there is no such snapshot.
     pub fn all_newer(
         &self,
         smallest: &[u8],
@@ -274,14 +286,17 @@ impl RangeDeletes {
     ) -> Option<SequenceNumber> {
         let mut needed = 0;
         for step in self.meeting(smallest, largest) {
-            // The oldest one that is newer than `than`: every reader from then on.
+            // The fragment is covered from its oldest qualifying range delete onward.
             needed = needed.max(step.sequences.iter().copied().rfind(|&s| s > than)?);
         }
         Some(needed)
     }
 
-    /// Forgets what no reader needs: the older of two numbers of a step between which no snapshot lies, and those that `is_needed` gives
-    /// up. Joins neighbours that have become equal. `snapshots` ascend.
+    /// Removes the range deletes that no reader needs, and coalesces neighbouring fragments that
+    /// become equal. `snapshots` must be in ascending order.
+    ///
+    /// A sequence number is removed from a fragment if the fragment has a newer one with no
+    /// snapshot in between, or if `is_needed` returns false for it.
     pub fn tidy(
         &mut self,
         snapshots: &[SequenceNumber],
@@ -318,7 +333,8 @@ mod tests {
         (0..1 + random.below(3)).map(|_| b'a' + random.below(4) as u8).collect()
     }
 
-    /// Ranges as they were added.
+    /// Reference implementation: returns the sequence numbers of the ranges in `added` that contain
+    /// `key`, newest first.
     fn model(added: &[RangeDelete], key: &[u8]) -> Vec<SequenceNumber> {
         let holds = |range: &&RangeDelete| {
             &range.start[..] <= key && (range.end.is_empty() || key < &range.end[..])
@@ -355,7 +371,7 @@ mod tests {
                 assert_eq!(again.at(&key).sequences, step.sequences);
                 assert!(step.from.is_none_or(|from| from <= &key[..]));
                 assert!(step.to.is_none_or(|to| to > &key[..]));
-                // The answer holds in the whole step.
+                // The result must be valid for every key in the fragment.
                 let other = super::tests::key(&mut random);
                 let inside = step.from.is_none_or(|from| from <= &other[..])
                     && step.to.is_none_or(|to| to > &other[..]);
@@ -396,7 +412,7 @@ mod tests {
             for sequence in 31..31 + random.below(20) {
                 let (start, end) = (key(&mut random), key(&mut random));
                 let end = if random.one_in(8) { Vec::new() } else { end };
-                // Also one that is older than what is there, as expiry brings them.
+                // Sometimes add a range that is older than existing ones, as TTL expiry does.
                 let sequence = if random.one_in(5) { sequence - 10 } else { sequence };
                 set.add_superseding(&start, &end, sequence, from);
                 if end.is_empty() || start < end {
@@ -423,7 +439,7 @@ mod tests {
                 }
                 assert_eq!(set.at(&key).sequences, expected, "seed {seed}");
             }
-            // The sum of what is there.
+            // The tracked memory usage must match the actual contents.
             let bytes = |(from, sequences): (&Vec<u8>, &Vec<u64>)| {
                 STEP_BYTES + from.len() + size_of_val(&sequences[..])
             };
@@ -456,7 +472,7 @@ mod tests {
         assert_eq!(set.all_newer(b"d", b"j", 5), Some(9));
         assert_eq!(set.all_newer(b"c", b"j", 3), Some(9));
         assert_eq!(set.all_newer(b"a", b"e", 0), None);
-        assert_eq!(set.all_newer(b"d", b"k", 0), None, "the end is not covered");
+        assert_eq!(set.all_newer(b"d", b"k", 0), None, "the end key is exclusive");
         assert!(set.any_newer(b"a", b"d", 8) && !set.any_newer(b"a", b"c", 8));
         assert!(set.any_newer(b"a", b"c", 4) && !set.any_newer(b"k", b"z", 0));
         assert_eq!(set.count_between(b"a", b"z", 0, 9), 3);

@@ -1,38 +1,39 @@
-//! Bytes that keep their owner alive: how a value leaves the engine without a copy.
+//! Reference-counted byte slices, which let reads return values without copying them.
 
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// Whatever owns the bytes: a cached block, a memtable, a vector.
+/// The owner of the bytes behind a [`PinnedSlice`], such as a cached block, a memtable or a vector.
 pub trait Owner: Send + Sync {}
 impl<T: Send + Sync> Owner for T {}
 
-/// A read-only view of bytes inside a block or memtable that stays alive as long as the slice does.
+/// An immutable byte slice that keeps its underlying block or memtable in memory. It dereferences
+/// to `[u8]`.
 ///
-/// Holding one pins that block (about 4 KiB) or memtable (up to the write buffer); copy with `to_vec` to keep a value
-/// for long.
+/// Holding a slice pins the whole block (about 4 KiB by default) or the whole memtable (up to the
+/// write buffer size). To keep a value for a long time, copy it with `to_vec`.
 pub struct PinnedSlice {
     owner: Option<Arc<dyn Owner>>,
     pointer: *const u8,
     length: usize,
 }
 
-// SAFETY: the bytes are immutable while `owner` lives, and the owner itself is Send + Sync.
+// SAFETY: the bytes are immutable for the lifetime of `owner`, which is `Send + Sync`.
 unsafe impl Send for PinnedSlice {}
-// SAFETY: as above; only shared reads are possible.
+// SAFETY: as for `Send`. The type allows only shared reads.
 unsafe impl Sync for PinnedSlice {}
 
 impl PinnedSlice {
-    /// A slice of nothing.
+    /// Returns an empty slice.
     pub fn empty() -> PinnedSlice {
         PinnedSlice { owner: None, pointer: std::ptr::NonNull::dangling().as_ptr(), length: 0 }
     }
 
-    /// Pins `bytes`, which live inside `owner`.
+    /// Creates a slice of `bytes` that keeps `owner` alive.
     ///
     /// # Safety
-    /// `bytes` stay in place and unchanged until the last clone of `owner` is dropped.
+    /// `bytes` must not be moved, freed or modified until the last clone of `owner` is dropped.
     #[inline]
     pub unsafe fn new(owner: Arc<dyn Owner>, bytes: &[u8]) -> PinnedSlice {
         PinnedSlice { owner: Some(owner), pointer: bytes.as_ptr(), length: bytes.len() }
@@ -58,8 +59,9 @@ impl Deref for PinnedSlice {
 
     #[inline]
     fn deref(&self) -> &[u8] {
-        // SAFETY: `new` demands that the bytes live and stay unchanged as long as `owner`, which we hold; an empty slice
-        // has a dangling but aligned pointer. Test: a_slice_outlives_every_other_handle.
+        // SAFETY: `new` requires the bytes to remain valid and unchanged for the lifetime of
+        // `owner`, which this slice holds. An empty slice has a dangling but aligned pointer.
+        // Tested by `clone_outlives_original_slice`.
         unsafe { std::slice::from_raw_parts(self.pointer, self.length) }
     }
 }

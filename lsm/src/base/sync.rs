@@ -1,19 +1,25 @@
-//! The seam for synchronisation: every lock, atomic, thread and futex that the engine's correctness rests on comes from here.
+//! Synchronization primitives. Every lock, atomic, thread and futex that affects the storage
+//! engine's correctness comes from this module, so that model checkers can replace them.
 //!
-//! In a normal build these are plain re-exports of `parking_lot`, `std` and `arc_swap`, and [`Access`] is nothing at all: no cost, no other
-//! behaviour. Two other builds put checkers behind the same names:
+//! In a normal build these are re-exports of `parking_lot`, `std` and `arc_swap`, and [`Access`] is
+//! a zero-sized no-op. Two test builds substitute instrumented versions:
 //!
-//! - `--cfg loom`: the models beside the code (`loom_models.rs`) run the real structures in every order that a few threads can
-//!   meet, with all that the memory model allows for `Relaxed`, `Acquire` and `Release`. Small structures only: the skiplist, the
-//!   publication of commits, the life of a table, group sync, the WAL ring.
-//! - `--cfg shuttle`: `tests/shuttle.rs` runs whole databases, background threads included, under random and adversarial
-//!   schedules. Sequentially consistent, so it says nothing about orderings; but it meets lock orders, lost wake-ups and
-//!   forgotten states that no small model has.
+//! - `--cfg loom`: the `loom_models` modules run the real data structures under every interleaving
+//!   of a few threads, with all behaviours that the memory model allows for `Relaxed`, `Acquire`
+//!   and `Release`. This is feasible only for small components: the skiplist, commit publication,
+//!   table lifetime, group sync and the WAL ring buffer.
+//! - `--cfg shuttle`: the `shuttle` integration test runs whole databases, including their
+//!   background threads, under random and adversarial schedules. Shuttle is sequentially
+//!   consistent, so it does not check memory orderings. It does find lock order inversions, lost
+//!   wakeups and unhandled states that small models cannot reach.
 //!
-//! Promises: 1. A wait for a time ends after some steps of the others in a model: no model needs real time. 2. No lock of a foreign
-//! crate is held across a step at which a model may switch threads.
+//! Invariants:
+//! 1. Under a model checker, a timed wait ends after the other threads have taken a few steps, so
+//!    no test depends on real time.
+//! 2. No uninstrumented lock is held across a point at which the checker may switch threads.
 //!
-//! Left out: `Arc` and `OnceLock`, which are trusted, and counters that only the statistics read.
+//! `Arc` and `OnceLock` are trusted and not instrumented. Neither are counters that are used only
+//! for statistics.
 
 #[cfg(any(loom, shuttle))]
 mod model;
@@ -26,17 +32,19 @@ pub use arc_swap::ArcSwap;
 #[cfg(not(any(loom, shuttle)))]
 pub use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
-/// What a load of an [`ArcSwap`] gives: the value, without touching a counter.
+/// The guard returned by loading an [`ArcSwap`]. It borrows the value without updating the
+/// reference count.
 #[cfg(not(any(loom, shuttle)))]
 pub type ViewOf<T> = arc_swap::Guard<std::sync::Arc<T>>;
 
 #[cfg(shuttle)]
 pub use model::Mutex as DeviceMutex;
-/// The lock of a simulated device. Loom's models look at the engine, not at the disk under it.
+/// The mutex used by the simulated disk. Loom does not instrument it, because the loom models check
+/// the storage engine rather than the disk.
 #[cfg(not(shuttle))]
 pub use parking_lot::Mutex as DeviceMutex;
 
-/// Atomics.
+/// Atomic types, instrumented under loom and shuttle.
 pub mod atomic {
     #[cfg(loom)]
     pub use loom::sync::atomic::{
@@ -52,8 +60,9 @@ pub mod atomic {
     };
 }
 
-/// Atomics inside the memtable, where a whole database has so many that schedules would meet nothing else: loom's models look at
-/// them one by one, shuttle's worlds take an insert or a search as one step.
+/// Atomic types for fine-grained operations, such as those inside the memtable. Only loom
+/// instruments them. A whole database performs enough of them that they would dominate shuttle's
+/// schedules, so shuttle treats an insert or a search as a single step.
 pub mod fine {
     #[cfg(loom)]
     pub use super::atomic::*;
@@ -63,7 +72,7 @@ pub mod fine {
     };
 }
 
-/// Threads.
+/// Thread functions, instrumented under loom and shuttle.
 pub mod thread {
     #[cfg(loom)]
     pub use loom::thread::{Builder, JoinHandle, current, yield_now};
@@ -73,8 +82,9 @@ pub mod thread {
     pub use std::thread::{Builder, JoinHandle, current, yield_now};
 }
 
-/// Stands beside plain memory that several threads read after one has written it. Loom fails a model in which a read and a
-/// write of the same place are not ordered; anywhere else this is nothing.
+/// A data race detector for non-atomic memory that one thread writes and others then read. Loom
+/// fails a model in which a read and a write are not ordered. In other builds this is a zero-sized
+/// no-op.
 #[derive(Debug)]
 pub struct Access {
     #[cfg(loom)]
@@ -82,7 +92,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// For memory that the calling thread has just written.
+    /// Creates a tracker for memory that the calling thread has just written.
     #[inline]
     pub fn written() -> Access {
         Access {
@@ -91,14 +101,14 @@ impl Access {
         }
     }
 
-    /// The calling thread writes the memory.
+    /// Records a write by the calling thread.
     #[inline]
     pub fn write(&self) {
         #[cfg(loom)]
         self.cell.with_mut(|_| ());
     }
 
-    /// The calling thread reads the memory.
+    /// Records a read by the calling thread.
     #[inline]
     pub fn read(&self) {
         #[cfg(loom)]
@@ -106,18 +116,19 @@ impl Access {
     }
 }
 
-/// As [`Access`], for a region whose pieces are written and read in ranges of any size.
+/// Like [`Access`], but for a memory region that is read and written in arbitrary byte ranges.
 #[derive(Debug, Default)]
 pub struct RangeAccess {
     #[cfg(loom)]
     written: std::sync::Mutex<Vec<(std::ops::Range<u64>, Access)>>,
-    /// Looked at before every access, for loom tells apart only what has a step in between.
+    /// Loaded before every access to create a scheduling point. Loom reorders only operations that
+    /// are separated by one.
     #[cfg(loom)]
     step: atomic::AtomicU32,
 }
 
 impl RangeAccess {
-    /// The calling thread writes `length` bytes at `start` of a region of `capacity` bytes.
+    /// Records that the calling thread writes `length` bytes at offset `start`.
     #[inline]
     pub fn write(&self, start: u64, length: usize) {
         #[cfg(loom)]
@@ -136,7 +147,7 @@ impl RangeAccess {
         let _ = (start, length);
     }
 
-    /// The calling thread reads `length` bytes at `start`.
+    /// Records that the calling thread reads `length` bytes at offset `start`.
     #[inline]
     pub fn read(&self, start: u64, length: usize) {
         #[cfg(loom)]
@@ -159,7 +170,7 @@ fn meet(left: &std::ops::Range<u64>, right: &std::ops::Range<u64>) -> bool {
     left.start < right.end && right.start < left.end
 }
 
-/// A number on which threads sleep until it changes: a futex word.
+/// A futex: an atomic `u32` on which threads can sleep until its value changes.
 #[derive(Debug)]
 pub struct Word {
     number: atomic::AtomicU32,
@@ -168,7 +179,7 @@ pub struct Word {
 }
 
 impl Word {
-    /// A word that says `number`.
+    /// Creates a futex with the initial value `number`.
     pub fn new(number: u32) -> Word {
         Word {
             number: atomic::AtomicU32::new(number),
@@ -177,23 +188,23 @@ impl Word {
         }
     }
 
-    /// What it says.
+    /// Loads the value.
     #[inline]
     pub fn load(&self, ordering: atomic::Ordering) -> u32 {
         self.number.load(ordering)
     }
 
-    /// Makes it say `number`; [`wake_all`](Word::wake_all) tells the sleepers.
+    /// Stores `number`. Call [`wake_all`](Futex::wake_all) afterwards to wake the waiters.
     #[inline]
     pub fn store(&self, number: u32, ordering: atomic::Ordering) {
         self.number.store(number, ordering);
     }
 
-    /// Sleeps if the word still says `seen`. May return for no reason: look again.
+    /// Blocks if the value still equals `expected`. May wake spuriously, so callers must recheck.
     #[cfg(not(any(loom, shuttle)))]
     pub fn sleep_while(&self, seen: u32) {
-        // SAFETY: the word outlives the call; the kernel only compares it. Errors (EAGAIN: changed meanwhile, EINTR) are
-        // met by looking again.
+        // SAFETY: the atomic outlives the call, and the kernel only reads it. The errors (`EAGAIN`
+        // if the value has changed, and `EINTR`) can be ignored because the caller rechecks.
         unsafe {
             libc::syscall(
                 libc::SYS_futex,
@@ -205,10 +216,10 @@ impl Word {
         }
     }
 
-    /// Wakes everybody who sleeps on the word.
+    /// Wakes all threads that are blocked on the futex.
     #[cfg(not(any(loom, shuttle)))]
     pub fn wake_all(&self) {
-        // SAFETY: the word is alive; waking cannot fail in a way that matters.
+        // SAFETY: the atomic outlives the call. `FUTEX_WAKE` has no failure that needs handling.
         unsafe {
             libc::syscall(
                 libc::SYS_futex,
@@ -219,7 +230,8 @@ impl Word {
         }
     }
 
-    /// The kernel compares under a lock that a wake takes as well.
+    /// Emulates `FUTEX_WAIT`. Like the kernel, it compares the value under a lock that `wake_all`
+    /// also takes.
     #[cfg(any(loom, shuttle))]
     pub fn sleep_while(&self, seen: u32) {
         let mut gate = self.sleepers.0.lock();
@@ -228,7 +240,7 @@ impl Word {
         }
     }
 
-    /// As above.
+    /// Emulates `FUTEX_WAKE`.
     #[cfg(any(loom, shuttle))]
     pub fn wake_all(&self) {
         drop(self.sleepers.0.lock());

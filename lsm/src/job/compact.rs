@@ -1,9 +1,10 @@
-//! Compaction: merges the inputs of a plan into new tables of the output level.
+//! Runs a compaction: merges the input tables of a [`Plan`] into new tables for the output level.
 //!
-//! Promises:
-//! 1. No input is changed or removed; the caller forgets inputs only by the same manifest edit that adds the outputs.
-//! 2. Versions of one user key are never split over two tables.
-//! 3. On any error, also when the database closes, no output file is left.
+//! Guarantees:
+//! 1. Input tables are never modified or deleted here. The caller removes them in the same manifest
+//!    edit that adds the outputs.
+//! 2. All versions of a user key go to the same output table.
+//! 3. On any error, including the database closing, no output file is left behind.
 
 use crate::base::compaction_filter::CompactionFilter;
 use crate::base::error::Result;
@@ -25,32 +26,35 @@ use crate::version::source::Source;
 use crate::version::table::Table;
 use std::sync::Arc;
 
-/// Bytes of a request of a compaction, where there are not too many sources.
+/// Maximum size of a read request. Compactions with many sources use smaller requests.
 const CHUNK_BYTES_MAX: u64 = 256 << 10;
-/// The shortest request that is worth a system call.
+/// Minimum size of a read request. A smaller one would not justify the system call.
 const CHUNK_BYTES_MIN: u64 = 32 << 10;
-/// Memory for what is read ahead of all sources.
+/// Total read-ahead memory for all sources with direct I/O.
 const READ_AHEAD_BYTES: u64 = 8 << 20;
-/// The same where tables go through the page cache, which reads ahead by itself.
+/// Total read-ahead memory with buffered I/O, where the page cache also reads ahead.
 const CACHED_READ_AHEAD_BYTES: u64 = 2 << 20;
-/// Buffers of a source at most.
+/// Maximum number of read-ahead buffers per source.
 const SOURCE_BUFFERS: u64 = 3;
 
-/// What a compaction has made.
+/// The result of a compaction.
 #[derive(Debug)]
 pub struct Compacted {
-    /// Tables of the output level.
+    /// The new tables for the output level.
     pub tables: Vec<TableInfo>,
-    /// What was done.
+    /// Statistics for the job.
     pub work: LevelWork,
-    /// What the filter has changed has this sequence number or a larger one: no reader may see both states.
+    /// Smallest sequence number of an entry that the compaction filter removed or changed. The
+    /// caller must not install the output if a live snapshot can see that entry.
     pub touched: Option<SequenceNumber>,
 }
 
-/// Runs a plan to merge; `filter` is asked about what none of the snapshots sees.
+/// Runs the merging compaction described by `plan`. `filter` is applied to the values that are not
+/// visible to any of `snapshots`.
 ///
 /// # Errors
-/// [`Error::Corruption`](crate::Error::Corruption) of an input, an I/O error, or [`Error::Closed`](crate::Error::Closed).
+/// Returns [`Error::Corruption`](crate::Error::Corruption) if an input is corrupt,
+/// [`Error::Closed`](crate::Error::Closed) if the database is closing, or an I/O error.
 pub fn compact(
     context: &JobContext,
     plan: &Plan,
@@ -72,7 +76,8 @@ pub fn compact(
         retain = retain.keeping_numbers();
     }
     let infos = plan.inputs.iter().map(|(_, table)| table.info());
-    // Expiry sets ranges under numbers that are older than entries: of those no table knows by its entries.
+    // TTL expiry adds range deletes with sequence numbers older than existing entries. With a TTL,
+    // a table's newest entry therefore does not prove that all older range deletes are known.
     let known = match plan.options.ttl {
         None => infos.map(|info| info.sequence_max.max(info.applied)).max().unwrap_or(0),
         Some(_) => infos.map(|info| info.applied).min().unwrap_or(0),
@@ -98,7 +103,7 @@ pub fn compact(
     Ok(Compacted { tables, work, touched: filtering.touched })
 }
 
-/// L0 tables each by themselves, newest first; the tables of a sorted level one after the other.
+/// Creates one source per L0 table, newest first, followed by one source per sorted level.
 fn sources(plan: &Plan, is_direct: bool) -> Result<Vec<Source>> {
     let count = plan.inputs.chunk_by(|one, next| one.0 > 0 && one.0 == next.0).count().max(1);
     let read_ahead = ReadAhead::Full { chunk_bytes: chunk_bytes(count as u64, is_direct) };
@@ -122,14 +127,16 @@ fn sources(plan: &Plan, is_direct: bool) -> Result<Vec<Source>> {
     Ok(sources)
 }
 
-/// How long the requests are with so many sources: long ones cost less CPU, but all of them take memory at once.
+/// Returns the read request size for the given number of sources. Larger requests use less CPU, but
+/// the buffers of all sources must fit in the read-ahead budget together.
 fn chunk_bytes(sources: u64, is_direct: bool) -> u64 {
     let all = if is_direct { READ_AHEAD_BYTES } else { CACHED_READ_AHEAD_BYTES };
     let share = all / (sources * SOURCE_BUFFERS);
     share.next_multiple_of(IO_ALIGN as u64).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
 }
 
-/// True if at least half of what the plan reads is in the cache: then its output takes that place.
+/// Returns true if at least 50% of the input is in the block cache. The output is then cached as it
+/// is written, because it replaces the input.
 fn is_hot(plan: &Plan) -> bool {
     let (mut bytes, mut cached) = (0.0, 0.0);
     for (_, table) in &plan.inputs {
@@ -140,19 +147,20 @@ fn is_hot(plan: &Plan) -> bool {
     cached * 2.0 >= bytes
 }
 
-/// True if no level below the output holds anything of the plan's key range.
+/// Returns true if no table below the output level overlaps the plan's key range.
 fn is_bottom(plan: &Plan) -> bool {
     let Some((smallest, largest)) = plan.key_range() else { return true };
     let below = &plan.shape.levels()[plan.output_level + 1..];
     below.iter().all(|level| level.overlapping_tables(smallest, largest).next().is_none())
 }
 
-/// True if a level below the output may hold `key`.
+/// Returns true if a level below the output level may contain `key`.
 fn covered_below(plan: &Plan, key: &[u8]) -> bool {
     plan.shape.levels()[plan.output_level + 1..].iter().any(|level| level.find(key).is_some())
 }
 
-/// Where output tables are cut: at guard keys, at table size, and before a table would meet too much of the level below.
+/// Decides where output tables end: at guard keys, at the target table size, and before a table
+/// overlaps too many bytes of the grandparent level (the level below the output level).
 struct Cuts<'a> {
     guards: GuardWalk<'a>,
     grandparents: &'a [Arc<Table>],

@@ -1,4 +1,4 @@
-//! What background work has done, by keyspace and level. Relaxed counters; read by the statistics only.
+//! Flush and compaction statistics, by keyspace and level. They are used only for reporting.
 
 use crate::base::key::KeyspaceId;
 use crate::base::limits::LEVEL_COUNT;
@@ -7,10 +7,10 @@ use crate::format::table_info::TableInfo;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Work that ended at one level.
+/// Statistics for the jobs that wrote to one level.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LevelWork {
-    /// Flushes and compactions that wrote to this level.
+    /// Number of flushes and compactions that wrote to this level.
     pub jobs: u64,
     /// Bytes read from the levels above.
     pub read_upper_bytes: u64,
@@ -18,42 +18,44 @@ pub struct LevelWork {
     pub read_lower_bytes: u64,
     /// Bytes written to this level.
     pub write_bytes: u64,
-    /// Those of the jobs that only moved tables here by name.
+    /// Number of jobs that were trivial moves.
     pub moves: u64,
-    /// Bytes that came here by name, without being read.
+    /// Bytes that trivial moves added to this level.
     pub moved_bytes: u64,
-    /// Wall time.
+    /// Elapsed time.
     pub time: Duration,
-    /// CPU time of the thread that did it.
+    /// CPU time of the job threads.
     pub cpu: Duration,
-    /// Entries read.
+    /// Number of entries read.
     pub keys_in: u64,
-    /// Entries that nobody could see any more.
+    /// Number of entries dropped because no reader could see them.
     pub keys_dropped: u64,
-    /// Those of the dropped entries that were tombstones with nothing left to hide.
+    /// Number of dropped entries that were tombstones with no older version left to shadow.
     pub tombstones_dropped: u64,
-    /// Tombstones that were written: something older may lie below them, or a snapshot looks past them.
+    /// Number of tombstones written, because an older version may exist in a deeper level or is
+    /// visible to a snapshot.
     pub tombstones_kept: u64,
-    /// Older versions that were written because a snapshot sees them.
+    /// Number of older versions written because they are visible to a snapshot.
     pub versions_kept: u64,
-    /// Entries that a compaction filter removed.
+    /// Number of entries that the compaction filter removed.
     pub filter_removed: u64,
-    /// Entries that a compaction filter changed.
+    /// Number of entries whose value the compaction filter replaced.
     pub filter_replaced: u64,
-    /// Entries that stayed because the filter failed.
+    /// Number of entries kept because the compaction filter failed.
     pub filter_failures: u64,
-    /// Compactions that were done again without the filter, for a snapshot had been taken.
+    /// Number of compactions rerun without the filter because a snapshot was taken while they ran.
     pub filter_redone: u64,
 }
 
 impl LevelWork {
-    /// Counts what the tables of a job hold.
+    /// Adds the bytes and tombstones of a job's output tables.
     pub fn wrote(&mut self, tables: &[TableInfo]) {
         self.write_bytes += tables.iter().map(|info| info.file_bytes).sum::<u64>();
         self.tombstones_kept += tables.iter().map(|info| info.tombstone_count).sum::<u64>();
     }
 
-    /// Takes entries that were counted as dropped back: they were written in another form.
+    /// Subtracts `count` from the dropped entries. Merge operands are counted as dropped when they
+    /// are read, and this corrects the count when they, or their merged value, are written.
     pub fn keys_written(&mut self, count: u64) {
         self.keys_dropped = self.keys_dropped.saturating_sub(count);
     }
@@ -79,24 +81,24 @@ impl LevelWork {
     }
 }
 
-/// All work of a database.
+/// The flush and compaction statistics of a database.
 #[derive(Debug, Default)]
 pub struct Counters {
     work: Mutex<BTreeMap<KeyspaceId, [LevelWork; LEVEL_COUNT]>>,
 }
 
 impl Counters {
-    /// Adds a finished job.
+    /// Adds the statistics of a finished job.
     pub fn add(&self, keyspace: KeyspaceId, level: usize, work: &LevelWork) {
         self.work.lock().entry(keyspace).or_default()[level].add(work);
     }
 
-    /// What was done for a keyspace so far.
+    /// Returns the accumulated statistics for each level of `keyspace`.
     pub fn of(&self, keyspace: KeyspaceId) -> [LevelWork; LEVEL_COUNT] {
         self.work.lock().get(&keyspace).copied().unwrap_or_default()
     }
 
-    /// Starts over.
+    /// Resets all statistics to zero.
     pub fn reset(&self) {
         self.work.lock().clear();
     }

@@ -1,37 +1,37 @@
-//! What a compaction asks the filter of its keyspace, and what came of it.
+//! Applies a keyspace's compaction filter during one compaction and tracks the outcomes.
 
 use crate::base::compaction_filter::{CompactionFilter, FilterEntry, FilterVerdict, filtered};
 use crate::base::key::{SequenceNumber, Tag};
 use std::sync::Arc;
 
-/// A filter at work in one compaction, or none.
+/// The compaction filter, if any, of one compaction, with counts of its decisions.
 #[derive(Debug, Default)]
 pub struct Filtering {
     filter: Option<Arc<dyn CompactionFilter>>,
     level: usize,
-    /// The smallest sequence number of what was removed or changed.
+    /// Smallest sequence number of an entry that the filter removed or changed.
     pub touched: Option<SequenceNumber>,
-    /// Entries removed.
+    /// Number of entries removed.
     pub removed: u64,
-    /// Entries changed.
+    /// Number of entries whose value was replaced.
     pub replaced: u64,
-    /// Entries kept because the filter failed.
+    /// Number of entries kept because the filter failed.
     pub failed: u64,
 }
 
 impl Filtering {
-    /// For output to `level`.
+    /// Creates a runner for a compaction whose output level is `level`.
     pub fn new(filter: Option<Arc<dyn CompactionFilter>>, level: usize) -> Filtering {
         Filtering { filter, level, ..Filtering::default() }
     }
 
-    /// True if there is one to ask.
+    /// Returns true if there is a filter.
     #[inline]
     pub fn is_on(&self) -> bool {
         self.filter.is_some()
     }
 
-    /// Asks about a value that no snapshot sees.
+    /// Runs the filter on a value, which must not be visible to any snapshot.
     pub fn ask(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> FilterVerdict {
         let Some(filter) = &self.filter else { return FilterVerdict::Keep };
         let sequence = tag.sequence();

@@ -1,4 +1,7 @@
-//! Flush: the frozen memtables of one generation become one L0 table per keyspace (more where guard keys cut it); their range deletes go to the manifest.
+//! Flushes an immutable memtable to L0.
+//!
+//! Each keyspace's memtable becomes one L0 table, or several if guard keys split it. Its range
+//! deletes are stored in the manifest rather than in a table.
 
 use crate::base::error::Result;
 use crate::base::key::{KeyspaceId, SequenceNumber};
@@ -14,21 +17,23 @@ use crate::mem::memtable::Memtable;
 use crate::version::shape::Shape;
 use std::sync::Arc;
 
-/// What a flush has made.
+/// The result of flushing one memtable.
 #[derive(Debug)]
 pub struct Flushed {
-    /// L0 tables: one, unless all versions were dropped, or guard keys cut it.
+    /// The new L0 tables. There is exactly one, unless every entry was dropped or guard keys split
+    /// the output.
     pub tables: Vec<TableInfo>,
-    /// The range deletes of the memtable, for the manifest.
+    /// The memtable's range deletes, which the caller adds to the manifest.
     pub range_deletes: Vec<RangeDelete>,
-    /// What was done.
+    /// Statistics for the job.
     pub work: LevelWork,
 }
 
-/// Writes one memtable as L0 tables.
+/// Writes `memtable` to L0 tables.
 ///
 /// # Errors
-/// As the writes behind it; no file is left then. [`Error::Closed`](crate::Error::Closed) if the database is closing.
+/// Returns [`Error::Closed`](crate::Error::Closed) if the database is closing, or an I/O error. No
+/// output file is left behind on failure.
 pub fn flush(
     context: &JobContext,
     keyspace: KeyspaceId,

@@ -1,18 +1,23 @@
-//! Headroom: flushes and compactions rest while the process uses more than four fifths of its cores.
+//! CPU throttling for background jobs: flushes and compactions sleep while the process uses more
+//! than 80% of its cores.
 //!
-//! Low priority is not enough. Containers and virtual machines get their cores as a quota for each tenth of a second, of which the work of the system and of a virtual
-//! device is paid too. A process that has used it up is stopped with all its threads until the next one begins, whatever their priority. Jobs that rest
-//! fall behind, and the price of a byte ([`pace`](super::pace)) turns that into short waits of the writers. CockroachDB limits its background work for the like reason (its elastic CPU tokens).
+//! Low thread priority is not enough. Containers and virtual machines receive CPU as a quota per
+//! 100 ms period, which also pays for the work of the kernel and of virtual devices. When the quota
+//! is exhausted, every thread is paused until the next period, regardless of priority. Throttled
+//! jobs fall behind instead, and the [`write_controller`](super::write_controller) turns that
+//! backlog into short write delays. CockroachDB limits background work with its elastic CPU tokens
+//! for a similar reason.
 //!
-//! Overwriting at full speed for 25 to 35 s on 2 cores of a guest, the host took 740 ms away from it without rests and 10 to 40 with them. Rests only as long as the overdraft
-//! were so many that they showed in p99.9 of the puts: 17 us against 7.
+//! Guarantees:
+//! 1. One call to [`CpuThrottle::pause`] sleeps for at most [`THROTTLE_SLEEP`], so jobs always make
+//!    progress.
+//! 2. If sleeping does not bring CPU usage down because other threads use the cores, jobs are
+//!    throttled for only 1 second in every 8.
+//! 3. Jobs are not throttled while a caller waits for a flush that it requested, or if the clock
+//!    does not report CPU time.
 //!
-//! Promises:
-//! 1. A job rests for [`REST`] at most in one pause, so it never stands still.
-//! 2. Where the rests make no room, because others use the cores, jobs rest in one second out of eight only.
-//! 3. Nobody rests while a caller waits for a flush that he has asked for, nor by a clock that knows no CPU time.
-//!
-//! Left out: what other processes use, and fractions of a core. A quota counts as its whole cores, and as one at least.
+//! The throttle ignores other processes and fractional cores. A quota is rounded down to whole
+//! cores, with a minimum of 1.
 
 use crate::base::clock::Clock;
 use crate::base::sync::Mutex;
@@ -20,17 +25,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// What the process may use of each core before jobs rest.
+/// Fraction of each core that the process may use before jobs are throttled.
 const SHARE: f64 = 0.8;
-/// One rest; about three times the work between two pauses.
+/// Duration of one throttling sleep, about 3 times the work done between two pauses. Sleeping only
+/// as long as the deficit would sleep so often that the p99.9 write latency more than doubles.
 pub const REST: Duration = Duration::from_millis(3);
-/// For each core: seconds of CPU time that can be saved up, and that can be owed. Both are a small part of a quota.
+/// Maximum credit and (below) maximum deficit, in seconds of CPU time per core. Both are small
+/// compared with a quota period.
 const CREDIT_MAX: f64 = 0.005;
 const OVERDRAFT_MAX: f64 = 0.01;
-/// While the overdraft lasts, jobs rest in the first of so many seconds.
+/// While a deficit persists, jobs are throttled only in the first second of each period of this
+/// many seconds.
 const TRY_EVERY_SECS: u64 = 8;
 
-/// See the head of the file.
+/// Throttles background jobs to keep the process below 80% CPU utilization.
 #[derive(Debug)]
 pub struct Headroom {
     clock: Arc<dyn Clock>,
@@ -38,7 +46,7 @@ pub struct Headroom {
     hurries: AtomicUsize,
 }
 
-/// No job rests as long as this lives.
+/// A guard that disables CPU throttling for all jobs until it is dropped.
 #[derive(Debug)]
 pub struct Hurry<'a>(&'a AtomicUsize);
 
@@ -48,47 +56,51 @@ impl Drop for Hurry<'_> {
     }
 }
 
-/// The CPU time of the process against its share: a leaky bucket.
+/// A leaky bucket that compares the CPU time used by the process with its allowed share.
 #[derive(Debug, Default)]
 struct Account {
     cores: f64,
-    /// The time and the CPU time of the last entry.
+    /// Monotonic time and process CPU time at the last update.
     last: (Duration, Duration),
-    /// Seconds for each core; negative for credit.
+    /// CPU time used beyond the allowed share, in seconds per core. A negative value is credit.
     overdraft: f64,
-    /// When there was none for the last time.
+    /// The last time at which there was no deficit.
     even_at: Duration,
 }
 
 impl Headroom {
-    /// For a process that may use so many cores.
+    /// Creates a throttle for a process that may use `cores` cores.
     pub fn new(clock: Arc<dyn Clock>, cores: usize) -> Headroom {
         let account = Account { cores: cores as f64, ..Account::default() };
         Headroom { clock, account: Mutex::new(account), hurries: AtomicUsize::new(0) }
     }
 
-    /// For whoever waits for a job, and may hold up others meanwhile.
+    /// Disables throttling until the guard is dropped. Used by callers that wait for a job and may
+    /// block other threads meanwhile.
     pub fn hurry(&self) -> Hurry<'_> {
         self.hurries.fetch_add(1, Ordering::Relaxed);
         Hurry(&self.hurries)
     }
 
-    /// Rests, or offers the core. For a job that has worked for about a millisecond.
+    /// Sleeps if the process is over its CPU share, and yields otherwise. A job should call this
+    /// after about every millisecond of work.
     pub fn pause(&self) {
         let cpu = self.clock.process_cpu();
         let may_rest = !cpu.is_zero() && self.hurries.load(Ordering::Relaxed) == 0;
         if may_rest && self.account.lock().enter(self.clock.now(), cpu) {
             return self.clock.sleep(REST);
         }
-        // A caller's thread that waits for this core would else get it at a tick of the system: 1 to 4 puts of 40 M took over 6 ms, not 22 to 30.
+        // Without the yield, a foreground thread waiting for this core would not run until the next
+        // scheduler tick, which raises tail latency.
         std::thread::yield_now();
     }
 }
 
 impl Account {
-    /// Notes that the process has used `cpu` until `now`; true if a job should rest.
+    /// Records that the process has used `cpu` in total at time `now`. Returns true if the job
+    /// should sleep.
     fn enter(&mut self, now: Duration, cpu: Duration) -> bool {
-        // Of two jobs, the one that read the CPU time first may come second.
+        // Concurrent jobs may take the lock in a different order than they read the CPU time.
         let cpu = cpu.max(self.last.1);
         let used = (cpu - self.last.1).as_secs_f64() / self.cores;
         let allowed = now.saturating_sub(self.last.0).as_secs_f64() * SHARE;
@@ -107,7 +119,7 @@ mod tests {
     use super::*;
     use crate::base::clock::ManualClock;
 
-    /// One job on 2 cores, beside others that use so many.
+    /// Simulates a 2-core process with one background job.
     struct Process {
         account: Account,
         now: Duration,
@@ -120,7 +132,8 @@ mod tests {
             Process { account, now: Duration::ZERO, cpu: Duration::ZERO }
         }
 
-        /// The share of the time in which the job works.
+        /// Runs for `time` while other threads use `others` cores. Returns the fraction of the time
+        /// that the job spent working.
         fn run(&mut self, others: f64, time: Duration) -> f64 {
             let (end, work) = (self.now + time, Duration::from_millis(1));
             let mut worked = Duration::ZERO;
@@ -143,7 +156,7 @@ mod tests {
         assert!((0.58..0.62).contains(&Process::new().run(1.0, 10 * SECOND)));
     }
 
-    /// Time passes in sleeps only, while the process uses ever more CPU.
+    /// A clock on which time advances only during sleeps, while CPU time grows on every read.
     #[derive(Debug, Default)]
     struct Overdrawn {
         slept: ManualClock,

@@ -1,4 +1,7 @@
-//! Floor 6: background work. What to do is decided by pure functions; one thin place each does it.
+//! Background jobs: flushes, compactions and their throttling.
+//!
+//! Decisions, such as which tables to compact and which entries to keep, are made by pure
+//! functions. The I/O is confined to the few modules that carry them out.
 
 pub mod compact;
 pub mod counters;

@@ -1,4 +1,5 @@
-//! The operands of one key that no snapshot can tell apart, on their way to becoming one entry.
+//! Buffers the merge operands of one key during a flush or compaction, so that they can be
+//! collapsed into a single entry. No snapshot lies between the buffered operands.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, Tag};
@@ -6,31 +7,31 @@ use crate::base::merge::{MergeOperator, combined, merged};
 use crate::job::output::Output;
 use std::sync::Arc;
 
-/// Operands held at once; more are combined early, where the operator can.
+/// Number of buffered operands at which a partial merge is attempted to limit memory usage.
 const HELD_MAX: usize = 4096;
 
-/// Collected newest first, as a flush or compaction meets them.
+/// The merge operands of one key, newest first, in the order in which a job reads them.
 #[derive(Debug)]
 pub struct Operands {
     operator: Option<Arc<dyn MergeOperator>>,
     held: Vec<(Tag, Vec<u8>)>,
-    /// So many make it worth trying to combine them; more after the operator could not.
+    /// Operand count at which to attempt the next partial merge. It doubles if the attempt fails.
     try_at: usize,
 }
 
 impl Operands {
-    /// None yet.
+    /// Creates an empty buffer.
     pub fn new(operator: Option<Arc<dyn MergeOperator>>) -> Operands {
         Operands { operator, held: Vec::new(), try_at: HELD_MAX }
     }
 
-    /// True without operands.
+    /// Returns true if no operands are buffered.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.held.is_empty()
     }
 
-    /// Takes one more, older than those before.
+    /// Adds an operand, which must be older than those already buffered.
     pub fn push(&mut self, key: &[u8], tag: Tag, operand: &[u8]) {
         self.held.push((tag, operand.to_vec()));
         if self.held.len() >= self.try_at {
@@ -54,7 +55,9 @@ impl Operands {
         }
     }
 
-    /// The value that they make of `base`, as a put with the number of the newest; `None`, with all still held, if the operator fails.
+    /// Applies the operands to `base` and clears the buffer. Returns the result as a put with the
+    /// sequence number of the newest operand. If the operator fails, returns `None` and keeps the
+    /// operands.
     pub fn take_value(
         &mut self,
         key: &[u8],
@@ -66,13 +69,15 @@ impl Operands {
                 self.clear();
                 Ok(Some((Tag::new(newest.sequence(), Kind::Put), value)))
             }
-            // Whoever reads the key is told. Here nothing may be lost.
+            // The job must not lose data, so it keeps the operands. Reads of the key report the
+            // error.
             Err(Error::Merge { .. }) => Ok(None),
             Err(other) => Err(other),
         }
     }
 
-    /// Writes them as operands, as few as the operator can make of them. Returns how many.
+    /// Writes the operands to `output` as operands, after a partial merge if the operator supports
+    /// one. Clears the buffer and returns the number of entries written.
     pub fn write_apart(&mut self, output: &mut Output<'_>, key: &[u8]) -> Result<u64> {
         self.combine(key);
         for (tag, operand) in &self.held {
@@ -83,7 +88,6 @@ impl Operands {
         Ok(written)
     }
 
-    /// For the next key.
     fn clear(&mut self) {
         self.held.clear();
         self.try_at = HELD_MAX;

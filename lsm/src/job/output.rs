@@ -1,4 +1,5 @@
-//! The tables that a flush or compaction writes: made one after the other, cut at table size, removed if the job fails.
+//! Writes the output tables of a flush or compaction, and deletes them if the job fails. Also
+//! defines the context shared by all jobs.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{FileNumber, KeyspaceId, SequenceNumber, Tag};
@@ -15,40 +16,41 @@ use crate::mem::cache::BlockCache;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What every job needs.
+/// State shared by all background jobs of a database.
 #[derive(Debug)]
 pub struct JobContext {
-    /// Where files are reached.
+    /// The file system.
     pub disk: Arc<dyn Disk>,
     /// The database directory.
     pub directory: PathBuf,
-    /// Write tables past the page cache.
+    /// If true, tables are written with direct I/O.
     pub direct: bool,
-    /// Takes the blocks of tables that will be read soon.
+    /// The block cache, which jobs warm with output that is likely to be read soon.
     pub cache: Arc<BlockCache>,
-    /// Whether anybody reads at present.
+    /// Tracks whether the database is currently serving reads.
     pub readers: Readers,
-    /// Keeps jobs from taking all of the CPU.
+    /// Limits the CPU usage of jobs.
     pub headroom: Headroom,
-    /// The next free file number.
+    /// The next unused file number.
     pub next_file: AtomicU64,
-    /// Set when the database closes: long jobs give up.
+    /// Set when the database starts closing, so that long jobs abort.
     pub closing: AtomicBool,
 }
 
 impl JobContext {
-    /// A file number that nobody else gets.
+    /// Allocates a unique file number.
     pub fn new_file(&self) -> FileNumber {
         FileNumber(self.next_file.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// `Err(Closed)` once the database closes.
+    /// Returns [`Error::Closed`] if the database is closing.
     pub fn check_open(&self) -> Result<()> {
         if self.closing.load(Ordering::Relaxed) { Err(Error::Closed) } else { Ok(()) }
     }
 }
 
-/// Writes sorted entries to as many tables as they need.
+/// Writes sorted entries to a sequence of tables. Dropping it without a successful
+/// [`finish`](Self::finish) deletes the tables.
 #[derive(Debug)]
 pub struct Output<'a> {
     context: &'a JobContext,
@@ -64,7 +66,7 @@ pub struct Output<'a> {
 }
 
 impl<'a> Output<'a> {
-    /// Output for one level of a keyspace.
+    /// Creates an output for `level` of `keyspace`. No file is created until an entry is added.
     pub fn new(
         context: &'a JobContext,
         keyspace: KeyspaceId,
@@ -85,25 +87,26 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Puts the blocks of all tables into the cache.
+    /// Sets whether blocks are inserted into the block cache as they are written.
     pub fn warm(mut self, warm: bool) -> Output<'a> {
         self.warm = warm;
         self
     }
 
-    /// Says of all tables that range deletes up to `sequence` have been applied to them.
+    /// Records in each output table that all range deletes up to `sequence` have been applied to
+    /// it.
     pub fn applied(mut self, sequence: SequenceNumber) -> Output<'a> {
         self.applied = sequence;
         self
     }
 
-    /// Bytes of the table being written.
+    /// Returns the current size in bytes of the table being written.
     #[inline]
     pub fn table_bytes(&self) -> u64 {
         self.writer.as_ref().map_or(0, |(_, writer)| writer.file_bytes())
     }
 
-    /// Appends an entry; keys ascend.
+    /// Appends an entry. Entries must be added in sorted order.
     pub fn add(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
         if let Some((_, writer)) = &mut self.writer {
             return writer.add(key, tag, value);
@@ -135,7 +138,8 @@ impl<'a> Output<'a> {
         Ok(&mut self.writer.insert((path, writer)).1)
     }
 
-    /// Ends the current table; the next entry begins another. Only between two user keys.
+    /// Finishes the current table, so that the next entry starts a new one. Must not be called
+    /// between two versions of the same user key.
     pub fn cut(&mut self) -> Result<()> {
         if let Some((_, writer)) = self.writer.take() {
             self.done.push(writer.finish()?);
@@ -143,10 +147,10 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
-    /// Ends the last table and makes all names durable.
+    /// Finishes the last table, syncs the directory, and returns the metadata of all tables.
     ///
     /// # Errors
-    /// As the writes behind it; the tables are then removed on drop.
+    /// Returns an I/O error if a write or sync fails. The tables are then deleted.
     pub fn finish(mut self) -> Result<Vec<TableInfo>> {
         self.cut()?;
         if !self.done.is_empty() && !planted(Bug::TableDirectorySyncSkipped) {
@@ -170,7 +174,8 @@ impl Drop for Output<'_> {
     }
 }
 
-/// Removes files that no manifest names. A failure is left to the next open, which removes strays.
+/// Deletes files that no manifest refers to. Errors are ignored, because the next open deletes
+/// orphaned files.
 pub fn remove_all(disk: &dyn Disk, paths: &[impl AsRef<Path>]) {
     for path in paths {
         let _ = disk.remove(path.as_ref());

@@ -1,56 +1,71 @@
-//! Smooth back-pressure: how long a written byte should take, given how far compaction is behind.
+//! Write throttling: delays writes in proportion to their size when flushes or compactions fall
+//! behind.
 //!
-//! Up to the soft limits a write costs nothing extra. Above them each byte owes a delay that grows with the square of how
-//! far the debt is into the range between soft and hard limit, so writers settle at the speed of compaction instead of
-//! falling from full speed to a stop. There is no hard stop here: the only one is memory (no memtable free).
+//! Writes are not delayed while the L0 table count and the compaction debt are below their soft
+//! limits. Above a soft limit, the delay per byte grows quadratically up to its maximum at the hard
+//! limit. Writers therefore settle at the rate that compaction can sustain, instead of alternating
+//! between full speed and a stall. This module never stops writes. They stall only when no memtable
+//! is free.
 //!
-//! Two things move the price beside that. While readers are about, the soft limit of L0 is nearer, for each of its tables costs every read
-//! a filter and its merging takes the readers' cores. Without filters it costs every read a block until it is gone, so there the limit is nearer still, and tables
-//! that are being merged count. And with the last memtable in use, a byte costs what it takes to flush
-//! one: writers who go on at full speed would fill it and then stand still until the flush is done. A flush can take longer than the last one did, so from the last eighth on that price grows fourfold whenever
-//! half of what is left there is used up: each half lasts twice as long as the one before, until every write sleeps. Fifty puts that take two milliseconds more are better than one that takes a hundred.
+//! Two conditions increase the delay:
 //!
-//! Owed time is collected and slept off in pieces of at least [`PIECE`], outside all locks.
+//! - While reads are active, the L0 limits are lower, because each L0 table adds a filter probe to
+//!   every read and compacting it competes with readers for CPU. Without filters, each L0 table
+//!   costs every read a block search until the table is gone. The limits are then lower still, and
+//!   tables that are being compacted also count.
+//! - While the last available memtable is active, each byte is delayed by at least the time that
+//!   the previous flush took per byte. Otherwise writers would fill the memtable and stall until
+//!   the flush finishes. The current flush may be slower than the previous one, so in the last 1/8
+//!   of the memtable the delay quadruples whenever the free space halves. Each half then takes
+//!   twice as long to fill as the one before, until every write sleeps. Delaying 50 writes by 2 ms
+//!   each is better than delaying one by 100 ms.
+//!
+//! Delays accumulate until they reach [`SLEEP_MIN`]. The writer then sleeps without holding a lock.
 
 use crate::base::options::MEMTABLE_COUNT_MAX;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Shortest sleep. It trades how many puts are slow for how slow they are: overwriting at full speed, p99.9 was 6 to 18 us and p99.99 1.1 ms with
-/// pieces of 1 ms, and 6 to 9 us and 2.1 ms with these, at the same throughput.
+/// Minimum sleep, which trades the number of delayed writes against the length of each delay.
+/// Compared with 1 ms, this value halves the worst p99.9 latency of full-speed overwrites and
+/// doubles the p99.99 latency, at the same throughput.
 pub const PIECE: Duration = Duration::from_millis(2);
-/// Longest sleep of one write.
+/// Maximum sleep for one write.
 pub const SLEEP_MAX: Duration = Duration::from_millis(5);
-/// Delay per byte at the hard limit: 1 MiB/s.
+/// Delay per byte at the hard limit, which corresponds to about 1 MiB/s.
 const NANOS_PER_BYTE_MAX: f64 = 1000.0;
-/// No higher price of a flush is multiplied by the urgency: that of a tiny one says nothing, and writers hear of a flush that keeps failing only once the memtable is full.
+/// Cap on the flush time per byte that is multiplied by the urgency. The rate of a tiny flush is
+/// not representative. Also, writers learn of a persistently failing flush only once the memtable
+/// is full, so filling it must not take too long.
 const URGENT_PICOS_MAX: u64 = 20_000;
 
-/// How far compaction is behind.
+/// Measures how far compaction has fallen behind.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Backlog {
-    /// L0 tables of the fullest keyspace, beyond which reads suffer.
+    /// Number of L0 tables in the keyspace whose L0 is fullest.
     pub level0_tables: u64,
-    /// Its trigger.
+    /// The L0 compaction trigger of that keyspace.
     pub level0_trigger: u64,
-    /// If it has no filters: its L0 tables that are being merged, which are not among the others.
+    /// If that keyspace has no filters, the number of its L0 tables that are being compacted. These
+    /// are not included in `level0_tables`.
     pub unfiltered_merging: Option<u64>,
-    /// Bytes that compaction has to move.
+    /// Compaction debt: the estimated bytes that compaction must rewrite to catch up.
     pub debt_bytes: u64,
-    /// Bytes of debt that are normal for the memtable and level sizes.
+    /// Soft limit for the debt, derived from the keyspaces' `level_base_bytes`.
     pub debt_soft_bytes: u64,
-    /// Whether somebody reads tables at present.
+    /// True if tables are currently being read.
     pub readers_about: bool,
 }
 
-/// Nanoseconds that each written byte owes.
+/// Returns the write delay for `backlog` in nanoseconds per byte.
 pub fn nanos_per_byte(backlog: &Backlog) -> f64 {
     let into = |value: f64, soft: f64, hard: f64| ((value - soft) / (hard - soft)).clamp(0.0, 1.0);
     let trigger = backlog.level0_trigger.max(1) as f64;
     let (soft, hard, merging) = match (backlog.readers_about, backlog.unfiltered_merging) {
         (false, _) => (12.0, 36.0, 0.0),
         (true, None) => (1.5, 6.0, 0.0),
-        // Only some of them: when readers come, they may be all that L0 has gathered.
+        // Cap the count. When reads start, the running compaction may contain every table that L0
+        // accumulated during a write-only phase.
         (true, Some(merging)) => (1.0, 5.0, (merging as f64).min(1.5 * trigger)),
     };
     let tables = into(backlog.level0_tables as f64 + merging, trigger * soft, trigger * hard);
@@ -60,17 +75,19 @@ pub fn nanos_per_byte(backlog: &Backlog) -> f64 {
     pressure * pressure * NANOS_PER_BYTE_MAX
 }
 
-/// How many times the price of a flush counts in the last memtable: 1 until seven eighths of it are used up.
+/// Returns the multiplier for the flush delay in the last memtable, given its free and total bytes.
+/// The multiplier is 1 until the memtable is 7/8 full.
 fn urgency((left, all): (usize, usize)) -> u64 {
     ((all / 4 / left.max(1)).max(1) as u64).saturating_pow(2)
 }
 
-/// The current price of a byte, and who owes what.
+/// Tracks the current write delay per byte and the accumulated delay that writers have yet to
+/// sleep.
 #[derive(Debug, Default)]
 pub struct Pacer {
-    /// What compaction asks for.
+    /// Delay due to the compaction backlog, in picoseconds per byte.
     backlog_picos: AtomicU64,
-    /// What it takes to flush a byte, and whether a memtable is left.
+    /// Duration of the last flush, in picoseconds per byte. Applies only if `is_last_memtable`.
     flush_picos: AtomicU64,
     is_last_memtable: AtomicBool,
     owed_nanos: AtomicU64,
@@ -79,18 +96,19 @@ pub struct Pacer {
 }
 
 impl Pacer {
-    /// Sets the price from the backlog; called after every change of a shape.
+    /// Recomputes the delay from `backlog`. Called whenever a new `Version` is installed.
     pub fn update(&self, backlog: &Backlog) {
         self.backlog_picos.store((nanos_per_byte(backlog) * 1000.0) as u64, Ordering::Relaxed);
     }
 
-    /// Says how many memtables wait for their flush.
+    /// Sets the number of immutable memtables that are waiting to be flushed.
     pub fn set_waiting_memtables(&self, waiting: u64) {
         let is_last = waiting >= MEMTABLE_COUNT_MAX - 1;
         self.is_last_memtable.store(is_last, Ordering::Relaxed);
     }
 
-    /// Says that `bytes` were flushed in `time`, and how many memtables still wait.
+    /// Records that a flush of `bytes` took `time`, and that `waiting` memtables remain to be
+    /// flushed.
     pub fn flushed(&self, bytes: u64, time: Duration, waiting: u64) {
         let picos = time.as_nanos().saturating_mul(1000) / u128::from(bytes.max(1));
         let price_max = NANOS_PER_BYTE_MAX * 1000.0;
@@ -98,7 +116,7 @@ impl Pacer {
         self.set_waiting_memtables(waiting);
     }
 
-    /// True while the last memtable is in use, or a byte has a price.
+    /// Returns true if the last memtable is active or the write delay is not zero.
     #[inline]
     pub fn is_slowing(&self) -> bool {
         self.is_last_memtable.load(Ordering::Relaxed) || self.price_picos() > 0
@@ -113,8 +131,9 @@ impl Pacer {
         flush.max(self.backlog_picos.load(Ordering::Relaxed))
     }
 
-    /// Charges a write of `bytes`; returns what the caller should sleep now, if it has come to a piece. `room` says how many bytes are left in the memtable
-    /// in use, and how many it has.
+    /// Accounts for a write of `bytes`. Returns how long the caller must sleep, or `None` if the
+    /// accumulated delay is below [`SLEEP_MIN`]. `room` returns the free and total bytes of the
+    /// active memtable.
     #[inline]
     pub fn charge(&self, bytes: u64, room: impl FnOnce() -> (usize, usize)) -> Option<Duration> {
         let price = self.price_picos();
@@ -144,18 +163,19 @@ impl Pacer {
         Some(sleep)
     }
 
-    /// Nanoseconds that a byte costs now, but for the end of the last memtable.
+    /// Returns the current delay in nanoseconds per byte, excluding the increase near the end of
+    /// the last memtable.
     pub fn price_nanos(&self) -> f64 {
         self.price_picos() as f64 / 1000.0
     }
 
-    /// Time slept so far, and how often.
+    /// Returns the total sleep time and the number of sleeps.
     pub fn slept(&self) -> (Duration, u64) {
         let nanos = self.slept_nanos.load(Ordering::Relaxed);
         (Duration::from_nanos(nanos), self.sleeps.load(Ordering::Relaxed))
     }
 
-    /// Starts the counters over.
+    /// Resets the sleep statistics.
     pub fn reset(&self) {
         self.slept_nanos.store(0, Ordering::Relaxed);
         self.sleeps.store(0, Ordering::Relaxed);
@@ -194,7 +214,8 @@ mod tests {
 
     #[test]
     fn a_late_flush_makes_writers_slower_and_slower() {
-        // Guards: writers who fill the last memtable at the price of the last flush, and then stand still until this one is done.
+        // If the delay stayed at the previous flush's rate, writers would fill the last memtable
+        // and then stall until the current flush finishes.
         let pacer = Pacer::default();
         pacer.flushed(8 << 20, 80 * PIECE, 1);
         pacer.set_waiting_memtables(2);
@@ -207,10 +228,10 @@ mod tests {
         }
         assert!(slept.is_sorted(), "{slept:?}");
         assert!(slept[0] < 6 * PIECE && slept[15] > 8 * slept[0], "{slept:?}");
-        // Where another one is free, nobody cares how full this one is.
+        // While another memtable is free, the fill level of the active one is irrelevant.
         pacer.update(&Backlog { debt_bytes: 4, debt_soft_bytes: 1, ..Backlog::default() });
         pacer.set_waiting_memtables(1);
-        assert!(pacer.price_nanos() > 0.0 && pacer.charge(1, || panic!("who asks?")).is_none());
+        assert!(pacer.price_nanos() > 0.0 && pacer.charge(1, || panic!("`room` must not be called")).is_none());
     }
 
     #[test]
@@ -264,7 +285,7 @@ mod tests {
         let owed = Duration::from_nanos((pacer.price_nanos() * 1e6) as u64);
         assert!(
             slept <= owed && owed - slept <= PIECE + Duration::from_millis(1),
-            "{slept:?} of {owed:?}"
+            "slept {slept:?}, expected {owed:?}"
         );
     }
 }

@@ -1,13 +1,16 @@
-//! Which compaction to run next: a pure function of a shape.
+//! The compaction picker, which chooses the next compaction as a pure function of a [`Version`].
 //!
-//! Leveled compaction with dynamic level sizes (as RocksDB's level_compaction_dynamic_level_bytes): the last level sets the
-//! sizes, each level above is `fanout` times smaller, and L0 goes straight to the first level that has a size, the *base
-//! level*. So the last level always holds about 90 % of the data and space amplification stays near 1.1.
+//! It implements leveled compaction with dynamic level sizes, like RocksDB's
+//! `level_compaction_dynamic_level_bytes`. The size of the last level determines the targets, and
+//! each level above it is `level_fanout` times smaller. L0 is compacted directly into the first
+//! level that has a target, the *base level*. The last level thus holds about 90% of the data, and
+//! space amplification stays near 1.1. A table is *busy* while a compaction has reserved it.
 //!
-//! Promises:
-//! 1. All inputs are free, and they are closed under overlap: every L0 table older than a chosen one that meets it, and
-//!    every table down to the output level that meets the range chosen above it, is chosen too. So a newer version never sinks below an older one.
-//! 2. A score of 1 or more means work; the plan with the highest score comes first.
+//! Guarantees:
+//! 1. No input of a plan is busy, and the inputs are closed under overlap. They include every older
+//!    L0 table that overlaps a chosen one, and every table down to the output level that overlaps
+//!    the range chosen above it. A newer version of a key therefore never moves below an older one.
+//! 2. A level needs compaction if its score is at least 1. The highest score is picked first.
 
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
@@ -16,49 +19,51 @@ use crate::version::shape::Shape;
 use crate::version::table::Table;
 use std::sync::Arc;
 
-/// Range deletes that take more memory than this have tables rewritten for them alone, so that they can be forgotten.
+/// Once a keyspace's range deletes use more memory than this, tables are rewritten just to apply
+/// them, so that they can be discarded.
 const RANGE_BYTES_SOFT: usize = 1 << 20;
 
-/// Fewer tombstones than this do not make a table dense.
+/// Minimum number of tombstones in a tombstone-dense table.
 const DENSE_TOMBSTONES_MIN: u64 = 256;
 
-/// While somebody writes and nobody reads, L0 may have so many times the tables that start a compaction otherwise: what is merged at once is then written once
-/// instead of several times (with memtables of 21 MiB a put took a quarter less time), and only reads suffer from tables in L0.
+/// Multiplier for the L0 compaction trigger under a write-only workload. Compacting more tables at
+/// once reduces write amplification (puts were 25% faster with 21 MiB memtables), and a large L0
+/// hurts only reads.
 const UNREAD_TABLES: u32 = 4;
 
-/// Score of forgetting tables that ranges have deleted.
+/// Score for dropping tables that are entirely covered by range deletes.
 const SCORE_DROP: f64 = 1000.0;
 
 /// What a compaction does with its inputs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Action {
-    /// Merges them.
+    /// Merge the inputs into new tables.
     Merge,
-    /// Moves them down by name, without reading them.
+    /// Move the inputs to the output level without reading them (a trivial move).
     Move,
-    /// Forgets them: ranges have deleted all that they hold.
+    /// Drop the inputs, because range deletes cover all of their entries.
     Drop,
 }
 
-/// A compaction to run.
+/// A description of one compaction.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Whose tables.
+    /// The keyspace to compact.
     pub keyspace: KeyspaceId,
-    /// Where the output goes.
+    /// The level that receives the output.
     pub output_level: usize,
-    /// Inputs with their levels; the newest L0 table first.
+    /// The input tables with their levels. L0 tables come first, newest first.
     pub inputs: Vec<(usize, Arc<Table>)>,
-    /// What happens to the inputs.
+    /// Whether the inputs are merged, moved or dropped.
     pub action: Action,
-    /// The shape that the plan was made from.
+    /// The version from which the plan was picked.
     pub shape: Arc<Shape>,
     /// The keyspace's options.
     pub options: KeyspaceOptions,
 }
 
 impl Plan {
-    /// Reserves all inputs, or none.
+    /// Reserves all inputs. Returns false, with none reserved, if any input is busy.
     pub fn reserve(&self) -> bool {
         for (index, (_, table)) in self.inputs.iter().enumerate() {
             if !table.try_reserve() {
@@ -69,27 +74,28 @@ impl Plan {
         true
     }
 
-    /// Gives the inputs back.
+    /// Releases the reservation of all inputs.
     pub fn release(&self) {
         self.inputs.iter().for_each(|(_, table)| table.release());
     }
 
-    /// Smallest and largest key of all inputs.
+    /// Returns the smallest and largest key of the inputs, or `None` if there are no inputs.
     pub fn key_range(&self) -> Option<(&[u8], &[u8])> {
         range_of(self.inputs.iter().map(|(_, table)| table))
     }
 }
 
-/// Sizes that the levels should have.
+/// The target sizes of the levels.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Targets {
-    /// Where L0 is merged to.
+    /// The level that L0 is compacted into.
     pub base_level: usize,
-    /// Bytes by level; `u64::MAX` for levels above the base and for L0.
+    /// Target size of each level in bytes. It is `u64::MAX` for L0 and the levels above the base
+    /// level.
     pub bytes: [u64; LEVEL_COUNT],
 }
 
-/// Computes the level sizes from what the levels hold.
+/// Computes the target sizes from the current level sizes.
 pub fn targets(level_bytes: &[u64; LEVEL_COUNT], options: &KeyspaceOptions) -> Targets {
     let last = LEVEL_COUNT - 1;
     let fanout = u64::from(options.level_fanout);
@@ -116,15 +122,15 @@ pub fn targets(level_bytes: &[u64; LEVEL_COUNT], options: &KeyspaceOptions) -> T
         size = size.min(base_max);
     }
     for slot in &mut bytes[base_level..] {
-        // No level below the base is asked to be smaller than a full base level.
+        // No level gets a target smaller than `level_base_bytes`.
         *slot = size.max(base_max);
         size = size.saturating_mul(fanout);
     }
     Targets { base_level, bytes }
 }
 
-/// How much a level asks for work; 1 and more means that it should get some, L0 as long as somebody reads. Tables that are busy do not
-/// count.
+/// Returns the compaction score of each level. A level needs compaction if its score is at least 1.
+/// The L0 score assumes that reads are active. Busy tables below L0 are not counted.
 pub fn scores(shape: &Shape, options: &KeyspaceOptions) -> [f64; LEVEL_COUNT] {
     let targets = targets(&level_bytes(shape), options);
     let mut scores = [0.0; LEVEL_COUNT];
@@ -132,7 +138,7 @@ pub fn scores(shape: &Shape, options: &KeyspaceOptions) -> [f64; LEVEL_COUNT] {
     for (level, score) in scores.iter_mut().enumerate().take(LEVEL_COUNT - 1).skip(1) {
         let free: u64 = free_tables(shape, level).map(|table| table.info().file_bytes).sum();
         *score = match level < targets.base_level {
-            // Leftovers from before the base moved down: they must sink.
+            // These tables are left over from when the base level was higher, and must move down.
             true if free > 0 => 2.0,
             true => 0.0,
             false => free as f64 / targets.bytes[level] as f64,
@@ -147,12 +153,13 @@ fn level0_score(shape: &Shape, options: &KeyspaceOptions, tables_max: u32) -> f6
     by_count.max(level0.bytes() as f64 / options.level_base_bytes as f64)
 }
 
-/// Bytes of every level.
+/// Returns the size of each level in bytes.
 pub fn level_bytes(shape: &Shape) -> [u64; LEVEL_COUNT] {
     std::array::from_fn(|level| shape.level(level).bytes())
 }
 
-/// Bytes that compaction still has to move so that every level has its size: what pacing looks at.
+/// Estimates the compaction debt: the bytes that must be rewritten to bring every level within its
+/// target. Write throttling is based on it.
 pub fn debt(shape: &Shape, options: &KeyspaceOptions) -> u64 {
     let bytes = level_bytes(shape);
     let targets = targets(&bytes, options);
@@ -170,20 +177,21 @@ pub fn debt(shape: &Shape, options: &KeyspaceOptions) -> u64 {
     debt
 }
 
-/// What a pick has to know beside the shape.
+/// The inputs of the picker other than the version and the options.
 #[derive(Clone, Copy, Debug)]
 pub struct Circumstances {
-    /// No snapshot is older.
+    /// Lower bound on the sequence numbers of all live snapshots.
     pub oldest: SequenceNumber,
-    /// Scans of the keyspace have met many deleted entries in a row: these are now worth a compaction of their own.
+    /// True if scans have skipped long runs of deleted entries, which makes it worthwhile to
+    /// compact just to remove them.
     pub is_scanned: bool,
-    /// Tables are being read.
+    /// True if tables are currently being read.
     pub is_read: bool,
-    /// Nobody writes: what could wait for more to come need not wait.
+    /// True if writes are idle, so there is no benefit in deferring compactions.
     pub is_quiet: bool,
 }
 
-/// True if something is due, whether or not its inputs are busy.
+/// Returns true if the keyspace needs a compaction, even if the inputs are currently busy.
 pub fn is_due(shape: &Shape, options: &KeyspaceOptions, now: Circumstances) -> bool {
     urgencies(shape, options, now).iter().any(|score| *score >= 1.0)
         || shape.covered().iter().any(|covered| covered.since <= now.oldest)
@@ -191,16 +199,17 @@ pub fn is_due(shape: &Shape, options: &KeyspaceOptions, now: Circumstances) -> b
             && shape.cut_into().iter().any(|(_, table)| shape.has_to_apply(table, now.oldest))
 }
 
-/// True if tables are rewritten only to apply range deletes.
+/// Returns true if tables should be rewritten just to apply range deletes.
 fn applies_ranges(shape: &Shape, now: Circumstances) -> bool {
     shape.ranges().bytes() > if now.is_scanned { 0 } else { RANGE_BYTES_SOFT }
 }
 
-/// The scores as things are: raised to 1 where scans stumble over tombstones that can sink, and where a merge is worth while now that nobody
-/// writes.
+/// Returns the scores adjusted for the workload. A write-only workload raises the L0 trigger. A
+/// score is raised to 1 if the level has tombstone-dense tables that slow scans down, or if writes
+/// are idle and the level is oversized.
 fn urgencies(shape: &Shape, options: &KeyspaceOptions, now: Circumstances) -> [f64; LEVEL_COUNT] {
     let mut scores = scores(shape, options);
-    // A compaction filter is to see soon what was written.
+    // Keep the lower trigger if there is a compaction filter, so that it sees new data promptly.
     if !now.is_read && !now.is_quiet && shape.filter().is_none() {
         scores[0] = level0_score(shape, options, options.level0_tables * UNREAD_TABLES);
     }
@@ -215,8 +224,9 @@ fn urgencies(shape: &Shape, options: &KeyspaceOptions, now: Circumstances) -> [f
     scores
 }
 
-/// True for a level that is larger than `level_fanout` makes it beside the next one, and has something to merge with. While somebody writes, small databases
-/// have such levels, because each may grow to `level_base_bytes`.
+/// Returns true if `level` exceeds `1 / level_fanout` of the next level and has a table that
+/// overlaps other data. This happens in small databases under writes, because every level may grow
+/// to `level_base_bytes`.
 fn is_large_for_next(shape: &Shape, options: &KeyspaceOptions, level: usize) -> bool {
     let bytes = level_bytes(shape);
     let next = if level == 0 { targets(&bytes, options).base_level } else { level + 1 };
@@ -230,13 +240,15 @@ fn is_large_for_next(shape: &Shape, options: &KeyspaceOptions, level: usize) -> 
         && shape.level(level).tables().iter().any(|it| (from..LEVEL_COUNT).any(|at| meets(at, it)))
 }
 
-/// True for a table of which most entries are tombstones.
+/// Returns true if more than half of the table's entries are tombstones, and there are enough of
+/// them to matter.
 fn is_dense(table: &Table) -> bool {
     let info = table.info();
     info.tombstone_count >= DENSE_TOMBSTONES_MIN && info.tombstone_count * 2 > info.entry_count
 }
 
-/// The most urgent compaction of a keyspace with its score, or `None` if nothing is due or its inputs are busy.
+/// Returns the most urgent compaction of a keyspace and its score. Returns `None` if no compaction
+/// is needed or the required inputs are busy.
 pub fn pick(
     keyspace: KeyspaceId,
     shape: &Arc<Shape>,
@@ -257,7 +269,7 @@ pub fn pick(
         .map(|covered| (covered.level, Arc::clone(&covered.table)))
         .collect();
     if let Some((level, _)) = covered.last() {
-        // Nothing gives back more for less.
+        // Dropping tables frees space at almost no cost, so it takes priority.
         return Some((SCORE_DROP, plan(*level, covered, Action::Drop)));
     }
     let scores = urgencies(shape, options, now);
@@ -285,7 +297,7 @@ pub fn pick(
             .filter(|(_, table)| !table.is_busy() && shape.has_to_apply(table, now.oldest));
         for &(level, ref table) in cut_into {
             if level > 0 {
-                // Rewritten where it is: nothing passes anything.
+                // The output stays in the same level, so the order of versions cannot change.
                 return Some((1.0, plan(level, vec![(level, Arc::clone(table))], Action::Merge)));
             }
             if let Some((output_level, inputs)) = pick_level0(shape, base_level) {
@@ -298,14 +310,16 @@ pub fn pick(
 
 type Inputs = Vec<(usize, Arc<Table>)>;
 
-/// All of L0 into the base level. A level between that still holds leftovers of the range must go along.
+/// Picks all of L0 for compaction into the base level, or into a higher level that has leftover
+/// tables in the same key range. Returns the output level and the inputs.
 fn pick_level0(shape: &Shape, base_level: usize) -> Option<(usize, Inputs)> {
     let upper = shape.level(0).tables();
     if upper.iter().any(|table| table.is_busy()) {
         return None;
     }
     let (smallest, largest) = range_of(upper.iter())?;
-    // The first level below that meets the range takes the output, so that nothing newer passes something older.
+    // Output to the first level that overlaps the range, so that newer data never moves below
+    // older.
     let output_level = (1..base_level)
         .find(|&level| shape.level(level).overlapping_tables(smallest, largest).next().is_some())
         .unwrap_or(base_level);
@@ -313,8 +327,9 @@ fn pick_level0(shape: &Shape, base_level: usize) -> Option<(usize, Inputs)> {
     with_lower(shape, output_level, smallest, largest, inputs)
 }
 
-/// Takes the level below the output along if it holds something of the range, but no more bytes than the inputs: the job grows to twice its size at most, and
-/// what it writes need not be written again to sink (as Pebble's multilevel compactions).
+/// Extends a compaction to the level below its output level, like Pebble's multilevel compactions,
+/// which saves rewriting the output a second time. Returns `None` unless that level overlaps the
+/// inputs and adding it at most doubles the size of the job.
 fn deepen(shape: &Shape, output_level: usize, inputs: &Inputs) -> Option<(usize, Inputs)> {
     let (smallest, largest) = range_of(inputs.iter().map(|(_, table)| table))?;
     let next = Some(output_level + 1).filter(|&next| next < LEVEL_COUNT)?;
@@ -327,7 +342,8 @@ fn bytes_of(inputs: &Inputs) -> u64 {
     inputs.iter().map(|(_, table)| table.info().file_bytes).sum()
 }
 
-/// The table of a sorted level whose merge costs least per byte, tombstone-dense ones first.
+/// Picks the table of a sorted level that overlaps the fewest bytes in the next level relative to
+/// its own size. Tombstone-dense tables take priority.
 fn pick_sorted(shape: &Shape, level: usize) -> Option<(usize, Inputs)> {
     let output_level = level + 1;
     let cost = |table: &Arc<Table>| {
@@ -346,7 +362,7 @@ fn pick_sorted(shape: &Shape, level: usize) -> Option<(usize, Inputs)> {
     })
 }
 
-/// Adds the output level's tables that meet the range; `None` if one is busy.
+/// Adds the tables of the output level that overlap the key range. Returns `None` if one is busy.
 fn with_lower(
     shape: &Shape,
     output_level: usize,
@@ -363,7 +379,8 @@ fn with_lower(
     Some((output_level, inputs))
 }
 
-/// True if the inputs can be handed down by name: nothing to merge, same compression, not too much overlap two levels down.
+/// Returns true if a trivial move is possible. That requires disjoint inputs from one level, the
+/// same compression in both levels, and limited overlap with the grandparent level.
 fn can_move(
     shape: &Shape,
     level: usize,
@@ -374,17 +391,18 @@ fn can_move(
     if options.compression[level] != options.compression[output] {
         return false;
     }
-    // The filter wants to see what sinks, and tables that span a guard key are cut.
+    // The compaction filter must see the entries, and tables that span a guard key must be split.
     let is_to_be_cut = inputs.iter().any(|(_, table)| is_to_be_cut(shape, table));
     if shape.filter().is_some() || is_to_be_cut {
         return false;
     }
-    // What a flush leaves is as large as a memtable. Small ones are joined: each is a file that readers keep open.
+    // Flush outputs are the size of a memtable, not the target table size. Merge them if they are
+    // too large, or too small: every table is a file that readers keep open.
     let mean = bytes_of(inputs) / inputs.len().max(1) as u64;
     if level == 0 && !(options.table_bytes / 4..=options.table_bytes).contains(&mean) {
         return false;
     }
-    // Tombstones that a merge might drop are not handed on.
+    // Merge tombstone-dense tables instead of moving them, because a merge may drop the tombstones.
     if inputs.iter().any(|(at, table)| *at != level || is_dense(table)) {
         return false;
     }
@@ -407,16 +425,18 @@ fn can_move(
     below <= options.table_bytes.saturating_mul(u64::from(options.level_fanout))
 }
 
-/// True for a table that goes over a guard key.
+/// Returns true if the table spans a guard key.
 fn is_to_be_cut(shape: &Shape, table: &Table) -> bool {
     shape.guards().cut(&table.info().smallest, &table.info().largest)
 }
 
-/// Everything that meets a key range, in all levels, to be merged into the last level; `None` if it is there already
-/// without tombstones and range deletes to apply.
+/// Plans a manual compaction into the last level of all tables that overlap `range`, or of the
+/// whole keyspace if `range` is `None`. Returns `None` if the tables are already in the last level
+/// and rewriting them would change nothing.
 ///
-/// The range grows downwards: what a chosen table meets in a deeper level is older and must go along; what lies above is newer
-/// and may stay. The caller sees to it that nothing is busy.
+/// The range widens from level to level. Tables in deeper levels that overlap a chosen table are
+/// older and must be included, while tables in higher levels are newer and may stay. The caller
+/// must ensure that no table is busy.
 pub fn whole_range(
     keyspace: KeyspaceId,
     shape: &Arc<Shape>,
@@ -435,7 +455,7 @@ pub fn whole_range(
             let Some((low, high)) = range_of(met()) else { break };
             let grown = low < smallest || high > largest;
             (smallest, largest) = (low.min(smallest), high.max(largest));
-            // In L0 a wider range may meet more tables; sorted levels are closed after one round.
+            // In L0 a wider range may overlap more tables. A sorted level needs only one pass.
             if !grown || level > 0 {
                 let chosen: Vec<_> =
                     if level == 0 { met().collect() } else { exact(shape, level, low, high) };
@@ -446,7 +466,7 @@ pub fn whole_range(
     }
     let last = LEVEL_COUNT - 1;
     let is_clean = |table: &Table| table.info().tombstone_count == 0 && !shape.is_cut_into(table);
-    // A filter may have more to say, now or always.
+    // With a compaction filter, always rewrite: its decisions may have changed.
     let is_settled = |(level, table): &(usize, Arc<Table>)| {
         *level == last && is_clean(table) && !is_to_be_cut(shape, table) && shape.filter().is_none()
     };
@@ -454,7 +474,8 @@ pub fn whole_range(
         return None;
     }
     let level = inputs.iter().map(|(level, _)| *level).min().unwrap_or(0);
-    // What comes from L0 may hold several versions of a key, for snapshots that were there.
+    // L0 tables may hold several versions of a key for snapshots that no longer exist, so merge
+    // them.
     let is_move = level > 0
         && can_move(shape, level, last, &inputs, options)
         && inputs.iter().all(|(_, table)| is_clean(table));
@@ -487,7 +508,8 @@ mod tests {
     use super::*;
     use crate::job::place::tests::shape_of;
 
-    /// Output level and numbers of the inputs, where two tables of L0 from "d" to "m" lie above these.
+    /// Picks a compaction with 2 L0 tables for "d" to "m" above the tables in `below`, while table
+    /// number `busy` is reserved. Returns the output level and the input file numbers.
     fn picked(below: &[(usize, u64, &[u8], &[u8])], busy: u64) -> (usize, Vec<u64>) {
         let level0: [(usize, u64, &[u8], &[u8]); 2] = [(0, 101, b"d", b"m"), (0, 102, b"d", b"m")];
         let shape = Arc::new(shape_of(&[&level0, below].concat()));
@@ -503,11 +525,12 @@ mod tests {
 
     #[test]
     fn level0_takes_a_small_next_level_along_with_all_that_the_level_between_meets() {
-        // Guards: the output overlaps nothing that stays in its level. Table 2 is met by table 1 only.
+        // The output must not overlap any table that remains in its level. Table 2 overlaps only
+        // table 1, not the L0 tables.
         let below: [(usize, u64, &[u8], &[u8]); 4] =
             [(5, 1, b"b", b"e"), (6, 2, b"a", b"c"), (6, 3, b"f", b"g"), (6, 4, b"x", b"z")];
         assert_eq!(picked(&below, 0), (6, vec![1, 2, 3, 101, 102]));
-        assert_eq!(picked(&below, 2), (5, vec![1, 101, 102]), "another job has one of them");
+        assert_eq!(picked(&below, 2), (5, vec![1, 101, 102]), "table 2 is reserved by another job");
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! Where a table that comes in from outside goes: a pure function of a shape.
+//! Chooses the level for an ingested table, as a pure function of a [`Version`].
 //!
-//! All of it is newer than everything that is there, so it may stand at any level above which nothing of its key range is, and beside
-//! nothing of it. The deepest such level saves the most compactions.
+//! An ingested table is newer than all existing data, so it can go into any level as long as
+//! neither that level nor one above it overlaps its key range. The deepest such level saves the
+//! most compaction work.
 
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::options::KeyspaceOptions;
@@ -9,7 +10,7 @@ use crate::base::planted::{Bug, planted};
 use crate::job::pick;
 use crate::version::shape::Shape;
 
-/// The level for a table of these keys.
+/// Returns the level for an ingested table with the key range `smallest..=largest`.
 pub fn level_for(
     shape: &Shape,
     options: &KeyspaceOptions,
@@ -21,17 +22,17 @@ pub fn level_for(
     if planted(Bug::IngestTooDeep) && !meets(LEVEL_COUNT - 1) {
         return LEVEL_COUNT - 1;
     }
-    // What a compaction that is running will write may lie anywhere between its smallest and its largest key.
+    // A running compaction may write anywhere between the smallest and largest key of its inputs.
     if meets(0) || meets_work(shape, smallest, largest) {
         return 0;
     }
     let free = (1..LEVEL_COUNT).take_while(|&level| !meets(level)).last().unwrap_or(0);
-    // Above the base level a table would have to be merged down at once.
+    // A table above the base level would have to be compacted immediately, so use L0 instead.
     let base = pick::targets(&pick::level_bytes(shape), options).base_level;
     if free < base { 0 } else { free }
 }
 
-/// True if the keys lie within what running compactions read.
+/// Returns true if the key range overlaps the combined range of all running compactions' inputs.
 fn meets_work(shape: &Shape, smallest: &[u8], largest: &[u8]) -> bool {
     let tables = shape.levels().iter().flat_map(|level| level.tables());
     let busy = || tables.clone().filter(|table| table.is_busy()).map(|table| table.info());
@@ -51,7 +52,8 @@ pub(super) mod tests {
     use std::path::Path;
     use std::sync::Arc;
 
-    /// Tables of 1 MiB, by level, number, smallest and largest key.
+    /// Builds a version of 1 MiB tables from (level, file number, smallest key, largest key)
+    /// tuples.
     pub(in crate::job) fn shape_of(tables: &[(usize, u64, &[u8], &[u8])]) -> Shape {
         let budget = MemoryBudget::new(4 << 20);
         let context = Arc::new(TableContext {
@@ -75,7 +77,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_table_from_outside_never_goes_below_what_is_older() {
-        // Guards: a reader finds the newest version first, level by level.
+        // Reads search the levels from top to bottom and must find the newest version first.
         let options = KeyspaceOptions::default();
         let level = |shape: &Shape, smallest: &[u8], largest: &[u8]| {
             level_for(shape, &options, smallest, largest)
@@ -91,7 +93,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_table_from_outside_keeps_out_of_the_way_of_a_running_compaction() {
-        // Guards: the output of a compaction overlaps nothing of its level.
+        // A compaction's output must not overlap any other table in its level.
         let shape = shape_of(&[(6, 2, b"c", b"d"), (6, 3, b"p", b"q")]);
         let options = KeyspaceOptions::default();
         assert_eq!(level_for(&shape, &options, b"f", b"g"), 6);

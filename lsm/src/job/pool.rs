@@ -1,46 +1,49 @@
-//! The only place where threads are made.
+//! Spawns and joins the background threads of a database.
 
 use crate::base::error::{Error, Result};
 use crate::base::sync::Mutex;
 use crate::base::sync::thread::{self, Builder, JoinHandle};
 use std::path::Path;
 
-/// How much a thread's work matters beside the caller's threads, as the system's nice value.
+/// The scheduling priority of a background thread. The discriminant is its nice value.
 ///
-/// A read or write that waits for a core behind a compaction waits for milliseconds. What is owed is regulated by the price of a written
-/// byte, not by a fight for cores: a compaction that falls behind slows the writers down, and then it has the cores.
+/// A read or write that waits for a core behind a compaction can be delayed by milliseconds, so
+/// background work runs at a lower priority. It cannot starve: when compaction falls behind, write
+/// throttling slows the writers down, which frees the cores.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Urgency {
-    /// Somebody waits for it, or soon will: as the caller's own threads.
+    /// The priority of the caller's threads, for work that a caller is or will soon be waiting for.
     Now = 0,
-    /// Writers wait for it once all memtables are full.
+    /// For work that blocks writers only once all memtables are full, such as flushes.
     Soon = 4,
-    /// Nobody waits for it.
+    /// For work that no caller waits for, such as compactions.
     Later = 8,
 }
 
 impl Urgency {
-    /// Gives it to the calling thread. Where the system refuses, the thread stays as it is: slower for others, not wrong.
+    /// Sets the priority of the calling thread. A failure is ignored, because it affects only the
+    /// latency of other threads.
     fn take(self) {
         if self == Urgency::Now || cfg!(any(loom, shuttle, miri)) {
             return;
         }
-        // SAFETY: a plain system call. On Linux, 0 means the calling thread and the value is its own.
+        // SAFETY: the call takes no pointers. On Linux, id 0 selects the calling thread, and nice
+        // values are per thread.
         let _may_be_refused = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, self as i32) };
     }
 }
 
-/// Background threads of one database; all are joined before `join` returns.
+/// The background threads of one database.
 #[derive(Debug, Default)]
 pub struct Pool {
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Pool {
-    /// Starts a named thread.
+    /// Spawns a thread called `name` that runs `body`.
     ///
     /// # Errors
-    /// [`Error::Io`] if the system has no thread to give.
+    /// Returns [`Error::Io`] if the thread cannot be created.
     pub fn start(
         &self,
         name: &str,
@@ -53,19 +56,19 @@ impl Pool {
         };
         let builder = Builder::new().name(name.to_owned());
         let thread =
-            builder.spawn(body).map_err(|e| Error::io("start thread for", Path::new(name), e))?;
+            builder.spawn(body).map_err(|e| Error::io("spawn thread", Path::new(name), e))?;
         self.threads.lock().push(thread);
         Ok(())
     }
 
-    /// Waits for all threads. Their bodies must have been told to end.
+    /// Waits for all threads to exit. The caller must already have signalled them to stop.
     ///
-    /// A thread that panicked has printed its message; there is nothing left to do for it here.
+    /// A thread's panic is not propagated, because its message has already been printed.
     pub fn join(&self) {
         let threads = std::mem::take(&mut *self.threads.lock());
         let own = thread::current().id();
         for thread in threads {
-            // The last handle of a database may be dropped by one of its own threads, which cannot wait for itself.
+            // A pool thread may drop the last handle to the database, and it cannot join itself.
             if thread.thread().id() != own {
                 let _ = thread.join();
             }

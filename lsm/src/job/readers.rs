@@ -1,24 +1,28 @@
-//! Whether anybody reads tables at present. Flushes then warm the cache, L0 is kept short, and writers are held back earlier.
+//! Detects whether the database is currently serving reads from tables.
+//!
+//! While reads are active, flushes warm the block cache, L0 is compacted sooner, and write
+//! throttling starts earlier.
 
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// More block reads than this in a second are somebody who reads.
+/// Reads are active above this many block reads per second.
 const READS_FEW: u64 = 1000;
-/// Nobody is believed to have gone sooner.
+/// Minimum time before active reads are considered to have stopped.
 pub const INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the head of the file.
+/// Tracks whether reads are active, based on the rate of block reads.
 #[derive(Debug, Default)]
 pub struct Readers {
     are_about: AtomicBool,
-    /// Block reads that were counted when they were last judged, and when that was.
+    /// The block read count and the time at the start of the current measurement interval.
     judged: Mutex<(u64, Duration)>,
 }
 
 impl Readers {
-    /// Judges by the number of all block reads until `now`.
+    /// Updates the state from `reads`, the total number of block reads at time `now`. Returns true
+    /// if reads are active.
     pub fn look(&self, reads: u64, now: Duration) -> bool {
         let mut judged = self.judged.lock();
         let elapsed = now.saturating_sub(judged.1);
@@ -30,7 +34,7 @@ impl Readers {
         self.are_about()
     }
 
-    /// The last judgement.
+    /// Returns true if reads were active at the last update.
     pub fn are_about(&self) -> bool {
         self.are_about.load(Ordering::Relaxed)
     }
@@ -46,9 +50,9 @@ mod tests {
         let at = Duration::from_millis;
         assert!(!readers.look(1000, at(5)));
         assert!(readers.look(1001, at(6)));
-        assert!(readers.look(1001, at(7)), "two looks at one moment agree");
+        assert!(readers.look(1001, at(7)), "reads stay active within the interval");
         assert!(readers.look(1500, at(1005)));
         assert!(!readers.look(1500, at(1006)));
-        assert!(!readers.look(6000, at(9000)), "some in a long time are few");
+        assert!(!readers.look(6000, at(9000)), "a low read rate counts as inactive");
     }
 }

@@ -1,54 +1,62 @@
-//! Which versions of a key a flush or compaction keeps.
+//! Decides which versions of each key a flush or compaction keeps. This corresponds to the rules of
+//! RocksDB's `CompactionIterator`.
 //!
-//! Live snapshots cut the sequence numbers into *stripes*: two versions in one stripe cannot be told apart by any reader
-//! but by the newer one, so the older goes; so does one that a range delete of its stripe hides. A tombstone that every reader sees, with nothing of its key below, goes too.
+//! Live snapshots divide the sequence numbers into *stripes*, numbered from 0 for the oldest.
+//! Readers can see only the newest version of a key in each stripe, so the older ones are dropped.
+//! So is a version covered by a newer range delete in the same stripe. A tombstone is dropped if it
+//! is visible to every reader and no older version of its key exists in a deeper level.
 //!
-//! Promises:
-//! 1. For every snapshot in the list, and for every later reader, the newest visible version of a key is the same before
-//!    and after.
-//! 2. Input comes key by key, newest version first.
+//! Invariants:
+//! 1. The job does not change the newest visible version of any key, either at the given snapshots
+//!    or for any later reader.
+//! 2. The caller passes the entries in key order, with the newest version of each key first.
 
 use crate::base::key::{Kind, SEQUENCE_MAX, SequenceNumber, Tag};
 use crate::base::planted::{Bug, planted};
 use crate::base::range_deletes::RangeDeletes;
 
-/// What is to happen to an entry.
+/// The decision for one entry.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Verdict {
-    /// Keep it as it is.
+    /// Keep the entry unchanged.
     Keep,
-    /// Keep it with sequence number 0: nobody can ask about an older one, and zero takes less space.
+    /// Keep the entry with its sequence number set to 0, which takes less space. Every reader sees
+    /// the entry, and no older version exists.
     KeepOld,
-    /// Every reader that sees it sees a newer version of its key.
+    /// Drop the entry, because a newer version or range delete shadows it for every reader.
     DropHidden,
-    /// A tombstone that every reader sees, with nothing of its key left to hide.
+    /// Drop the entry, a tombstone that every reader sees and that has no older version to shadow.
     DropTombstone,
-    /// An operand: what becomes of it depends on what comes after it.
+    /// The entry is a merge operand. The outcome depends on the older entries that follow.
     Operand,
-    /// The put or tombstone under the operands before it. It goes, unless they cannot be merged with it.
+    /// The entry is the put or tombstone that the preceding operands apply to. Drop it unless the
+    /// merge fails.
     Base,
-    /// A range delete lies under the operands before it. It goes in any case.
+    /// The entry follows operands but is covered by a range delete. Drop it, and merge the operands
+    /// without a base value.
     DropUnderOperands,
 }
 
-/// The decision for a run of entries.
+/// Decides which entries of a sorted run to keep.
 #[derive(Debug)]
 pub struct Retain {
     snapshots: Vec<SequenceNumber>,
     bottom: bool,
     stripe: usize,
     ranges: RangeDeletes,
-    /// Those over the key at hand, newest first, and the first key for which they hold no more.
+    /// Sequence numbers of the range deletes that cover the current key, newest first. They apply
+    /// up to `covering_end` (exclusive).
     over: Vec<SequenceNumber>,
     over_to: Option<Vec<u8>>,
     over_known: bool,
-    /// The last entry was an operand, of this stripe.
+    /// True if the previous entry was a merge operand in the current stripe.
     in_operands: bool,
     keeps_numbers: bool,
 }
 
 impl Retain {
-    /// `snapshots` that are alive, in any order. `bottom`: nothing of the key range lies below the output.
+    /// Creates the state for one job. `snapshots` are the live snapshots, in any order.
+    /// `bottommost` is true if no level below the output overlaps the job's key range.
     pub fn new(mut snapshots: Vec<SequenceNumber>, bottom: bool) -> Retain {
         snapshots.sort_unstable();
         snapshots.dedup();
@@ -65,65 +73,73 @@ impl Retain {
         }
     }
 
-    /// Leaves every entry the sequence number by which it will expire.
+    /// Disables the zeroing of sequence numbers. TTL expiry needs them to determine an entry's age.
     pub fn keeping_numbers(mut self) -> Retain {
         self.keeps_numbers = true;
         self
     }
 
-    /// True if a value that every reader sees, with nothing below it, needs no number any more.
+    /// Returns true if the sequence number of the current value can be set to 0.
     fn drops_number(&self) -> bool {
-        // One that is newer than a range delete over it must stay newer.
+        // A value that is newer than a range delete covering its key must remain newer.
         self.bottom && self.stripe == 0 && self.over.is_empty() && !self.keeps_numbers
     }
 
-    /// Drops what these ranges delete.
+    /// Sets the range deletes to apply. Entries that they cover are dropped.
     pub fn without(mut self, ranges: RangeDeletes) -> Retain {
         self.ranges = ranges;
         self
     }
 
-    /// Up to which sequence number no range delete is left to apply to the entries that stay. `known`: all up to there were given to
-    /// [`Retain::without`], or have been applied to the input, or were forgotten because nothing needed them.
+    /// Returns the sequence number up to which all range deletes have been applied to the output.
     ///
-    /// This is more than the number of the newest one given: a forgotten one is done with, too. The manifest says what is forgotten; that a table
-    /// says it as well is the second line of defence, for its entries may have lost the numbers by which they are newer.
+    /// The caller guarantees that every range delete up to `known_up_to` was passed to
+    /// [`Retain::with_range_deletes`], was already applied to the input, or was discarded as
+    /// unnecessary.
     ///
-    /// One that is newer than a snapshot says nothing about those before it: expiry brings some that are newer than what a memtable still holds.
+    /// The result can exceed the newest range delete that was passed in, because discarded ones
+    /// count as applied. The manifest already records which ones were discarded. Recording it in
+    /// the table is a second line of defence: its entries may have had their sequence numbers
+    /// zeroed, and would then look older than such a range delete.
+    ///
+    /// A range delete that is newer than the oldest snapshot implies nothing about earlier ones,
+    /// because TTL expiry can add range deletes that are newer than some still held in a memtable.
     pub fn applied(&self, known: SequenceNumber) -> SequenceNumber {
         let oldest = self.snapshots.first().copied().unwrap_or(SEQUENCE_MAX);
         self.ranges.newest(oldest).max(known).min(oldest)
     }
 
-    /// The tag of a value made of the entries at hand.
+    /// Returns the tag to write for a value merged from operands, with the sequence number zeroed
+    /// if possible.
     pub fn tag_of_value(&self, tag: Tag) -> Tag {
         if self.drops_number() { Tag(u64::from(tag.kind_byte())) } else { tag }
     }
 
-    /// The stripe of the last entry.
+    /// Returns the stripe of the most recent entry.
     #[inline]
     pub fn stripe(&self) -> usize {
         self.stripe
     }
 
-    /// True if nothing older than the input lies below it; `covers_below` as in [`Retain::decide`].
+    /// Returns true if no older version of the key can exist below the output level. See
+    /// [`Retain::decide`] for `may_exist_below`.
     pub fn nothing_below(&self, covers_below: impl FnOnce() -> bool) -> bool {
         self.bottom || !covers_below()
     }
 
-    /// True if no snapshot sees the last entry.
+    /// Returns true if the most recent entry is not visible to any snapshot.
     #[inline]
     pub fn is_unseen(&self) -> bool {
         self.stripe == self.snapshots.len() || planted(Bug::FilterIgnoresSnapshots)
     }
 
-    /// True without snapshots.
+    /// Returns true if there are no live snapshots.
     #[inline]
     pub fn has_no_snapshots(&self) -> bool {
         self.snapshots.is_empty()
     }
 
-    /// The range deletes over `key`. Keys come in order.
+    /// Updates `covering` for `key`. Keys must be passed in ascending order.
     fn look_over(&mut self, key: &[u8]) {
         if self.over_known && self.over_to.as_ref().is_none_or(|to| key < &to[..]) {
             return;
@@ -135,8 +151,11 @@ impl Retain {
         self.over_known = true;
     }
 
-    /// Decides about one entry. `same_key`: its key is that of the entry before. `covers_below` says whether an older version of the
-    /// key may lie below the output; it is asked for tombstones only.
+    /// Returns the decision for the next entry.
+    ///
+    /// `same_key` is true if the previous entry had the same user key. `may_exist_below` returns
+    /// whether an older version of the key may exist below the output level, and is called only for
+    /// tombstones.
     #[inline]
     pub fn decide(
         &mut self,
@@ -157,7 +176,7 @@ impl Retain {
             return Verdict::DropHidden;
         }
         self.stripe = stripe;
-        // A range delete that every reader sees who sees the entry: newer, with no snapshot between them.
+        // A range delete hides the entry from all readers if it is newer and in the same stripe.
         let next_snapshot = self.snapshots.get(stripe).copied().unwrap_or(SEQUENCE_MAX);
         let next_snapshot =
             if planted(Bug::RangeCrossesSnapshot) { SEQUENCE_MAX } else { next_snapshot };
@@ -215,9 +234,10 @@ mod tests {
         assert_eq!(decide(&[], b"a", &[5]), [KeepOld]);
         assert_eq!(decide(&[], b"b", &[5]), [DropHidden]);
         assert_eq!(decide(&[], b"d", &[5]), [KeepOld]);
-        // Newer than the range: its number must go on saying so.
+        // The entry is newer than the range delete, so it must keep its sequence number.
         assert_eq!(decide(&[], b"c", &[8, 5, 3]), [Keep, DropHidden, DropHidden]);
-        // A snapshot before the range sees what it deletes; one after it does not.
+        // A snapshot older than the range delete still sees the deleted entry. A newer one does
+        // not.
         assert_eq!(decide(&[5], b"c", &[8, 5, 3]), [Keep, Keep, DropHidden]);
         assert_eq!(decide(&[6], b"c", &[8, 5, 3]), [Keep, DropHidden, DropHidden]);
         let mut ranges = RangeDeletes::default();

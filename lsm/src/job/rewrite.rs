@@ -1,4 +1,5 @@
-//! The loop that flush and compaction share: sorted entries in, those that somebody can see out.
+//! The main loop shared by flush and compaction. It reads sorted entries, drops those that no
+//! reader can see, applies the merge operator and the compaction filter, and writes the rest.
 
 use crate::base::compaction_filter::FilterVerdict;
 use crate::base::cursor::EntryCursor;
@@ -14,9 +15,9 @@ use crate::mem::large::{BytePermit, HUGE_VALUE_BYTES};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Bytes of input between two pauses: about a millisecond.
+/// Bytes of input to process between two pauses, which is about 1 ms of work.
 const PAUSE_EVERY_BYTES: usize = 1 << 20;
-/// An entry takes as long as so many bytes, beside its own.
+/// Fixed processing cost of an entry, expressed in bytes of input.
 const ENTRY_BYTES: usize = 140;
 
 /// Copies of a huge value in a compaction: input block, output block and compressed output.
@@ -24,31 +25,32 @@ const HUGE_VALUE_COPIES: u64 = 3;
 /// A compaction that waits for memory checks this often whether the database is closing.
 const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Where a rewrite calls its job.
+/// Callbacks from [`rewrite`] to the flush or compaction that runs it.
 #[derive(Debug)]
 pub struct Hooks<C, B, P> {
-    /// Should a table end before this key, given the bytes of the open one?
+    /// Returns true if the current table should end before a key, given the table's size in bytes.
     pub cut_before: C,
-    /// May something older than the input lie below it? As in [`Retain::decide`].
+    /// Returns true if an older version of a key may exist below the output level.
     pub covers_below: B,
-    /// What is to be done about once in a millisecond.
+    /// Called about once per millisecond for periodic work.
     pub pause: P,
 }
 
-/// What the keyspace makes of its entries.
+/// The user-supplied code that is applied to a keyspace's entries.
 #[derive(Debug)]
 pub struct Meaning<'a> {
-    /// What operands become.
+    /// The merge operator.
     pub operator: Option<Arc<dyn MergeOperator>>,
-    /// Who is asked about values.
+    /// The compaction filter.
     pub filtering: &'a mut Filtering,
 }
 
-/// Walks `cursor` from its first entry and writes what `retain` keeps; operands become values, or fewer operands, where the operator can.
-/// Entries are counted in `work`.
+/// Reads all entries from `cursor` and writes those that `retain` keeps to `output`. Merge operands
+/// are fully or partially merged where possible. Entry counts are added to `work`.
 ///
 /// # Errors
-/// Those of the cursor and the output; [`Error::Closed`](crate::Error::Closed) if the database is closing.
+/// Returns any error from the cursor or the output, or [`Error::Closed`](crate::Error::Closed) if
+/// the database is closing.
 pub fn rewrite(
     context: &JobContext,
     cursor: &mut impl EntryCursor,
@@ -66,7 +68,7 @@ pub fn rewrite(
     cursor.seek_to_first()?;
     while cursor.valid() {
         let (key, tag, value) = (cursor.key(), cursor.tag(), cursor.value());
-        // A flush has no block to release, and never waits.
+        // A flush has no block to release, so it never waits here.
         if value.len() >= HUGE_VALUE_BYTES && cursor.releasable_bytes() > 0 {
             let bytes = HUGE_VALUE_COPIES * value.len() as u64;
             if permit.as_ref().is_none_or(|permit| permit.bytes() < bytes) {
@@ -91,7 +93,7 @@ pub fn rewrite(
         let stripe = retain.stripe();
         let verdict = retain.decide(key, same_key, tag, || (hooks.covers_below)(key));
         if !operands.is_empty() && retain.stripe() != stripe {
-            // A snapshot looks between them and what comes now.
+            // A snapshot separates the buffered operands from this entry, so they cannot be merged.
             work.keys_written(operands.write_apart(output, key)?);
         }
         let kept = match verdict {
@@ -182,8 +184,12 @@ fn wait_for_memory<'a>(
     }
 }
 
-/// Writes what becomes of operands: the value they make of `base` (`None`: that is not known; `Some(None)`: there is none), which is true, or
-/// operands again. The filter is asked about the value as about any other: one that is merged again and again would else never come before it.
+/// Writes the result of the buffered operands of `key`. Returns true if they were merged into a
+/// value, and false if they were written as operands.
+///
+/// `base` is `None` if the base value is unknown, and `Some(None)` if the key is known to have
+/// none. The merged value is passed to the compaction filter, which would otherwise never see a key
+/// that keeps receiving operands.
 #[cold]
 fn end_operands(
     retain: &Retain,
@@ -204,7 +210,8 @@ fn end_operands(
         match said {
             FilterVerdict::Keep => output.add(key, retain.tag_of_value(tag), &value)?,
             FilterVerdict::Replace(value) => output.add(key, retain.tag_of_value(tag), &value)?,
-            // Something older may lie below. Where nothing does, the next compaction drops it.
+            // An older version may exist below, so write a tombstone. If there is none, the next
+            // compaction drops the tombstone.
             FilterVerdict::Remove => {
                 output.add(key, Tag::new(tag.sequence(), Kind::Delete), &[])?
             }

@@ -1,4 +1,5 @@
-//! Which keys of a view are covered by range deletes: the memtables' own and the shape's, as one answer.
+//! Range delete lookups for reads. They combine the range deletes of the memtables with those of
+//! the [`Version`].
 
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::mem::memtable::Memtable;
@@ -7,7 +8,8 @@ use crate::version::view::View;
 use std::sync::Arc;
 
 impl View {
-    /// The newest range delete over `key` that a reader at `snapshot` sees; 0 if there is none. What is older than it is gone.
+    /// Returns the sequence number of the newest range delete that covers `key` and is visible at
+    /// `snapshot`, or 0 if there is none. Older versions of the key are deleted.
     #[inline]
     pub fn deleted(
         &self,
@@ -22,14 +24,15 @@ impl View {
         }
     }
 
-    /// False only if no range delete that was published covers any key.
+    /// Returns false only if no published range delete covers any key of `keyspace`.
     #[inline]
     pub fn may_have_ranges(&self, keyspace: KeyspaceId) -> bool {
         self.shape(keyspace).is_some_and(|shape| !shape.ranges().is_empty())
             || self.generations().any(|generation| generation.range_bytes() > 0)
     }
 
-    /// The first key from `lower` to before `upper` that a range delete newer than `than` covers.
+    /// Returns a key in `lower..upper` that is covered by a range delete with a sequence number
+    /// greater than `after`, if there is one.
     pub fn first_deleted(
         &self,
         keyspace: KeyspaceId,
@@ -54,7 +57,8 @@ impl View {
     ) -> SequenceNumber {
         let memtables = self.generations().filter_map(|generation| generation.memtable(keyspace));
         let memtables = memtables.filter(|memtable| memtable.range_bytes() > 0);
-        // A range of the shape may be newer than those of memtables: one that expiry has set.
+        // TTL expiry adds range deletes directly to the version, so one there may be newer than
+        // those in the memtables.
         let in_memory =
             memtables.map(|memtable| memtable.range_at(key, |step| step.newest(snapshot)));
         let in_tables = self.shape(keyspace).map(|shape| shape.ranges().at(key).newest(snapshot));
@@ -62,22 +66,24 @@ impl View {
     }
 }
 
-/// The range deletes of a view for a reader who goes from key to key: asks once for all keys between two ends of ranges.
+/// Range delete lookups for a cursor. Caches the last result together with the key range for which
+/// it is valid, so a scan does one lookup per fragment.
 #[derive(Debug)]
 pub struct Deleted {
     memtables: Vec<Arc<Memtable>>,
     shape: Option<Arc<Shape>>,
     snapshot: SequenceNumber,
-    /// The answer holds from here...
+    /// Inclusive start of the cached key range.
     from: Vec<u8>,
-    /// ...to before here; `None`: to the end.
+    /// Exclusive end of the cached key range, or `None` if unbounded.
     to: Option<Vec<u8>>,
     newest: SequenceNumber,
     is_known: bool,
 }
 
 impl Deleted {
-    /// Those of a keyspace that a reader at `snapshot` sees. The view was taken before the snapshot, as by all readers.
+    /// Creates a lookup for the range deletes of `keyspace` that are visible at `snapshot`. As for
+    /// every read, the read state must have been loaded before the sequence number.
     pub fn of(view: &View, keyspace: KeyspaceId, snapshot: SequenceNumber) -> Deleted {
         let memtables = view.generations().filter_map(|generation| generation.memtable(keyspace));
         let memtables = memtables.filter(|memtable| memtable.range_bytes() > 0).cloned().collect();
@@ -85,7 +91,7 @@ impl Deleted {
         Deleted { memtables, shape, snapshot, ..Deleted::none() }
     }
 
-    /// None at all.
+    /// Creates a lookup without any range deletes.
     pub fn none() -> Deleted {
         Deleted {
             memtables: Vec::new(),
@@ -98,7 +104,7 @@ impl Deleted {
         }
     }
 
-    /// These, as they were in the tables of a keyspace.
+    /// Creates a lookup over a version that contains only `ranges`.
     #[cfg(test)]
     pub(super) fn in_tables(
         ranges: crate::base::range_deletes::RangeDeletes,
@@ -108,13 +114,13 @@ impl Deleted {
         Deleted { shape, snapshot, ..Deleted::none() }
     }
 
-    /// True if nothing is deleted by ranges.
+    /// Returns true if there are no range deletes.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.memtables.is_empty() && self.shape.is_none()
     }
 
-    /// As [`View::deleted`].
+    /// Returns the same result as [`ReadState::covering_sequence`], from the cache if possible.
     #[inline]
     pub fn at(&mut self, key: &[u8]) -> SequenceNumber {
         if self.is_empty() {
@@ -129,7 +135,8 @@ impl Deleted {
         self.newest
     }
 
-    /// For which keys the last answer holds: from the first (inclusive) to the second (exclusive; `None`: to the end).
+    /// Returns the key range for which the last result is valid: an inclusive start, and an
+    /// exclusive end that is `None` if unbounded.
     #[inline]
     pub fn span(&self) -> (&[u8], Option<&[u8]>) {
         (&self.from, self.to.as_deref())

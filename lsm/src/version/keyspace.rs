@@ -1,4 +1,4 @@
-//! One keyspace of the version set: its tables and range deletes, and what an edit makes of them.
+//! The version set's state for one keyspace, and the application of a version edit to it.
 
 use crate::base::error::Result;
 use crate::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX, SequenceNumber};
@@ -10,30 +10,33 @@ use crate::version::table::{Table, TableContext};
 use std::path::Path;
 use std::sync::Arc;
 
-/// So many steps of range deletes are gone through at every change; a multiple of them at every so manyth.
+/// Range deletes are pruned on every change while there are about this many fragments or fewer.
+/// With n times as many, they are pruned on every nth change.
 const TIDY_AT_ONCE: usize = 4096;
 
-/// One keyspace.
+/// The state of one keyspace in the version set.
 #[derive(Clone, Debug)]
 pub struct KeyspaceState {
-    /// Number, name, options.
+    /// The keyspace's id, name and options.
     pub record: KeyspaceRecord,
-    /// Its tables.
+    /// The keyspace's current tables and range deletes.
     pub shape: Arc<Shape>,
-    /// Scans have met many deleted entries in a row here, since the database was opened.
+    /// True if a scan has skipped a long run of deleted entries since the database was opened.
     pub is_scanned: bool,
-    /// It is no more: only its number and its name are kept, for the numbers of the others and for errors.
+    /// True if the keyspace was dropped. Its id is kept so that the other ids remain valid indexes,
+    /// and its name is kept for error messages.
     pub is_dropped: bool,
-    /// Changes since its range deletes were last gone through.
+    /// Number of changes since the range deletes were last pruned.
     changes_untidied: usize,
-    /// Number of the newest expiry: ranges up to here may have come after newer ones.
+    /// Sequence number of the newest TTL expiry. Range deletes up to this number may have been
+    /// added after newer ones.
     pub expired: SequenceNumber,
 }
 
 impl KeyspaceState {
-    /// One without tables.
+    /// Creates the state for an empty keyspace.
     pub fn new(record: KeyspaceRecord) -> KeyspaceState {
-        // The first tidying, which is that of opening, is never put off: see `tidy_ranges`.
+        // Start with a large change count, so that the first pruning, at open, is never deferred.
         KeyspaceState {
             record,
             shape: Arc::default(),
@@ -44,7 +47,9 @@ impl KeyspaceState {
         }
     }
 
-    /// Forgets the range deletes that neither snapshots, which ascend, nor tables need; notes them in `forgets`. See [`VersionSet::tidy_ranges`](super::set::VersionSet::tidy_ranges).
+    /// Discards the range deletes that no snapshot or table needs, and appends them to `discarded`.
+    /// `snapshots` must be in ascending order. See
+    /// [`VersionSet::prune_ranges`](super::set::VersionSet::prune_ranges).
     pub fn tidy_ranges(
         &mut self,
         snapshots: &[SequenceNumber],
@@ -63,11 +68,13 @@ impl KeyspaceState {
         let mut ranges = RangeDeletes::clone(shape.ranges());
         let mut forgotten: Vec<(KeyspaceId, RangeDelete)> = Vec::new();
         ranges.tidy(snapshots, |step, sequence| {
-            // What is newer than a snapshot is kept for the transaction that may hold it.
+            // Keep range deletes that are newer than a snapshot. The snapshot may belong to a
+            // transaction, which needs them for conflict detection.
             let early = planted(Bug::RangeForgottenEarly);
             let is_needed = sequence > oldest || is_needed_by_tables(step, sequence) && !early;
             let start = step.from.unwrap_or_default();
-            // The newest of a step comes first, and older ones go with it.
+            // Sequence numbers arrive newest first, and one record also discards the older ones in
+            // the same fragment.
             if !is_needed && forgotten.last().is_none_or(|(_, last)| last.start != start) {
                 let end = step.to.unwrap_or_default().to_vec();
                 forgotten.push((id, RangeDelete { start: start.to_vec(), end, sequence }));
@@ -81,10 +88,11 @@ impl KeyspaceState {
     }
 }
 
-/// The tables and range deletes of keyspace `id` after an edit that was read from or goes to `manifest`. `superseding` is up to where a range delete makes older ones superfluous.
+/// Returns the version of keyspace `id` that results from applying `edit` to `old`. `manifest` is
+/// the path for error messages. See [`RangeDeletes::add_superseding`] for `supersede_from`.
 ///
 /// # Errors
-/// [`Error::Corruption`](crate::Error::Corruption) for an edit that does not fit.
+/// Returns [`Error::Corruption`](crate::Error::Corruption) if the edit is inconsistent with `old`.
 pub fn shape_after(
     old: &Shape,
     id: KeyspaceId,
@@ -99,7 +107,7 @@ pub fn shape_after(
     let added = edit.added.iter().filter(|(of, _, _)| *of == id);
     let added: Vec<_> = added
         .map(|(_, level, info)| {
-            // A moved table keeps its reader and its cached blocks.
+            // Reuse a trivially moved table, so that it keeps its reader and cached blocks.
             let number = FileNumber(info.table_id);
             let moved = removed.iter().find(|(_, gone)| *gone == number);
             let moved = moved.and_then(|(from, _)| {

@@ -1,8 +1,9 @@
-//! One level: its tables in order, and the fences by which a key finds its table.
+//! One level of the LSM tree: an ordered list of tables, with an index for finding a key's table.
 //!
-//! L0 holds the newest table first and its tables may overlap. Every other level is sorted by key and its tables are
-//! disjoint, so one binary search over *fences* (the heads of the largest keys, after their common prefix) finds the
-//! only table that can hold a key.
+//! L0 is ordered newest first, and its tables may overlap. Every other level is sorted by key and
+//! its tables are disjoint, so a binary search finds the only table that can contain a key. The
+//! search runs over *fences*: for each table, the first 8 bytes of its largest key after the prefix
+//! that all largest keys share.
 
 use crate::base::key::{common_prefix, head};
 use crate::version::table::Table;
@@ -18,14 +19,14 @@ pub struct Level {
 }
 
 impl Level {
-    /// L0: newest first.
+    /// Creates L0 from tables that may overlap, ordering them newest first.
     pub fn overlapping(mut tables: Vec<Arc<Table>>) -> Level {
         tables.sort_by_key(|table| std::cmp::Reverse((table.info().sequence_max, table.number())));
         let bytes = tables.iter().map(|table| table.info().file_bytes).sum();
         Level { tables, bytes, ..Level::default() }
     }
 
-    /// Any other level: sorted, disjoint.
+    /// Creates a sorted level from disjoint tables.
     pub fn disjoint(mut tables: Vec<Arc<Table>>) -> Level {
         tables.sort_by(|a, b| a.info().smallest.cmp(&b.info().smallest));
         let bytes = tables.iter().map(|table| table.info().file_bytes).sum();
@@ -40,27 +41,27 @@ impl Level {
         Level { tables, bytes, prefix, fences }
     }
 
-    /// The tables in the level's order.
+    /// Returns the tables: newest first for L0, and in key order for the other levels.
     #[inline]
     pub fn tables(&self) -> &[Arc<Table>] {
         &self.tables
     }
 
-    /// File bytes of all tables.
+    /// Returns the total file size of the tables in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// True without tables.
+    /// Returns true if the level has no tables.
     pub fn is_empty(&self) -> bool {
         self.tables.is_empty()
     }
 
-    /// Index of the first table whose largest key is not below `key` (disjoint levels).
+    /// Returns the index of the first table whose largest key is at least `key`. Not valid for L0.
     #[inline]
     pub fn lower_bound(&self, key: &[u8]) -> usize {
         if !key.starts_with(&self.prefix) {
-            // All largest keys share the prefix, so the whole level is above or below the key.
+            // All largest keys share the prefix, so `key` sorts before or after all of them.
             return if key < &self.prefix[..] { 0 } else { self.tables.len() };
         }
         let target = head(key, self.prefix.len());
@@ -74,14 +75,14 @@ impl Level {
         index
     }
 
-    /// The only table that can hold `key` (disjoint levels).
+    /// Returns the table whose key range contains `key`, if any. Not valid for L0.
     #[inline]
     pub fn find(&self, key: &[u8]) -> Option<&Arc<Table>> {
         let table = self.tables.get(self.lower_bound(key))?;
         (&table.info().smallest[..] <= key).then_some(table)
     }
 
-    /// Tables whose key range meets `smallest..=largest`, in order.
+    /// Returns the tables that overlap `smallest..=largest`, in the level's order.
     pub fn overlapping_tables(
         &self,
         smallest: &[u8],

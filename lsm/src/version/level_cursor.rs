@@ -1,4 +1,4 @@
-//! A cursor over a sorted level: its disjoint tables one after the other, each opened when it is reached.
+//! A concatenating cursor over the disjoint tables of a sorted level.
 
 use crate::base::cursor::{EntryCursor, Target};
 use crate::base::error::Result;
@@ -10,12 +10,12 @@ use crate::version::shape::Shape;
 use crate::version::table::Table;
 use std::sync::Arc;
 
-/// The tables that a [`LevelCursor`] walks over.
+/// The tables that a [`LevelCursor`] iterates over.
 #[derive(Debug)]
 enum Tables {
-    /// A whole level of a shape, which stays alive with the cursor.
+    /// A whole level of a version, which the cursor keeps alive.
     Level(Arc<Shape>, usize),
-    /// Chosen tables, sorted and disjoint.
+    /// An explicit list of sorted, disjoint tables.
     List(Vec<Arc<Table>>),
 }
 
@@ -36,7 +36,7 @@ impl Tables {
     }
 }
 
-/// See the head of the file.
+/// A cursor over sorted, disjoint tables. It opens each table only when it reaches it.
 #[derive(Debug)]
 pub struct LevelCursor {
     tables: Tables,
@@ -47,12 +47,12 @@ pub struct LevelCursor {
 }
 
 impl LevelCursor {
-    /// Over all tables of a sorted level.
+    /// Creates a cursor over all tables of a sorted level.
     pub fn over_level(shape: Arc<Shape>, level: usize, options: TableCursorOptions) -> LevelCursor {
         LevelCursor::new(Tables::Level(shape, level), options)
     }
 
-    /// Over sorted, disjoint tables.
+    /// Creates a cursor over `tables`, which must be sorted and disjoint.
     pub fn over_tables(tables: Vec<Arc<Table>>, options: TableCursorOptions) -> LevelCursor {
         LevelCursor::new(Tables::List(tables), options)
     }
@@ -61,12 +61,14 @@ impl LevelCursor {
         LevelCursor { tables, options, bounds: None, index: usize::MAX, current: None }
     }
 
-    /// Reads nothing ahead beyond these bounds, and opens no table there of itself.
+    /// Sets the scan bounds. The cursor does not read ahead beyond them, or step into a table that
+    /// is outside them.
     pub fn set_bounds(&mut self, bounds: Arc<Bounds>) {
         self.bounds = Some(bounds);
     }
 
-    /// Opens the only table where `target` can lie, without a move in it; none if there is no such table.
+    /// Opens the only table that can contain `target`, if there is one, without seeking within it.
+    /// This is the first phase of a seek.
     pub fn choose(&mut self, target: Target<'_>) -> Result<()> {
         let tables = self.tables.list();
         let index = match target {
@@ -83,13 +85,14 @@ impl LevelCursor {
         self.open(index).map(drop)
     }
 
-    /// The cursor in the chosen table.
+    /// Returns the cursor of the currently open table.
     #[inline]
     pub fn chosen(&mut self) -> Option<&mut TableCursor> {
         self.current.as_mut()
     }
 
-    /// Finishes the move for which the table was chosen and the cursor in it was aimed.
+    /// Completes a seek, after [`open_table_for`](Self::open_table_for) has opened the table and
+    /// its cursor has located the block.
     pub fn land(&mut self, target: Target<'_>) -> Result<()> {
         if let Some(cursor) = &mut self.current {
             cursor.land(target)?;
@@ -100,7 +103,7 @@ impl LevelCursor {
         }
     }
 
-    /// Makes the cursor of table `index` the current one; false past either end.
+    /// Makes table `index` the current table. Returns false if `index` is out of range.
     fn open(&mut self, index: usize) -> Result<bool> {
         if self.current.is_some() && self.index == index {
             return Ok(true);
@@ -116,7 +119,7 @@ impl LevelCursor {
         Ok(true)
     }
 
-    /// Moves to the first entry of the next tables while the current one has no entry left.
+    /// While the current table is exhausted, moves to the first entry of the next table.
     fn skip_forward(&mut self) -> Result<()> {
         while self.current.as_ref().is_some_and(|cursor| !cursor.valid()) {
             let next = self.index + 1;
@@ -133,7 +136,7 @@ impl LevelCursor {
         Ok(())
     }
 
-    /// Moves to the last entry of the tables before while the current one has no entry left.
+    /// While the current table is exhausted, moves to the last entry of the previous table.
     fn skip_backward(&mut self) -> Result<()> {
         while self.current.as_ref().is_some_and(|cursor| !cursor.valid()) {
             let before = self.index.wrapping_sub(1);
@@ -150,7 +153,7 @@ impl LevelCursor {
         Ok(())
     }
 
-    /// True if a table lies out of the bounds, as `is_out` judges.
+    /// Returns true if table `index` exists and `is_outside` places it outside the scan bounds.
     fn is_out(&self, index: usize, is_out: impl FnOnce(&Bounds, &Table) -> bool) -> bool {
         let table = self.tables.list().get(index);
         self.bounds.as_ref().zip(table).is_some_and(|(bounds, table)| is_out(bounds, table))
@@ -158,7 +161,7 @@ impl LevelCursor {
 
     #[inline]
     fn cursor(&self) -> &TableCursor {
-        self.current.as_ref().expect("called only while valid")
+        self.current.as_ref().expect("the cursor is not positioned at an entry")
     }
 }
 
@@ -211,7 +214,7 @@ impl EntryCursor for LevelCursor {
         self.land(target)
     }
 
-    /// Tables of which nothing can stay are passed without being opened.
+    /// Skips tables that the range delete covers entirely, without opening them.
     fn next_past(&mut self, key: Option<&[u8]>, below: SequenceNumber) -> Result<()> {
         let tables = self.tables.list();
         let is_old = |table: &Table| table.info().sequence_max < below;

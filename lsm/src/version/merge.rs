@@ -1,34 +1,36 @@
-//! The merge of several sorted sources into one.
+//! A merging cursor, which combines several sorted sources into one sorted run.
 //!
-//! A loser tree (Knuth, TAOCP vol. 3, 5.4.1): inner node `i` remembers the source that lost there, the winner stands on top. After a
-//! move only the path of the winner is played again: log2(k) comparisons, where a heap needs twice as many.
+//! It uses a loser tree (Knuth, TAOCP vol. 3, 5.4.1). Each inner node stores the source that lost
+//! the comparison at that node, and the overall winner is stored above the root. After a move, only
+//! the winner's path is replayed. That takes log2(k) comparisons for k sources, half as many as a
+//! binary heap needs.
 //!
 //! ```text
 //!                    winner: 2
 //!                       |
-//!               1: loser of the final                 sources 0..k are the leaves k..2k of a complete tree;
+//!               1: loser of the final                 sources 0..k are the leaves k..2k;
 //!              /                     \                the parent of node n is n / 2
 //!        2: loser                 3: loser
 //!       /        \               /        \
 //!     4 = src 0  5 = src 1    6 = src 2   7 = src 3
 //! ```
 //!
-//! Each source has the eight-byte head of its current key cached beside its number, so that most comparisons touch no key. Heads are
-//! taken after a prefix (mem/prefix.rs) that the current keys share, less two bytes, so that it holds for some 65,000 keys to come; it
-//! is taken anew when the merge leaves it. Backward the heads are inverted, and the same tree finds the largest.
+//! The tree caches the *head* of each source's current key, so most comparisons do not touch the
+//! keys. A head is the 8 bytes that follow a prefix shared by all current keys. The prefix is 2
+//! bytes shorter than their longest common prefix, so that it stays valid for about 65,000 further
+//! keys, and it is recomputed when the merge moves beyond it. For reverse iteration the heads are
+//! inverted, so the same tree finds the largest key.
 //!
-//! Measured on the 2-core test machine (AMD EPYC, family 25), random 16-byte keys, sources in memory whose own move costs 1 ns, best of
-//! 5: a `next` costs 3 ns with 1 source, 6 to 10 with 2, 8 to 9 with 4, 10 to 13 with 10; 15 to 19 where ascending digits leave one
-//! prefix after the other.
-//!
-//! Promises:
-//! 1. Entries come in the order of entries (user key ascending, tag descending), those of equal key and tag by the number of the
-//!    source: lower, which is newer, first. Backward, exactly the reverse.
-//! 2. On a change of direction every other source is placed anew around the current entry, so that none is met twice or left out.
-//! 3. One source is passed through as it is.
-//! 4. After an error the cursor is not valid until the next seek.
+//! Guarantees:
+//! 1. Entries are returned by user key ascending, then by tag descending. Entries with equal key
+//!    and tag are ordered by source index, with the lower (newer) source first. Reverse iteration
+//!    returns exactly the opposite order.
+//! 2. A change of direction repositions all other sources around the current entry, so no entry is
+//!    repeated or skipped.
+//! 3. With a single source, calls are passed through without using the tree.
+//! 4. After an error, the cursor is invalid until the next seek.
 //! 5. Between moves, the sources other than the winner hold at most `IDLE_BYTES_MAX` in large
-//!    blocks. The others are released, and loaded again when they win.
+//!    blocks. The remaining blocks are released, and reloaded when their source wins.
 
 use crate::base::cursor::{EntryCursor, Target};
 use crate::base::error::Result;
@@ -36,10 +38,10 @@ use crate::base::key::{self, SequenceNumber, Tag};
 use crate::base::slice::PinnedSlice;
 use crate::mem::prefix::Prefix;
 
-/// Bytes of the common prefix that are left in the heads.
+/// Number of trailing bytes of the common prefix that are kept in the heads.
 const PREFIX_SLACK_BYTES: usize = 2;
 
-/// Moves after which leaving the prefix is answered with a new one.
+/// Minimum number of moves between two recomputations of the prefix.
 const MOVES_MIN: u32 = 64;
 
 /// Bytes of large blocks that the sources other than the winner may hold.
@@ -52,7 +54,7 @@ pub(super) struct Allowance {
 }
 
 impl Allowance {
-    /// Releases the large block of `source` unless it still fits.
+    /// Releases the large block of `source` unless it fits in the remaining budget.
     #[inline]
     pub(super) fn keep_or_release(&mut self, source: &mut impl EntryCursor) {
         let bytes = source.releasable_bytes();
@@ -70,32 +72,34 @@ enum Direction {
     Backward,
 }
 
-/// A source in the tree: its head, inverted when going backward, `u64::MAX` when exhausted; and its number.
+/// A source's entry in the tree. `head` is inverted for reverse iteration, and is `u64::MAX` if the
+/// source is exhausted.
 #[derive(Clone, Copy, Debug)]
 struct Player {
     head: u64,
     source: u32,
 }
 
-/// Merges sources; a cursor itself.
+/// A cursor that merges several sorted cursors.
 #[derive(Debug)]
 pub struct MergeCursor<C> {
     sources: Vec<C>,
-    /// `tree[0]` is the winner, the others are losers.
+    /// `tree[0]` is the overall winner. The other nodes hold losers.
     tree: Vec<Player>,
-    /// Winners of the subtrees while the whole tree is played; node `count + i` is source `i`.
+    /// Scratch space for the subtree winners during a rebuild. Node `count + i` is source `i`.
     winners: Vec<Player>,
     prefix: Prefix,
     direction: Direction,
-    /// Moves since the prefix was taken.
+    /// Number of moves since the prefix was computed.
     moves: u32,
     valid: bool,
-    /// A source may be released, so each new winner must be checked.
+    /// True if a source may be released, in which case each new winner must be checked.
     has_released: bool,
 }
 
 impl<C: EntryCursor> MergeCursor<C> {
-    /// A merge of `sources`, newest first. Stands nowhere until the first seek.
+    /// Creates a cursor over `sources`, which are ordered newest first. The cursor is invalid until
+    /// the first seek.
     pub fn new(sources: Vec<C>) -> MergeCursor<C> {
         let tree = (0..sources.len() as u32).map(|source| Player { head: u64::MAX, source });
         MergeCursor {
@@ -110,7 +114,7 @@ impl<C: EntryCursor> MergeCursor<C> {
         }
     }
 
-    /// The sources.
+    /// Returns the underlying cursors.
     pub fn sources(&self) -> &[C] {
         &self.sources
     }
@@ -122,11 +126,11 @@ impl<C: EntryCursor> MergeCursor<C> {
 
     #[inline]
     fn current(&self) -> &C {
-        assert!(self.valid, "the cursor stands on no entry");
+        assert!(self.valid, "the cursor is not positioned at an entry");
         &self.sources[self.winner()]
     }
 
-    /// Moves all sources together and plays the whole tree.
+    /// Seeks all sources to `target` and rebuilds the tree.
     fn place_all(&mut self, direction: Direction, target: Target<'_>) -> Result<()> {
         self.valid = false;
         C::go_all(&mut self.sources, target)?;
@@ -143,8 +147,8 @@ impl<C: EntryCursor> MergeCursor<C> {
         if self.sources.iter().any(is_large) { self.settle() } else { Ok(()) }
     }
 
-    /// Releases surplus blocks and loads the winner. A released source may have stood on a bound
-    /// only, so it is played again after loading.
+    /// Releases surplus blocks and loads the winner. A released source may expose only a bound on
+    /// its key, so its path is replayed after loading.
     #[cold]
     fn settle(&mut self) -> Result<()> {
         self.has_released = true;
@@ -165,7 +169,7 @@ impl<C: EntryCursor> MergeCursor<C> {
         Ok(())
     }
 
-    /// Takes the prefix of the current keys and plays the whole tree.
+    /// Recomputes the common prefix and rebuilds the whole tree.
     fn play_all(&mut self) {
         let count = self.sources.len();
         self.moves = 0;
@@ -210,7 +214,7 @@ impl<C: EntryCursor> MergeCursor<C> {
         Player { head, source: source as u32 }
     }
 
-    /// True if `left` comes before `right` in the direction of the merge.
+    /// Returns true if `left` comes before `right` in the current direction.
     #[inline]
     fn is_before(&self, left: Player, right: Player) -> bool {
         if left.head != right.head {
@@ -231,7 +235,7 @@ impl<C: EntryCursor> MergeCursor<C> {
         if self.direction == Direction::Forward { order.is_lt() } else { order.is_gt() }
     }
 
-    /// Plays the path of the winner, which has moved.
+    /// Replays the winner's path to the root after the winner has moved.
     #[inline]
     fn replay(&mut self) {
         let count = self.sources.len();
@@ -252,17 +256,17 @@ impl<C: EntryCursor> MergeCursor<C> {
         self.valid = winner.head != u64::MAX || self.sources[winner.source as usize].valid();
     }
 
-    /// True if the source that has just moved stands on a key outside the prefix.
+    /// Returns true if the source that just moved is at a key that does not start with the prefix.
     #[cold]
     fn has_left_prefix(&self) -> bool {
         let source = &self.sources[self.winner()];
         source.valid() && !self.prefix.fits(source.key())
     }
 
-    /// Moves the winner, by `step`, in the direction of the merge.
+    /// Advances the winner in the current direction by calling `step`, and updates the tree.
     #[inline]
     fn advance(&mut self, step: impl FnOnce(&mut C) -> Result<()>) -> Result<()> {
-        assert!(self.valid, "the cursor stands on no entry");
+        assert!(self.valid, "the cursor is not positioned at an entry");
         self.valid = false;
         let winner = self.winner();
         step(&mut self.sources[winner])?;
@@ -278,10 +282,11 @@ impl<C: EntryCursor> MergeCursor<C> {
         Ok(())
     }
 
-    /// Turns around and moves: places all other sources around the current entry (promise 2), moves the winner, and plays the tree.
+    /// Reverses the direction and moves by one entry. Repositions all other sources around the
+    /// current entry (guarantee 2), moves the winner, and rebuilds the tree.
     #[cold]
     fn turn_and_advance(&mut self, direction: Direction) -> Result<()> {
-        assert!(self.valid, "the cursor stands on no entry");
+        assert!(self.valid, "the cursor is not positioned at an entry");
         self.valid = false;
         self.direction = direction;
         let winner = self.winner();
@@ -297,7 +302,7 @@ impl<C: EntryCursor> MergeCursor<C> {
                 continue;
             }
             source.seek(&key, tag)?;
-            // An equal entry of a newer source comes before the current one.
+            // An equal entry in a newer source sorts before the current one.
             let is_before =
                 number < winner && source.valid() && source.tag() == tag && source.key() == key;
             match direction {
@@ -415,7 +420,7 @@ pub(super) mod tests {
 
     pub(in crate::version) type Entries = Vec<(Vec<u8>, Reverse<Tag>, Vec<u8>)>;
 
-    /// A cursor over a sorted vector that counts its steps and fails when told to.
+    /// A cursor over a sorted vector. It counts its moves and can inject a failure.
     #[derive(Clone, Debug, Default)]
     pub(in crate::version) struct VecCursor {
         entries: Entries,
@@ -503,7 +508,8 @@ pub(super) mod tests {
         }
     }
 
-    /// `count` entries dealt to `sources` sources, values naming the source; with `ties`, some stand in several sources.
+    /// Distributes `count` random entries over `sources` sources. Each value is the index of its
+    /// source. With `ties`, some entries occur in several sources.
     fn deal(random: &mut Random, sources: usize, count: u64, ties: bool) -> Vec<Entries> {
         let mut dealt = vec![Entries::new(); sources];
         for sequence in 0..count {
@@ -530,7 +536,7 @@ pub(super) mod tests {
 
     #[test]
     fn the_merge_walks_as_one_sorted_run_would() {
-        // Promises 1 to 3: every operation in random order, beside the sorted model.
+        // Guarantees 1 to 3: compares random operations with a sorted vector.
         for seed in 0..60 {
             println!("seed {seed}");
             let mut random = Random::new(seed);
@@ -616,7 +622,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_failed_source_never_leaves_a_valid_cursor() {
-        // Promise 4. Every place where a source can fail, in turn.
+        // Guarantee 4: injects a failure at each move of a source in turn.
         let mut failures = 0;
         for fail_at in 1..60 {
             let mut random = Random::new(7);

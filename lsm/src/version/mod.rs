@@ -1,4 +1,5 @@
-//! Floor 5: which files make up a keyspace, and the merged view over them.
+//! Versions: the tables that make up each keyspace, the version set that records changes to them in
+//! the manifest, and the cursors that present a merged view of memtables and tables.
 
 pub mod deleted;
 pub mod keyspace;

@@ -1,25 +1,24 @@
-//! A seek of all sources of a merge, step by step: each step is taken with every source before the next one.
+//! Seeks all sources of a merging cursor in lockstep. Each phase runs for every source before the
+//! next phase starts.
 //!
 //! ```text
-//!   every source:  table by its key ──> block by its index ──> block cache ──> read what is missing ──> entry in the block
-//!                    prefetch index       prefetch lookup                        all at once, by the ring
+//!   find table ──> search index ──> check block cache ──> read missing blocks ──> search block
+//!   (prefetch      (prefetch                              (one io_uring batch)
+//!    its index)     cache slot)
 //! ```
 //!
-//! So the sources wait together: for the device in one round trip, where source after source would take one each, and for
-//! memory, where the misses of one source pass while the others do their part.
+//! This overlaps the sources' latencies. Their block reads take one disk round trip instead of one
+//! per source, and the CPU cache misses of one source are served while the others are processed.
 //!
-//! Promises:
-//! 1. The outcome is that of a seek of each source by itself.
-//! 2. Two blocks or more are read through one queue; one alone by a plain read, which is faster at depth 1. Requests go out in
-//!    the order of the sources.
-//! 3. Of several failed reads the one of the newest source is reported. What was read by the others is cached all the same.
+//! Guarantees:
+//! 1. The result is the same as seeking each source separately.
+//! 2. Two or more blocks are read through one I/O queue, with requests submitted in source order. A
+//!    single block uses a blocking read, which is faster at queue depth 1.
+//! 3. If several reads fail, the error of the newest source is returned. The blocks that were read
+//!    successfully are still cached.
 //!
-//! Measured (2-core EPYC guest, a device of 23,000 random reads a second at depth 1, 7 tables of L0 and two levels of 400-byte values,
-//! `db_bench` seekrandom, medians of interleaved runs, which scatter by a third): with 100 steps 217 us where sources read one after the
-//! other and read ahead later took 482; everything cached, 10 steps, 5 tables and a memtable of 100-byte values: 4.6 us against 5.4. Asking
-//! for the entries of each block's restart group in a step of its own could not be shown to help.
-//!
-//! Left to the sources: tables and partitions of indexes that are not open yet, blocks after the first (read-ahead), streams.
+//! Each source still performs its own I/O to open tables and index partitions, to read ahead after
+//! the first block, and to stream compaction input.
 
 use crate::base::cursor::{EntryCursor, Target};
 use crate::base::error::{Error, Result};
@@ -28,16 +27,17 @@ use crate::format::index::BlockHandle;
 use crate::version::merge::Allowance;
 use crate::version::source::Source;
 
-/// Block reads of one seek in flight.
+/// Maximum number of block reads in flight for one seek.
 const READ_DEPTH: usize = 64;
 
-/// A source, by its number, that waits for a block.
+/// The index of a source and the block that it needs from disk.
 type Missing = (usize, BlockHandle);
 
 /// Moves all sources to `target`. Sources with large blocks may be left released.
 ///
 /// # Errors
-/// Those of opening tables and of reading and checking blocks. No source may be used then until its next seek.
+/// Fails if a table cannot be opened or a block cannot be read or verified. Every source must then
+/// be repositioned by a seek before it is used.
 pub(super) fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()> {
     for source in sources.iter_mut() {
         if let Source::Level(level) = source {
@@ -85,7 +85,7 @@ pub(super) fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()>
             Source::Table(table) => table.land(target)?,
             Source::Level(level) => level.land(target)?,
         }
-        // No read follows the last one, and its source may be the winner.
+        // Keep the last source's block: no further read follows, and it may be the winner.
         if number + 1 < count {
             allowance.keep_or_release(source);
         }
@@ -93,7 +93,8 @@ pub(super) fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()>
     Ok(())
 }
 
-/// The cursor in the one table where a source looks.
+/// Returns the cursor of the source's current table, or `None` for a memtable or an exhausted
+/// level.
 #[inline]
 fn table_of(source: &mut Source) -> Option<&mut TableCursor> {
     match source {
@@ -131,7 +132,7 @@ fn read_together(sources: &mut [Source], missing: &[Missing]) -> Result<()> {
             Err(error) if failed.as_ref().is_none_or(|(other, _)| token < *other) => {
                 failed = Some((token, error));
             }
-            // That of a newer source is reported.
+            // An error from a newer source takes precedence.
             Err(_) => {}
         }
     }

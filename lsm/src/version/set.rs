@@ -1,9 +1,12 @@
-//! The version set: keyspaces, their shapes, and the manifest that makes every change of them durable.
+//! The version set: all keyspaces, their current [`Version`]s, and the manifest that makes each
+//! change to them durable.
 //!
-//! Promises:
-//! 1. A change is first checked, then made durable, then visible to the caller. A change that fails its check changes nothing.
+//! Guarantees:
+//! 1. An edit is validated, then made durable, and only then becomes visible. An edit that fails
+//!    validation changes nothing.
 //! 2. Tables that an edit removes are marked obsolete only after the edit is durable.
-//! 3. When a manifest write fails the set refuses all further changes (the writer keeps the error).
+//! 3. After a failed manifest write, the set rejects all further edits. The manifest writer retains
+//!    the error.
 
 use crate::base::compaction_filter::CompactionFilters;
 use crate::base::error::{Error, Result};
@@ -26,10 +29,12 @@ use crate::version::view::Shapes;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// A manifest is written anew when it is this large and several times the size of a snapshot.
+/// The manifest is rewritten once it exceeds both this size and 4 times the size of its initial
+/// snapshot.
 const MANIFEST_BYTES_SOFT: u64 = 1 << 20;
 
-/// See the head of the file.
+/// The in-memory state of the manifest: every keyspace with its current version, and the
+/// database-wide counters. All changes go through [`VersionEdit`]s.
 #[derive(Debug)]
 pub struct VersionSet {
     context: Arc<TableContext>,
@@ -41,13 +46,14 @@ pub struct VersionSet {
     log: LogMark,
     promised: u64,
     changes: SequenceNumber,
-    /// Oldest first.
+    /// Samples that map wall-clock time to sequence numbers for TTL expiry, oldest first.
     time_marks: Vec<TimeMark>,
-    /// What was forgotten since the last edit, for the next.
+    /// Range deletes discarded since the last edit. The next edit records them.
     range_forgets: Vec<(KeyspaceId, RangeDelete)>,
-    /// Number of the generation that began with the last tables from outside.
+    /// Number of the memtable generation that was started by the most recent ingestion.
+    /// A batch larger than a memtable counts as an ingestion, because it is written to tables.
     outside: u64,
-    /// Memory of all range deletes.
+    /// Memory budget reservation for all range deletes.
     range_charge: Charge,
     is_recovering: bool,
     writer: Option<ManifestWriter>,
@@ -56,14 +62,14 @@ pub struct VersionSet {
 }
 
 impl VersionSet {
-    /// A set for a new database, with one keyspace.
+    /// Creates the version set of a new database, containing only the default keyspace.
     pub fn new(context: Arc<TableContext>, default: KeyspaceRecord) -> VersionSet {
         let path = context.directory.join(name::CURRENT);
         let keyspaces = vec![KeyspaceState::new(default)];
         VersionSet { keyspaces, ..VersionSet::empty(context, path) }
     }
 
-    /// A set without keyspaces; errors about its edits name `manifest_path`.
+    /// Creates a set without keyspaces. `manifest_path` is used in error messages.
     fn empty(context: Arc<TableContext>, manifest_path: PathBuf) -> VersionSet {
         let range_charge = context.budget.charge(Use::TableMetadata, 0);
         VersionSet {
@@ -87,10 +93,12 @@ impl VersionSet {
         }
     }
 
-    /// Reads the set of a database; `None` if there is no CURRENT. It takes changes after [`VersionSet::rewrite`].
+    /// Recovers the version set from the manifest. Returns `None` if there is no `CURRENT` file.
+    /// Call [`VersionSet::rewrite`] before applying edits.
     ///
     /// # Errors
-    /// [`Error::Corruption`] for a damaged manifest or one whose edits contradict each other; I/O errors.
+    /// Returns [`Error::Corruption`] if the manifest is corrupt or its edits are inconsistent, or
+    /// an I/O error.
     pub fn recover(context: Arc<TableContext>) -> Result<Option<VersionSet>> {
         let Some(contents) = manifest::read(&context.disk, &context.directory)? else {
             return Ok(None);
@@ -103,7 +111,7 @@ impl VersionSet {
             set.adopt(edit, shapes);
         }
         if set.keyspaces.is_empty() {
-            return Err(Error::corruption(&set.manifest_path, 0, "no default keyspace"));
+            return Err(Error::corruption(&set.manifest_path, 0, "the manifest has no default keyspace"));
         }
         set.next_file = set.next_file.max(contents.number.0 + 1);
         set.is_recovering = false;
@@ -111,41 +119,44 @@ impl VersionSet {
         Ok(Some(set))
     }
 
-    /// The next run counts on from these numbers, and has to write what the one after it takes.
+    /// Checks that the recovered counters are plausible. They keep growing from these values, and
+    /// must stay within the range that the next open accepts.
     fn check_numbers(&self) -> Result<()> {
         for (what, number, max) in [
             ("file number", self.next_file, NUMBER_MAX),
             ("sequence number", self.last_sequence, SEQUENCE_MAX),
-            ("log epoch", self.log.epoch, NUMBER_MAX),
-            ("log start", self.log.lsn, LSN_MAX),
-            ("log promise", self.promised, LSN_MAX),
+            ("WAL epoch", self.log.epoch, NUMBER_MAX),
+            ("WAL start LSN", self.log.lsn, LSN_MAX),
+            ("durable LSN", self.promised, LSN_MAX),
         ] {
             if number > max / NUMBER_SHARE_MAX {
-                let detail = format!("{what} {number}, which no database reaches");
+                let detail = format!("{what} {number} is implausibly large");
                 return Err(Error::corruption(&self.manifest_path, 0, detail));
             }
         }
-        // Expiry deletes under the number after the last one that it knows to be too old.
+        // TTL expiry writes its range delete at the last expired sequence number plus 1.
         let deleted_max = self.last_sequence + 1;
         for keyspace in &self.keyspaces {
             let tables = keyspace.shape.levels().iter().flat_map(|level| level.tables());
             let applied = tables.map(|table| table.info().applied).max().unwrap_or(0);
             if keyspace.shape.ranges().newest(SEQUENCE_MAX).max(applied) > deleted_max {
-                let detail = "a range was deleted after the last write that there is".to_owned();
+                let detail = "a range delete is newer than the last sequence number".to_owned();
                 return Err(Error::corruption(&self.manifest_path, 0, detail));
             }
             if keyspace.record.expires_from > self.last_sequence {
-                let detail = "a keyspace expires from after the last write that there is on";
+                let detail = "a keyspace's TTL takes effect after the last sequence number";
                 return Err(Error::corruption(&self.manifest_path, 0, detail));
             }
         }
         Ok(())
     }
 
-    /// Gives every keyspace its merge operator and its compaction filter, those to come as well.
+    /// Attaches a merge operator and a compaction filter to each keyspace that uses one, including
+    /// keyspaces that are created later.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] if an operator is not among them, or a keyspace has a compression that this program was built without.
+    /// Returns [`Error::InvalidOption`] if a keyspace needs an operator that is not in `operators`,
+    /// or a compression algorithm that this build does not support.
     pub fn supply(&mut self, operators: MergeOperators, filters: CompactionFilters) -> Result<()> {
         for keyspace in &mut self.keyspaces {
             let KeyspaceRecord { name, options, .. } = &keyspace.record;
@@ -159,56 +170,62 @@ impl VersionSet {
         Ok(())
     }
 
-    /// Tables came in from outside, and this generation began with them: they are younger than all before it.
+    /// Records that tables were ingested at the start of memtable generation `generation`. They are
+    /// newer than all earlier generations.
     pub fn note_outside(&mut self, generation: u64) {
         self.outside = generation;
     }
 
-    /// The generation that began with the last tables from outside; 0 if there were none.
+    /// Returns the generation that was started by the most recent ingestion, or 0 if there was
+    /// none.
     pub fn outside(&self) -> u64 {
         self.outside
     }
 
-    /// The largest sequence number that was written before `millis` (since 1970); 0 if that is not known. What was written in the same
-    /// millisecond may be younger than it.
+    /// Returns the largest sequence number known to have been written before `millis` (Unix time),
+    /// or 0 if none is known. A time mark from the same millisecond is not used, because its writes
+    /// may be more recent.
     pub fn written_before(&self, millis: u64) -> SequenceNumber {
         let at = self.time_marks.partition_point(|mark| mark.millis < millis);
         at.checked_sub(1).map_or(0, |at| self.time_marks[at].sequence)
     }
 
-    /// The last time mark.
+    /// Returns the most recent time mark.
     pub fn last_time_mark(&self) -> Option<TimeMark> {
         self.time_marks.last().copied()
     }
 
-    /// Forgets the time marks that say less about `millis` than the one after them.
+    /// Discards the time marks before `millis`, except the newest of them.
     pub fn forget_time_marks_before(&mut self, millis: u64) {
         let at = self.time_marks.partition_point(|mark| mark.millis < millis);
         self.time_marks.drain(..at.saturating_sub(1));
     }
 
-    /// Notes that deleted entries stand in the way of scans; true if that is news.
+    /// Records that deleted entries are slowing down scans of `keyspace`. Returns true the first
+    /// time.
     pub fn note_scanned(&mut self, keyspace: KeyspaceId) -> bool {
         let state = self.keyspaces.get_mut(keyspace.0 as usize);
         state.is_some_and(|state| !std::mem::replace(&mut state.is_scanned, true))
     }
 
-    /// The operators that keyspaces may name.
+    /// Returns the merge operators available to keyspaces.
     pub fn operators(&self) -> &MergeOperators {
         &self.operators
     }
 
-    /// All keyspaces, by number; those that were dropped, too.
+    /// Returns all keyspaces, including dropped ones, indexed by id.
     pub fn keyspaces(&self) -> &[KeyspaceState] {
         &self.keyspaces
     }
 
-    /// A keyspace that was not dropped.
+    /// Returns keyspace `id`, or `None` if it does not exist or was dropped.
     pub fn live(&self, id: KeyspaceId) -> Option<&KeyspaceState> {
         self.keyspaces.get(id.0 as usize).filter(|keyspace| !keyspace.is_dropped)
     }
 
-    /// What is left of an edit when nothing is said of keyspaces that were dropped, and the tables that would have come into these.
+    /// Strips all references to dropped keyspaces from `edit`. Returns the remaining edit and the
+    /// new tables that it would have added to those keyspaces, or `None` if there is nothing to
+    /// strip.
     pub fn without_dropped(&self, edit: &VersionEdit) -> Option<(VersionEdit, Vec<FileNumber>)> {
         let is_dropped =
             |id: &KeyspaceId| self.live(*id).is_none() && (id.0 as usize) < self.keyspaces.len();
@@ -226,7 +243,7 @@ impl VersionSet {
         left.range_deletes.retain(|(id, _)| !is_dropped(id));
         left.expired.retain(|(id, _)| !is_dropped(id));
         left.guards.retain(|(id, _)| !is_dropped(id));
-        // A table that is moved was there before, and its keyspace has let go of it already.
+        // A trivially moved table is not new. Dropping its keyspace already marked it obsolete.
         let is_new =
             |info: &TableInfo| !edit.removed.iter().any(|(_, _, number)| number.0 == info.table_id);
         let lost = edit.added.iter().filter(|(id, _, info)| is_dropped(id) && is_new(info));
@@ -234,58 +251,61 @@ impl VersionSet {
         Some((left, lost))
     }
 
-    /// A keyspace by name.
+    /// Returns the live keyspace called `name`.
     pub fn keyspace(&self, name: &str) -> Option<&KeyspaceState> {
         self.keyspaces.iter().find(|keyspace| !keyspace.is_dropped && keyspace.record.name == name)
     }
 
-    /// Shapes by keyspace number, for a view.
+    /// Returns the current version of every keyspace, indexed by id, for a new read state.
     pub fn shapes(&self) -> Shapes {
         let shape =
             |keyspace: &KeyspaceState| (!keyspace.is_dropped).then(|| Arc::clone(&keyspace.shape));
         self.keyspaces.iter().map(shape).collect()
     }
 
-    /// The next file number that the manifest knows to be free.
+    /// Returns the next unused file number according to the manifest.
     pub fn next_file(&self) -> u64 {
         self.next_file
     }
 
-    /// Largest sequence number in tables.
+    /// Returns the last sequence number recorded in the manifest. No table contains a newer entry.
     pub fn last_sequence(&self) -> SequenceNumber {
         self.last_sequence
     }
 
-    /// Where the log begins that is not in tables.
+    /// Returns the WAL position at which recovery starts. Earlier records are already in tables.
     pub fn log(&self) -> LogMark {
         self.log
     }
 
-    /// Change files that begin up to here count.
+    /// Returns the sequence number up to which change log files are valid. A file that starts after
+    /// it is not part of the database.
     pub fn changes(&self) -> SequenceNumber {
         self.changes
     }
 
-    /// The log was durable up to here when the last edit was written.
+    /// Returns the LSN up to which the WAL was durable when the last edit was written.
     pub fn promised(&self) -> u64 {
         self.promised
     }
 
-    /// Number of the manifest being written.
+    /// Returns the file number of the manifest that is open for writing.
     pub fn manifest_number(&self) -> Option<FileNumber> {
         self.writer.as_ref().map(ManifestWriter::number)
     }
 
-    /// True when the manifest has grown enough to be written anew.
+    /// Returns true if the manifest has grown enough to be rewritten.
     pub fn wants_rewrite(&self) -> bool {
         let bytes = self.writer.as_ref().map_or(0, ManifestWriter::bytes);
         bytes > MANIFEST_BYTES_SOFT && bytes > self.snapshot_bytes * 4
     }
 
-    /// Starts manifest `number` with a snapshot of the set after `edit`, and puts it in force. Makes `edit` durable as well.
+    /// Durably applies `edit` by writing a new manifest with file number `number` and making it
+    /// current. The new manifest starts with a snapshot of the resulting state.
     ///
     /// # Errors
-    /// As [`ManifestWriter::create`]; the set is unchanged then, and takes no further change unless it was for want of space.
+    /// Same as [`ManifestWriter::create`]. The set is then unchanged, and it rejects further edits
+    /// unless the error is [`Error::NoSpace`].
     pub fn rewrite(&mut self, number: FileNumber, edit: &VersionEdit) -> Result<()> {
         let shapes = self.check(edit)?;
         let mut next = VersionSet {
@@ -299,7 +319,7 @@ impl VersionSet {
             promised: self.promised,
             changes: self.changes,
             time_marks: self.time_marks.clone(),
-            // The snapshot of the set is without what was forgotten.
+            // The snapshot already omits the discarded range deletes.
             range_forgets: Vec::new(),
             outside: self.outside,
             range_charge: self.context.budget.charge(Use::TableMetadata, self.range_charge.bytes()),
@@ -316,7 +336,8 @@ impl VersionSet {
         if let (Err(error), Some(old)) = (&created, &mut self.writer)
             && !matches!(error, Error::NoSpace { .. })
         {
-            // CURRENT may name the new manifest already: what the old one were told now could be forgotten by the next open.
+            // `CURRENT` may already point to the new manifest, so the next open could miss any edit
+            // appended to the old one.
             old.refuse(error);
         }
         let writer = created?;
@@ -327,10 +348,10 @@ impl VersionSet {
         Ok(())
     }
 
-    /// Makes `edit` durable and adopts it.
+    /// Appends `edit` to the manifest, syncs it, and applies it to the set.
     ///
     /// # Errors
-    /// As [`ManifestWriter::append`]; the set is unchanged then.
+    /// Same as [`ManifestWriter::append`]. The set is then unchanged.
     pub fn apply(&mut self, edit: &VersionEdit) -> Result<()> {
         let shapes = self.check(edit)?;
         let writer = self.writer.as_mut().ok_or(Error::Closed)?;
@@ -342,13 +363,15 @@ impl VersionSet {
             writer.append(&VersionEdit { range_forgets, ..edit.clone() })?;
             self.range_forgets.clear();
         }
-        // What an ingest or a large batch brings is in no log and in no other table. An expiry would come again.
+        // Data from an ingestion or a large batch is not in the WAL or in any other table, so
+        // losing this edit must be detectable. A lost TTL expiry would simply be repeated.
         let comes = !edit.added.is_empty() || !edit.range_deletes.is_empty();
         let brings = comes && edit.removed.is_empty() && edit.expired.is_empty();
         let settles =
             !edit.keyspaces.is_empty() || !edit.dropped.is_empty() || !edit.guards.is_empty();
         if edit.log.is_some() || brings || settles {
-            // Before anybody throws away the log that this edit makes superfluous.
+            // Record the manifest's length in `CURRENT` before the caller deletes the WAL segments
+            // that this edit makes obsolete.
             writer.vouch(&self.context.disk, &self.context.directory)?;
         }
         let gone = self.adopt(edit, shapes);
@@ -356,11 +379,13 @@ impl VersionSet {
         Ok(())
     }
 
-    /// Forgets the range deletes that nothing needs any more: neither one of the snapshots, which ascend, nor what is in tables. Not at
-    /// every change where there are very many.
+    /// Discards the range deletes that no snapshot or table needs. `snapshots` must be in ascending
+    /// order. Keyspaces with very many range deletes are not pruned on every call.
     ///
-    /// The next edit says what was forgotten. It must, and none later: a compaction that begins now takes their numbers from entries that a
-    /// forgotten one would then hide, and its own edit is the first that can tell of these.
+    /// The very next edit must record the discarded range deletes. A compaction that starts now may
+    /// zero the sequence numbers of entries inside a discarded range, and that range would hide
+    /// them if recovery restored it. The next edit is the earliest that can install such a
+    /// compaction's output.
     pub fn tidy_ranges(&mut self, snapshots: &[SequenceNumber]) {
         for keyspace in &mut self.keyspaces {
             keyspace.tidy_ranges(snapshots, &mut self.range_forgets);
@@ -370,36 +395,38 @@ impl VersionSet {
         self.range_charge.set(bytes as u64);
     }
 
-    /// Says in CURRENT how far the manifest goes, so that one that ends before is known to be damaged. For a clean close.
+    /// Closes the manifest cleanly. Records its final length in `CURRENT`, so that a truncated
+    /// manifest is detected as corrupt.
     ///
     /// # Errors
-    /// As [`ManifestWriter::put_in_force`]; nothing is lost by it.
+    /// Returns an I/O error if `CURRENT` cannot be updated. No data is lost in that case.
     pub fn close(&mut self) -> Result<()> {
         let Some(writer) = self.writer.take() else { return Ok(()) };
         writer.put_in_force(&self.context.disk, &self.context.directory)
     }
 
-    /// Takes no more changes.
+    /// Closes the manifest without updating `CURRENT`. Further edits fail.
     pub fn abandon(&mut self) {
         self.writer = None;
     }
 
-    /// The shapes after `edit`, by keyspace number, or why it cannot be.
+    /// Validates `edit` without changing the set. Returns the new version of each affected
+    /// keyspace, with the keyspace's index.
     fn check(&self, edit: &VersionEdit) -> Result<Vec<(usize, Arc<Shape>)>> {
         let wrong = |detail: String| Error::corruption(&self.manifest_path, 0, detail);
         let mut count = self.keyspaces.len();
         for record in &edit.keyspaces {
             let (id, operator) = (record.id.0, &record.options.merge_operator);
             match self.keyspaces.get(id as usize) {
-                // Its options change.
+                // The edit changes the options of an existing keyspace.
                 Some(KeyspaceState { record: old, is_dropped: false, .. })
                     if old.name == record.name && old.options.merge_operator == *operator => {}
                 Some(_) => {
-                    let detail = "was dropped, or gets another name or merge operator";
+                    let detail = "was dropped or has a different name or merge operator";
                     return Err(wrong(format!("an edit changes keyspace {id}, which {detail}")));
                 }
                 None if id as usize == count => count += 1,
-                None => return Err(wrong(format!("keyspace {id} is out of order"))),
+                None => return Err(wrong(format!("an edit creates keyspace {id} out of order"))),
             }
         }
         let touched = edit
@@ -416,8 +443,8 @@ impl VersionSet {
         touched.dedup();
         let mut shapes = Vec::new();
         let not_to_be = |id: KeyspaceId| {
-            let why = if (id.0 as usize) < count { "it was dropped" } else { "there is none" };
-            wrong(format!("an edit names keyspace {}, but {why}", id.0))
+            let why = if (id.0 as usize) < count { "it was dropped" } else { "it does not exist" };
+            wrong(format!("an edit refers to keyspace {}, but {why}", id.0))
         };
         for &id in &edit.dropped {
             let is_new = edit.keyspaces.iter().any(|record| record.id == id);
@@ -436,7 +463,7 @@ impl VersionSet {
                 .get(index)
                 .map(|keyspace| Arc::clone(&keyspace.shape))
                 .unwrap_or_default();
-            // Nobody reads while a manifest is read: the newest range deletes are enough.
+            // There are no snapshots during recovery, so only the newest range deletes are needed.
             let superseding = if self.is_recovering { 0 } else { SEQUENCE_MAX };
             let (context, manifest) = (&self.context, &self.manifest_path);
             let shape = shape_after(&old, id, edit, superseding, context, manifest)?;
@@ -445,7 +472,7 @@ impl VersionSet {
         Ok(shapes)
     }
 
-    /// Takes a checked edit in; returns the tables that no level holds any more.
+    /// Applies a validated edit to the in-memory state. Returns the tables that became obsolete.
     fn adopt(&mut self, edit: &VersionEdit, shapes: Vec<(usize, Arc<Shape>)>) -> Vec<Arc<Table>> {
         for record in &edit.keyspaces {
             if let Some(state) = self.keyspaces.get_mut(record.id.0 as usize) {
@@ -453,7 +480,8 @@ impl VersionSet {
                 continue;
             }
             let mut state = KeyspaceState::new(record.clone());
-            // Until `supply` an operator that is not supplied is not known; who makes a keyspace has asked before.
+            // During recovery, custom operators are unknown until `set_callbacks` runs. When a
+            // keyspace is created, the caller has already checked that its operator exists.
             let operator = self.operators.find(record.options.merge_operator.as_deref());
             let (operator, filter) = (operator.unwrap_or_default(), self.filters.of(&record.name));
             let rules = Rules { operator, filter, guards: GuardKeys::default() };
@@ -480,7 +508,7 @@ impl VersionSet {
         for (index, shape) in shapes {
             let rules = Arc::clone(self.keyspaces[index].shape.rules());
             let state = &mut self.keyspaces[index];
-            // A keyspace that the same edit makes was checked without any.
+            // A keyspace created by this edit was validated with default rules.
             let is_known = Arc::ptr_eq(&rules, shape.rules());
             state.shape = if is_known { shape } else { Arc::new(shape.with_rules(rules)) };
         }
@@ -495,7 +523,7 @@ impl VersionSet {
         }
         let highest = edit.added.iter().map(|(_, _, info)| info.table_id + 1).max().unwrap_or(0);
         self.next_file = self.next_file.max(edit.next_file.unwrap_or(0)).max(highest);
-        // Also that of an expiry which came after the last commit: a number that a range has is taken.
+        // A TTL expiry can use the sequence number after the last commit, which must not be reused.
         let ranged = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
         let last = edit.last_sequence.max(ranged).unwrap_or(0);
         self.last_sequence = self.last_sequence.max(last);
@@ -503,7 +531,7 @@ impl VersionSet {
         self.promised = self.promised.max(edit.promised.unwrap_or(0));
         self.changes = self.changes.max(edit.changes.unwrap_or(0));
         for &mark in &edit.time_marks {
-            // In order, also where the clock was set back.
+            // Keep the marks sorted even if the clock was set back.
             if self.time_marks.last().is_none_or(|last| last.millis < mark.millis) {
                 self.time_marks.push(mark);
             }
@@ -511,12 +539,13 @@ impl VersionSet {
         gone
     }
 
-    /// The tables of the set as the first edit of a database that has no log: all that it holds is in them.
+    /// Returns the first manifest edit for a checkpoint. A checkpoint has no WAL or change log, so
+    /// all of its data is in the tables.
     pub fn checkpoint(&self) -> VersionEdit {
         VersionEdit { promised: None, changes: None, ..self.snapshot() }
     }
 
-    /// The whole set as one edit.
+    /// Returns the complete state as a single edit.
     fn snapshot(&self) -> VersionEdit {
         let mut edit = VersionEdit {
             next_file: Some(self.next_file),
@@ -538,7 +567,8 @@ impl VersionSet {
             let ranges = keyspace.shape.ranges().ranges();
             edit.range_deletes.extend(ranges.map(|range| (keyspace.record.id, range)));
             if keyspace.expired > 0 && !keyspace.shape.ranges().is_empty() {
-                // Not as a range delete: that would hide again where it was forgotten, and entries have lost their numbers since.
+                // Record only the sequence number. Adding the expiry as a range delete again would
+                // hide entries whose sequence numbers were zeroed after it was discarded.
                 edit.expired.push((keyspace.record.id, keyspace.expired));
             }
             for (level, tables) in keyspace.shape.levels().iter().enumerate() {
@@ -587,7 +617,7 @@ mod tests {
 
     #[test]
     fn a_manifest_whose_successor_may_be_in_force_takes_no_more() {
-        // Guards: an edit that is acknowledged stands in the manifest that the next open reads.
+        // Every acknowledged edit must be in the manifest that the next open reads.
         let disk = SimDisk::new(1);
         disk.create_directory(Path::new("/db")).unwrap();
         let mut set = VersionSet::new(context(&disk), keyspace(0, "default"));

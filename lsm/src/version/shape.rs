@@ -1,4 +1,10 @@
-//! The shape of a keyspace: an immutable set of levels, and the range deletes over them. A new one is made for every version edit; readers keep theirs.
+//! Defines [`Version`], the immutable set of tables and range deletes that make up a keyspace at
+//! one point in time.
+//!
+//! Each version edit produces a new version, and readers keep the one that they started with.
+//! Unlike in RocksDB, range deletes belong to the version rather than to individual tables. Each
+//! table records the sequence number up to which range deletes have been *applied* to it, meaning
+//! that the entries they cover were removed.
 
 use crate::base::compaction_filter::CompactionFilter;
 use crate::base::error::{Error, Result};
@@ -12,7 +18,7 @@ use crate::version::table::Table;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-/// All levels of one keyspace at one moment.
+/// An immutable snapshot of the levels and range deletes of one keyspace.
 #[derive(Clone, Debug)]
 pub struct Shape {
     levels: [Level; LEVEL_COUNT],
@@ -22,25 +28,25 @@ pub struct Shape {
     rules: Arc<Rules>,
 }
 
-/// What holds for the entries and tables of a keyspace beside what they say themselves.
+/// Keyspace-wide settings that affect how entries are read and how tables are written.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
-    /// What operands mean.
+    /// The merge operator.
     pub operator: Option<Arc<dyn MergeOperator>>,
-    /// What compactions ask.
+    /// The compaction filter.
     pub filter: Option<Arc<dyn CompactionFilter>>,
-    /// Where tables are cut.
+    /// The keys at which tables are always split.
     pub guards: GuardKeys,
 }
 
-/// A table of which every entry is deleted by ranges.
+/// A table whose entries are all covered by range deletes.
 #[derive(Clone, Debug)]
 pub struct Covered {
-    /// Its level.
+    /// The table's level.
     pub level: usize,
     /// The table.
     pub table: Arc<Table>,
-    /// The oldest moment at which all of it is deleted.
+    /// The oldest snapshot at which the whole table is deleted.
     pub since: SequenceNumber,
 }
 
@@ -58,60 +64,62 @@ impl Default for Shape {
 }
 
 impl Shape {
-    /// The levels, L0 first.
+    /// Returns the levels, starting with L0.
     #[inline]
     pub fn levels(&self) -> &[Level; LEVEL_COUNT] {
         &self.levels
     }
 
-    /// One level.
+    /// Returns level number `level`.
     #[inline]
     pub fn level(&self, level: usize) -> &Level {
         &self.levels[level]
     }
 
-    /// The range deletes that something in the tables may still fall under.
+    /// Returns the range deletes that may still cover entries in the tables.
     #[inline]
     pub fn ranges(&self) -> &Arc<RangeDeletes> {
         &self.ranges
     }
 
-    /// This shape with other range deletes.
+    /// Returns a copy of this version with its range deletes replaced by `ranges`.
     pub fn with_ranges(&self, ranges: RangeDeletes) -> Shape {
         let (covered, cut_into) = (OnceLock::new(), OnceLock::new());
         Shape { ranges: Arc::new(ranges), covered, cut_into, ..self.clone() }
     }
 
-    /// What operands mean in this keyspace.
+    /// Returns the keyspace's merge operator.
     #[inline]
     pub fn operator(&self) -> Option<&Arc<dyn MergeOperator>> {
         self.rules.operator.as_ref()
     }
 
-    /// What compactions ask in this keyspace.
+    /// Returns the keyspace's compaction filter.
     pub fn filter(&self) -> Option<&Arc<dyn CompactionFilter>> {
         self.rules.filter.as_ref()
     }
 
-    /// Where tables of this keyspace are cut.
+    /// Returns the keyspace's guard keys.
     pub fn guards(&self) -> &GuardKeys {
         &self.rules.guards
     }
 
-    /// All of them.
+    /// Returns the merge operator, compaction filter and guard keys together.
     pub fn rules(&self) -> &Arc<Rules> {
         &self.rules
     }
 
-    /// This shape under other rules.
+    /// Returns a copy of this version with its rules replaced by `rules`.
     pub fn with_rules(&self, rules: Arc<Rules>) -> Shape {
         Shape { rules, ..self.clone() }
     }
 
-    /// True if `sequence`, a range delete over the keys of `step`, may still hide something in a table. `came_late`: it may have come after newer
-    /// ones, so that tables to which those were applied know nothing of it.
+    /// Returns true if the range delete `sequence` may still cover a table entry within `fragment`.
+    ///
+    /// `out_of_order` is true if the range delete may have been added after newer ones. A table's
+    /// `applied` sequence number then does not prove that it was applied.
     pub fn needs(&self, step: Step<'_>, sequence: SequenceNumber, came_late: bool) -> bool {
-        // From the first key of the step to before its end, that is: to the last table that begins before it.
+        // The fragment's end is exclusive, so stop at the last table that starts before it.
         let (from, to) = (step.from.unwrap_or_default(), step.to);
         self.levels.iter().enumerate().any(|(number, level)| {
             let start = if number == 0 { 0 } else { level.lower_bound(from) };
@@ -131,7 +139,8 @@ impl Shape {
         })
     }
 
-    /// True if an entry of `table`, one of this shape's, may be deleted by a range that its making did not know.
+    /// Returns true if a range delete that has not been applied to `table` may cover one of its
+    /// entries. `table` must belong to this version.
     pub fn is_cut_into(&self, table: &Table) -> bool {
         let info = table.info();
         !self.ranges.is_empty()
@@ -142,14 +151,16 @@ impl Shape {
             )
     }
 
-    /// True if a rewrite of `table` would apply a range delete, with no snapshot older than `oldest`.
+    /// Returns true if rewriting `table` would apply a range delete, given that no snapshot is
+    /// older than `oldest`.
     pub fn has_to_apply(&self, table: &Table, oldest: SequenceNumber) -> bool {
         let info = table.info();
         let known = info.applied.max(info.sequence_min);
         self.ranges.count_between(&info.smallest, &info.largest, known, oldest) > 0
     }
 
-    /// The tables that range deletes cut into, with their levels; those that most do first. Found at the first call.
+    /// Returns the tables that have unapplied range deletes, with their levels. Tables that overlap
+    /// the most fragments come first. The result is computed on the first call and cached.
     pub fn cut_into(&self) -> &[(usize, Arc<Table>)] {
         self.cut_into.get_or_init(|| {
             let levels = self.levels.iter().enumerate();
@@ -175,7 +186,8 @@ impl Shape {
         })
     }
 
-    /// Tables that hold nothing but what ranges deleted. Found at the first call.
+    /// Returns the tables that are entirely covered by range deletes. The result is computed on the
+    /// first call and cached.
     pub fn covered(&self) -> &[Covered] {
         if self.ranges.is_empty() {
             return &[];
@@ -185,7 +197,8 @@ impl Shape {
             for (level, tables) in self.levels.iter().enumerate() {
                 for table in tables.tables() {
                     let info = table.info();
-                    // Entries that have lost their numbers are newer than what was applied to them.
+                    // Entries with zeroed sequence numbers are newer than every applied range
+                    // delete.
                     let lost = if info.sequence_min > 0 { 0 } else { info.applied };
                     let than = info.sequence_max.max(lost);
                     let since = self.ranges.all_newer(&info.smallest, &info.largest, than);
@@ -197,26 +210,26 @@ impl Shape {
         })
     }
 
-    /// Number of tables.
+    /// Returns the number of tables.
     pub fn table_count(&self) -> usize {
         self.levels.iter().map(|level| level.tables().len()).sum()
     }
 
-    /// Bytes of all tables.
+    /// Returns the total file size of the tables in bytes.
     pub fn bytes(&self) -> u64 {
         self.levels.iter().map(Level::bytes).sum()
     }
 
-    /// The deepest level that holds a table.
+    /// Returns the deepest level that is not empty.
     pub fn deepest(&self) -> Option<usize> {
         (0..LEVEL_COUNT).rev().find(|&level| !self.levels[level].is_empty())
     }
 
-    /// This shape after removals and additions.
+    /// Returns a copy of this version without the `removed` tables and with the `added` ones.
     ///
     /// # Errors
-    /// [`Error::Corruption`] of the manifest at `manifest`, if a removed table is not there, an added one is there already, or
-    /// tables of a sorted level overlap.
+    /// Returns [`Error::Corruption`] for the path `manifest` if a removed table is missing, an
+    /// added table is already present, or tables in a sorted level overlap.
     pub fn apply(
         &self,
         removed: &[(usize, FileNumber)],
@@ -240,7 +253,7 @@ impl Shape {
                 tables.retain(|table| table.number() != number);
                 if tables.len() == before {
                     return Err(wrong(format!(
-                        "table {} is removed from L{level}, which has none",
+                        "an edit removes table {} from L{level}, which does not contain it",
                         number.0
                     )));
                 }
@@ -260,7 +273,7 @@ impl Shape {
             if level > 0
                 && sorted.windows(2).any(|pair| pair[0].info().largest >= pair[1].info().smallest)
             {
-                return Err(wrong(format!("tables of L{level} overlap")));
+                return Err(wrong(format!("tables in L{level} overlap")));
             }
         }
         Ok(shape)

@@ -1,5 +1,5 @@
-//! One sorted source of a merge: a memtable, a table or a sorted level. An enum, so that a step is a jump and not a
-//! virtual call.
+//! The inputs of a merging cursor. [`Source`] is an enum rather than a trait object to avoid a
+//! virtual call on every step.
 
 use crate::base::cursor::{EntryCursor, Target};
 use crate::base::error::Result;
@@ -10,12 +10,12 @@ use crate::mem::memtable_cursor::MemtableCursor;
 use crate::version::level_cursor::LevelCursor;
 use crate::version::seek;
 
-/// A source of entries.
+/// A cursor over one sorted input of a merge.
 #[derive(Debug)]
 pub enum Source {
     /// A memtable.
     Memtable(MemtableCursor),
-    /// One table.
+    /// A single table.
     Table(Box<TableCursor>),
     /// A sorted level.
     Level(Box<LevelCursor>),

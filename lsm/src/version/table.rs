@@ -1,9 +1,12 @@
-//! A table of a version: its description from the manifest, its reader once somebody needs it, and its end.
+//! A table (SST file) in a version: its manifest metadata, its lazily opened reader, and its
+//! deletion.
 //!
-//! Promises:
-//! 1. Opening a database opens no table: the reader is made at the first read.
-//! 2. A table that was marked obsolete is handed to the graveyard when the last version, cursor or compaction that
-//!    holds it lets go, and never before; background work unlinks it (`bury_one`). It is marked only after the manifest that forgets it is durable.
+//! Guarantees:
+//! 1. Opening a database does not open any table. The reader is created on the first read.
+//! 2. A table is marked obsolete only after the manifest edit that removes it is durable.
+//! 3. An obsolete table is queued for deletion when the last version, cursor or compaction drops
+//!    its reference, and never earlier. A background job then deletes the file by calling
+//!    [`TableContext::delete_next_obsolete`].
 
 use crate::base::error::{Error, Result};
 use crate::base::key::FileNumber;
@@ -21,37 +24,39 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-/// What every table of a database needs to be read.
+/// State shared by all tables of a database.
 #[derive(Debug)]
 pub struct TableContext {
-    /// Where the files are reached.
+    /// The file system.
     pub disk: Arc<dyn Disk>,
     /// The database directory.
     pub directory: PathBuf,
-    /// Read past the page cache.
+    /// If true, tables are read with direct I/O.
     pub direct: bool,
     /// The block cache.
     pub cache: Arc<BlockCache>,
-    /// The memory knob.
+    /// The database's memory budget.
     pub budget: Arc<MemoryBudget>,
-    /// Tables that nobody holds any more, to be unlinked; with their readers, whose cached blocks are to go.
+    /// Obsolete tables that are no longer referenced and await deletion. Each comes with its
+    /// reader, if it was opened, so that its blocks can be evicted from the cache.
     pub graveyard: Mutex<Vec<(FileNumber, Option<Arc<TableReader>>)>>,
 }
 
 impl TableContext {
-    /// Unlinks one table that nobody holds any more, and takes its blocks out of the cache; its number, if there was one.
+    /// Deletes one queued obsolete table and evicts its blocks from the cache. Returns its file
+    /// number, or `None` if the queue is empty.
     pub fn bury_one(&self) -> Option<FileNumber> {
         let (number, reader) = self.graveyard.lock().pop()?;
         if let Some(reader) = reader {
             reader.forget_blocks();
         }
-        // A failure leaves a stray file, which the next open removes.
+        // A failure leaves an orphaned file, which the next open deletes.
         let _stray = self.disk.remove(&name::table(&self.directory, number));
         Some(number)
     }
 }
 
-/// One table.
+/// A handle to one table file, shared by all versions that contain the table.
 pub struct Table {
     info: TableInfo,
     context: Arc<TableContext>,
@@ -63,7 +68,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// A table that the manifest describes.
+    /// Creates a handle from the table's manifest metadata, without opening the file.
     pub fn new(info: TableInfo, context: Arc<TableContext>) -> Table {
         Table {
             info,
@@ -76,35 +81,36 @@ impl Table {
         }
     }
 
-    /// Its file number.
+    /// Returns the table's file number.
     pub fn number(&self) -> FileNumber {
         FileNumber(self.info.table_id)
     }
 
-    /// Reads the whole table: it is sound, and what the manifest says of it is what it says of itself.
+    /// Reads and verifies the whole table, and checks that its properties match the manifest.
     ///
     /// # Errors
-    /// As [`TableReader::open`] and [`TableReader::verify`].
+    /// Same as [`TableReader::open`] and [`TableReader::verify`]. A mismatch is
+    /// [`Error::Corruption`].
     pub fn verify(&self) -> Result<()> {
         let reader = self.reader()?;
         let found = &reader.properties().info;
         if *found != self.info {
             let path = name::table(&self.context.directory, self.number());
-            let detail = format!("the table is {found:?}, the manifest says {:?}", self.info);
+            let detail = format!("the table's properties {found:?} do not match the manifest entry {:?}", self.info);
             return Err(Error::corruption(&path, self.info.tail_offset, detail));
         }
         reader.verify().map(drop)
     }
 
-    /// What the manifest says of it.
+    /// Returns the table's manifest metadata.
     pub fn info(&self) -> &TableInfo {
         &self.info
     }
 
-    /// Its reader, opened on first use.
+    /// Returns the table's reader, opening the file on first use.
     ///
     /// # Errors
-    /// Whatever opening the file gives; the next call tries again.
+    /// Fails if the file cannot be opened. The next call tries again.
     #[inline]
     pub fn reader(&self) -> Result<&Arc<TableReader>> {
         match self.reader.get() {
@@ -113,16 +119,21 @@ impl Table {
         }
     }
 
-    /// A cursor over it. One that streams a table which nobody reads has a reader of its own, without the filter, that goes with it: a
-    /// compaction would otherwise hold the filters and indexes of all its inputs until it ends. What that one has read leaves the page cache.
+    /// Returns a cursor over the table.
+    ///
+    /// A streaming cursor over a table that is not open gets a private reader, which loads no
+    /// filter and is dropped with the cursor. Otherwise a compaction would hold the filters and
+    /// indexes of all its inputs until it ends. The private reader also drops the data that it has
+    /// read from the page cache.
     ///
     /// # Errors
-    /// As [`Table::reader`].
+    /// Same as [`Table::reader`].
     #[inline]
     pub fn cursor(&self, options: TableCursorOptions) -> Result<TableCursor> {
         let TableContext { disk, directory, direct, cache, budget, .. } = &*self.context;
         let is_stream = matches!(options.read_ahead, ReadAhead::Full { .. });
-        // Blocks that were cached as they were written leave the cache by the table's own reader.
+        // If blocks were cached when the table was written, use the shared reader, which evicts
+        // them when the table is deleted.
         if !is_stream || self.opened().is_some() || cache.contains(self.info.table_id, 0) {
             return Ok(self.reader()?.cursor(options));
         }
@@ -133,7 +144,8 @@ impl Table {
         Ok(reader?.cursor(options))
     }
 
-    /// If somebody has begun to read it, brings back what its compaction has dropped from the page cache.
+    /// If the table has since been opened for reads, prefetches the ranges that its compaction
+    /// dropped from the page cache.
     pub(crate) fn recache_if_read(&self) {
         let Some(reader) = self.opened() else { return };
         for dropped in self.drop_behind.undo() {
@@ -141,7 +153,7 @@ impl Table {
         }
     }
 
-    /// Its reader, if somebody has opened it.
+    /// Returns the reader if it is already open.
     pub fn opened(&self) -> Option<&Arc<TableReader>> {
         self.reader.get()
     }
@@ -166,33 +178,34 @@ impl Table {
         Ok(self.reader.get_or_init(|| reader))
     }
 
-    /// True if `key` lies inside the key range of the table.
+    /// Returns true if `key` is within the table's key range.
     #[inline]
     pub fn covers(&self, key: &[u8]) -> bool {
         key >= &self.info.smallest[..] && key <= &self.info.largest[..]
     }
 
-    /// True if the key range of the table meets `smallest..=largest`.
+    /// Returns true if the table's key range overlaps `smallest..=largest`.
     pub fn overlaps(&self, smallest: &[u8], largest: &[u8]) -> bool {
         &self.info.smallest[..] <= largest && &self.info.largest[..] >= smallest
     }
 
-    /// Reserves the table for one compaction; false if another has it.
+    /// Reserves the table for a compaction. Returns false if it is already reserved.
     pub fn try_reserve(&self) -> bool {
         !self.busy.swap(true, Ordering::Relaxed)
     }
 
-    /// Gives the reservation back.
+    /// Releases the reservation.
     pub fn release(&self) {
         self.busy.store(false, Ordering::Relaxed);
     }
 
-    /// True while a compaction has it.
+    /// Returns true if a compaction has reserved the table.
     pub fn is_busy(&self) -> bool {
         self.busy.load(Ordering::Relaxed)
     }
 
-    /// Says that no manifest names the table any more.
+    /// Marks the table as removed from the manifest, so that the file is deleted after the last
+    /// reference is dropped.
     pub fn mark_obsolete(&self) {
         self.obsolete.store(true, Ordering::Release);
     }

@@ -1,8 +1,10 @@
-//! What a read looks at: the generations and the shapes of all keyspaces at one moment.
+//! Defines [`ReadState`], the memtables and versions of all keyspaces at one point in time, like
+//! RocksDB's `SuperVersion`. A *generation* is the set of memtables, one per keyspace, that are
+//! flushed together.
 //!
-//! A view is immutable and replaced as a whole. A reader takes the view first and the visible sequence number second:
-//! then the view holds everything that was acknowledged before the read began, and nothing that the view holds has been
-//! dropped by a later compaction.
+//! A read state is immutable and is replaced atomically. A reader loads the read state first and
+//! the visible sequence number second. The state then contains every write acknowledged before the
+//! read began, and no later compaction can have dropped an entry that the read needs.
 
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::sync::atomic::{AtomicU64, Ordering};
@@ -11,45 +13,46 @@ use crate::mem::generation::Generation;
 use crate::version::shape::Shape;
 use std::sync::Arc;
 
-/// See the head of the file.
+/// The memtables and tables that a read searches.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// Takes writes.
+    /// The generation that receives writes.
     pub active: Arc<Generation>,
-    /// Waiting for their flush, newest first.
+    /// The immutable generations that are waiting to be flushed, newest first.
     pub frozen: Vec<Arc<Generation>>,
-    /// Tables by keyspace number.
+    /// The version of each keyspace.
     pub shapes: Shapes,
 }
 
-/// Shapes by keyspace number; none for a keyspace that was dropped.
+/// Versions indexed by keyspace id. The entry of a dropped keyspace is `None`.
 pub type Shapes = Vec<Option<Arc<Shape>>>;
 
 impl View {
-    /// The generations, newest first.
+    /// Returns all generations, newest first.
     #[inline]
     pub fn generations(&self) -> impl Iterator<Item = &Arc<Generation>> {
         std::iter::once(&self.active).chain(&self.frozen)
     }
 
-    /// The tables of a keyspace; `None` if it was dropped. Then its memtables count for nothing.
+    /// Returns the version of `keyspace`, or `None` if the keyspace was dropped. The memtables of a
+    /// dropped keyspace must be ignored.
     #[inline]
     pub fn shape(&self, keyspace: KeyspaceId) -> Option<&Arc<Shape>> {
         self.shapes.get(keyspace.0 as usize)?.as_ref()
     }
 }
 
-/// The view of now, and up to which sequence number it may be read.
+/// The current [`ReadState`] and the last sequence number that is visible to readers.
 #[derive(Debug)]
 pub struct Current {
     view: ArcSwap<View>,
-    /// Held while the view is replaced.
+    /// Serializes updates of the read state.
     change: Mutex<()>,
     visible: AtomicU64,
 }
 
 impl Current {
-    /// Starts with `view`, of which everything up to `visible` may be read.
+    /// Creates the initial state, in which writes up to `visible` can be read.
     pub fn new(view: View, visible: SequenceNumber) -> Current {
         Current {
             view: ArcSwap::from_pointee(view),
@@ -58,7 +61,8 @@ impl Current {
         }
     }
 
-    /// What a reader takes: the view first, then the sequence number, unless it reads at a snapshot of its own.
+    /// Returns the read state and the sequence number for a read, loaded in that order. The
+    /// sequence number is `snapshot` if one is given.
     #[inline]
     pub fn read(&self, snapshot: Option<SequenceNumber>) -> (ViewOf<View>, SequenceNumber) {
         let view = self.view.load();
@@ -66,31 +70,32 @@ impl Current {
         (view, sequence)
     }
 
-    /// The view alone.
+    /// Returns the current read state, for short-term use.
     #[inline]
     pub fn view(&self) -> ViewOf<View> {
         self.view.load()
     }
 
-    /// The view, to be held for longer.
+    /// Returns an owned reference to the current read state, for long-term use.
     #[inline]
     pub fn view_full(&self) -> Arc<View> {
         self.view.load_full()
     }
 
-    /// Everything up to here may be read.
+    /// Returns the last sequence number that is visible to readers.
     #[inline]
     pub fn visible(&self) -> SequenceNumber {
         self.visible.load(Ordering::Acquire)
     }
 
-    /// Shows what was written up to `last`. One caller at a time, with rising numbers: the holder of the commit lock.
+    /// Makes the writes up to `last` visible. The caller must hold the commit lock, and `last` must
+    /// not decrease.
     #[inline]
     pub fn publish(&self, last: SequenceNumber) {
         self.visible.store(last, Ordering::Release);
     }
 
-    /// Replaces the view. `change` sees the present one.
+    /// Replaces the read state with the one that `update` derives from the current state.
     pub fn change(&self, change: impl FnOnce(&View) -> View) {
         let _one_writer = self.change.lock();
         let next = change(&self.view.load());

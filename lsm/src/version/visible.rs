@@ -1,23 +1,28 @@
-//! What a reader sees of a sorted run of versions: one entry per key, as of a snapshot, within bounds.
+//! The user-visible view of a sorted run of entries: one value per key, as of a snapshot and within
+//! bounds. This corresponds to LevelDB's `DBIter`.
 //!
 //! ```text
 //!   run (key asc, tag desc):   a@9 put | a@5 put | b@7 delete | b@3 put | c@8 put | c@2 put
 //!   snapshot 6 sees:                     a@5                    b@3                 c@2
-//!   snapshot 7 sees:                     a@5       (b is gone)                      c@2
+//!   snapshot 7 sees:                     a@5       (b is deleted)                   c@2
 //! ```
 //!
-//! Going forward the inner cursor stands on the entry that is shown. Going backward the versions of a key are met oldest first, so
-//! the newest visible one is known only when the inner cursor has left the key: the entry shown is then kept here, and the inner
-//! cursor stands before it (the way of LevelDB's DBIter). A value made of operands is kept here in both directions.
+//! In forward iteration, the inner cursor is positioned at the current entry. In reverse iteration,
+//! a key's versions arrive oldest first, so the newest visible one is known only after the inner
+//! cursor has moved past the key. The current entry is then buffered, and the inner cursor is
+//! positioned before it. A value merged from operands is buffered in both directions.
 //!
-//! Promises:
-//! 1. Shown are exactly the keys whose newest version not above the snapshot is a put and not deleted by a newer range, from `lower` (inclusive) to `upper`
-//!    (exclusive).
-//! 2. A walk stops at the first entry beyond a bound: tombstones out there are not scanned.
-//! 3. At most [`STEPS_MAX`] versions of a key are walked over; a longer run is passed by a seek. A run of tombstones of different
-//!    keys within the bounds must be walked. Of a run that a range deletes, [`STEPS_MAX`] entries are; then each source that holds nothing
-//!    newer than the range goes to its end by one seek, over tables that are not even opened.
-//! 4. After an error the cursor is not valid until the next seek.
+//! Guarantees:
+//! 1. The cursor returns exactly the keys in `lower..upper` whose newest version at the snapshot is
+//!    a put or a merge that no newer range delete covers.
+//! 2. Iteration stops at the first entry outside the bounds, so tombstones beyond them are not
+//!    scanned.
+//! 3. The cursor steps over at most [`STEPS_MAX`] versions of a key, and skips a longer run with a
+//!    seek. Tombstones of different keys within the bounds must be stepped over one by one. Within
+//!    a range delete, the cursor steps over [`STEPS_MAX`] entries. A source that has nothing newer
+//!    than the range delete then seeks to the end of the range, without opening the tables in
+//!    between.
+//! 4. After an error, the cursor is invalid until the next seek.
 
 use crate::base::cursor::EntryCursor;
 use crate::base::error::Result;
@@ -28,25 +33,27 @@ use crate::base::slice::PinnedSlice;
 use crate::version::deleted::Deleted;
 use std::sync::Arc;
 
-/// Versions of one key that are walked over before a seek is cheaper.
+/// Number of versions of one key to step over before a seek becomes cheaper.
 pub const STEPS_MAX: usize = 8;
 
-/// The smallest tag: sorts after all other versions of a key.
+/// The smallest tag. It sorts after all other versions of a key.
 const TAG_MIN: Tag = Tag(0);
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum State {
-    /// Not valid.
+    /// The cursor is not positioned at an entry.
     Nowhere,
-    /// The inner cursor stands on the entry shown.
+    /// The inner cursor is at the current entry.
     OnEntry,
-    /// The entry shown is in `key` and `value`; the inner cursor stands somewhere before the key's versions, or nowhere.
+    /// The current entry is buffered in `key` and `value`. The inner cursor is before all versions
+    /// of the key, or exhausted.
     BeforeEntry,
-    /// The entry shown is in `key` and `value`, made of operands; the inner cursor stands on an older version of it or behind them.
+    /// The current entry was merged from operands and is buffered in `key` and `value`. The inner
+    /// cursor is at an older version of the key or past all of its versions.
     AfterEntry,
 }
 
-/// A user's view of a run of versions.
+/// A cursor that returns the visible value of each key in a sorted run of entries.
 #[derive(Debug)]
 pub struct VisibleCursor<C> {
     inner: C,
@@ -54,23 +61,24 @@ pub struct VisibleCursor<C> {
     lower: Option<Vec<u8>>,
     upper: Option<Vec<u8>>,
     state: State,
-    /// The key shown in `BeforeEntry`; scratch otherwise.
+    /// The current key in `BeforeEntry` and `AfterEntry`. Scratch space in the other states.
     key: Vec<u8>,
-    /// The value shown in `BeforeEntry`.
+    /// The current value in `BeforeEntry` and `AfterEntry`.
     value: PinnedSlice,
     deleted: Deleted,
     operator: Option<Arc<dyn MergeOperator>>,
-    /// Entries deleted by ranges that were stepped over one by one.
+    /// Number of range-deleted entries stepped over since the last attempt to skip by seeking.
     hidden: usize,
-    /// Tombstones and entries deleted by ranges that the last move has passed.
+    /// Number of tombstones and range-deleted entries that the last move stepped over.
     passed: usize,
-    /// Tombstones alone that it has passed, if it went forward, and the key of the first.
+    /// Number of tombstones that the last move stepped over, if it was a forward move.
     tombstones: usize,
     first_tombstone: Vec<u8>,
 }
 
 impl<C: EntryCursor> VisibleCursor<C> {
-    /// A view of `inner` as of `snapshot`, of the keys from `lower` (inclusive) to `upper` (exclusive). Stands nowhere yet.
+    /// Creates a cursor over the keys of `inner` in `lower..upper`, as of `snapshot`. The cursor is
+    /// invalid until the first seek.
     pub fn new(
         inner: C,
         snapshot: SequenceNumber,
@@ -94,46 +102,48 @@ impl<C: EntryCursor> VisibleCursor<C> {
         }
     }
 
-    /// Without what these ranges delete.
+    /// Sets the range deletes. The cursor skips the entries that they cover.
     pub fn without(mut self, deleted: Deleted) -> VisibleCursor<C> {
         self.deleted = deleted;
         self
     }
 
-    /// With the values that `operator` makes of operands.
+    /// Sets the merge operator that turns operands into values.
     pub fn merging(mut self, operator: Option<Arc<dyn MergeOperator>>) -> VisibleCursor<C> {
         self.operator = operator;
         self
     }
 
-    /// How many tombstones, and entries that ranges have deleted, the last move went over one by one.
+    /// Returns the number of tombstones and range-deleted entries that the last move stepped over.
     #[inline]
     pub fn passed(&self) -> usize {
         self.passed
     }
 
-    /// How many tombstones the last move forward went over, and the key of the first. Nothing is visible from there to where the cursor stands now, or to the upper bound if it stands nowhere.
+    /// Returns the number of tombstones that the last forward move stepped over, and the key of the
+    /// first one. No key is visible between that key and the current position, or the upper bound
+    /// if the cursor is invalid.
     pub fn tombstones(&self) -> (usize, &[u8]) {
         (self.tombstones, &self.first_tombstone)
     }
 
-    /// The sequence number up to which it sees.
+    /// Returns the sequence number at which the cursor reads.
     pub fn snapshot(&self) -> SequenceNumber {
         self.snapshot
     }
 
-    /// The cursor below.
+    /// Returns the underlying cursor.
     pub fn inner(&self) -> &C {
         &self.inner
     }
 
-    /// True while the cursor stands on an entry.
+    /// Returns true if the cursor is positioned at an entry.
     #[inline]
     pub fn valid(&self) -> bool {
         self.state != State::Nowhere
     }
 
-    /// The key. Only while valid.
+    /// Returns the current key. Requires a valid cursor.
     #[inline]
     pub fn key(&self) -> &[u8] {
         match self.state {
@@ -142,7 +152,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
         }
     }
 
-    /// The value. Only while valid.
+    /// Returns the current value. Requires a valid cursor.
     #[inline]
     pub fn value(&self) -> &[u8] {
         match self.state {
@@ -151,7 +161,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
         }
     }
 
-    /// The value, kept alive by itself. Only while valid.
+    /// Returns the current value as a slice that outlives the cursor. Requires a valid cursor.
     pub fn pin_value(&self) -> PinnedSlice {
         match self.state {
             State::BeforeEntry | State::AfterEntry => self.value.clone(),
@@ -159,10 +169,10 @@ impl<C: EntryCursor> VisibleCursor<C> {
         }
     }
 
-    /// Moves to the first key; false if there is none.
+    /// Moves to the first key. Returns false if there is none.
     ///
     /// # Errors
-    /// What reading the sources meets; the same for all moves.
+    /// Like every move, fails if a source cannot be read or the merge operator fails.
     pub fn seek_to_first(&mut self) -> Result<bool> {
         self.state = State::Nowhere;
         match &self.lower {
@@ -172,7 +182,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.find_forward(false)
     }
 
-    /// Moves to the last key; false if there is none.
+    /// Moves to the last key. Returns false if there is none.
     pub fn seek_to_last(&mut self) -> Result<bool> {
         self.state = State::Nowhere;
         match &self.upper {
@@ -183,7 +193,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.find_backward()
     }
 
-    /// Moves to the first key at or after `target`; false if there is none.
+    /// Moves to the first key at or after `target`. Returns false if there is none.
     pub fn seek(&mut self, target: &[u8]) -> Result<bool> {
         self.state = State::Nowhere;
         let target = match &self.lower {
@@ -194,13 +204,13 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.find_forward(false)
     }
 
-    /// Moves to the last key at or before `target`; false if there is none.
+    /// Moves to the last key at or before `target`. Returns false if there is none.
     pub fn seek_for_prev(&mut self, target: &[u8]) -> Result<bool> {
         self.state = State::Nowhere;
         match &self.upper {
             Some(upper) if &upper[..] <= target => self.inner.seek_before(upper)?,
             _ => {
-                // The key right after `target`.
+                // Appending a zero byte gives the immediate successor of `target`.
                 self.key.clear();
                 self.key.extend_from_slice(target);
                 self.key.push(0);
@@ -210,10 +220,10 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.find_backward()
     }
 
-    /// Moves to the next key; false if this was the last one, or if the cursor stands nowhere.
+    /// Moves to the next key. Returns false if there is none or the cursor was invalid.
     #[expect(
         clippy::should_implement_trait,
-        reason = "a cursor lends its entries; it is no Iterator"
+        reason = "entries borrow from the cursor, so it cannot implement `Iterator`"
     )]
     pub fn next(&mut self) -> Result<bool> {
         match std::mem::replace(&mut self.state, State::Nowhere) {
@@ -231,7 +241,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.find_forward(true)
     }
 
-    /// Moves to the key before; false if this was the first one, or if the cursor stands nowhere.
+    /// Moves to the previous key. Returns false if there is none or the cursor was invalid.
     pub fn prev(&mut self) -> Result<bool> {
         match std::mem::replace(&mut self.state, State::Nowhere) {
             State::OnEntry => {
@@ -250,10 +260,10 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.key.extend_from_slice(self.inner.key());
     }
 
-    /// Goes forward to the first visible entry from where the inner cursor stands. With `skip`, versions of the saved key are behind
-    /// us already.
+    /// Moves forward from the inner cursor's position to the first visible entry. If `skip` is
+    /// true, the remaining versions of the saved key are skipped.
     fn find_forward(&mut self, mut skip: bool) -> Result<bool> {
-        // Steps taken over shadowed versions of the saved key.
+        // Number of shadowed versions of the saved key stepped over so far.
         let mut steps = 0;
         (self.passed, self.tombstones) = (0, 0);
         while self.inner.valid() {
@@ -262,7 +272,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 return Ok(false);
             }
             if skip && key == &self.key[..] {
-                // Shadowed by a newer version, shown or deleted.
+                // Shadowed by a newer version, which was either returned or is a tombstone.
                 steps += 1;
                 if steps == STEPS_MAX {
                     self.inner.seek(&self.key, TAG_MIN)?;
@@ -304,7 +314,8 @@ impl<C: EntryCursor> VisibleCursor<C> {
         Ok(false)
     }
 
-    /// From the newest operand of the saved key on over those before it to what they are for; makes the value.
+    /// Computes the value of the saved key by reading from its newest visible operand down to its
+    /// base value. Versions older than `deleted_below` are covered by a range delete.
     #[cold]
     fn merge_forward(&mut self, gone: SequenceNumber) -> Result<()> {
         let mut operands = Vec::new();
@@ -326,14 +337,15 @@ impl<C: EntryCursor> VisibleCursor<C> {
         Ok(())
     }
 
-    /// The value of the saved key.
+    /// Applies `operands`, oldest first, to `base` and returns the value of the saved key.
     fn merged(&self, base: Option<&PinnedSlice>, operands: &[PinnedSlice]) -> Result<PinnedSlice> {
         let operands: Vec<&[u8]> = operands.iter().map(|operand| &operand[..]).collect();
         let base = base.map(|value| &value[..]);
         merge::merged(self.operator.as_deref(), &self.key, base, &operands).map(PinnedSlice::from)
     }
 
-    /// On from an entry that a range delete at `gone` hides.
+    /// Moves forward from an entry covered by the range delete with sequence number
+    /// `deleted_below`.
     #[inline(never)]
     fn next_hidden(&mut self, gone: SequenceNumber) -> Result<()> {
         self.hidden += 1;
@@ -345,7 +357,8 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.inner.next_past(self.deleted.span().1, gone)
     }
 
-    /// Back from an entry that a range delete at `gone` hides.
+    /// Moves backward from an entry covered by the range delete with sequence number
+    /// `deleted_below`.
     fn prev_hidden(&mut self, gone: SequenceNumber) -> Result<()> {
         self.hidden += 1;
         if self.hidden < STEPS_MAX {
@@ -355,7 +368,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.inner.prev_past(self.deleted.span().0, gone)
     }
 
-    /// From a version newer than the snapshot to the first entry that is not such a version of the same key.
+    /// Skips the versions of the current key that are newer than the snapshot.
     fn skip_newer(&mut self) -> Result<()> {
         self.save_key();
         for _ in 1..STEPS_MAX {
@@ -370,9 +383,10 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.inner.seek(&self.key, Tag::seek(self.snapshot))
     }
 
-    /// Goes backward to the first visible entry from where the inner cursor stands, which is on the oldest version of a key.
+    /// Moves backward to the nearest visible entry. The inner cursor must be at the oldest version
+    /// of a key, or exhausted.
     fn find_backward(&mut self) -> Result<bool> {
-        // The last value may pin a large block.
+        // Release the previous value, which may pin a large block.
         self.value = PinnedSlice::empty();
         (self.passed, self.tombstones) = (0, 0);
         while self.inner.valid() {
@@ -390,11 +404,11 @@ impl<C: EntryCursor> VisibleCursor<C> {
         Ok(false)
     }
 
-    /// Walks from the oldest version of the saved key to the entry before all of them. True if the newest visible version is a put;
-    /// its value is then saved.
+    /// Moves the inner cursor backward over all versions of the saved key, starting at the oldest.
+    /// If the key has a visible value, buffers it and returns true.
     fn newest_visible(&mut self) -> Result<bool> {
         let mut is_put = false;
-        // Those of the last put or delete before them.
+        // The operands that are newer than the last put or tombstone seen, oldest first.
         let mut operands = Vec::new();
         let gone = self.deleted.at(&self.key);
         for _ in 0..STEPS_MAX {
@@ -425,7 +439,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 return Ok(true);
             }
         }
-        // A long run: the answer, if there is one, is where a read would find it.
+        // The key has many versions. Seek to the newest visible one, as a point lookup would.
         self.inner.seek(&self.key, Tag::seek(self.snapshot))?;
         if self.inner.valid() && self.inner.key() == &self.key[..] {
             let tag = self.inner.tag();
@@ -471,7 +485,7 @@ mod tests {
 
     #[test]
     fn a_random_walk_shows_what_the_model_holds() {
-        // Promise 1, over a merge, with long runs of versions, bounds and every snapshot.
+        // Guarantee 1, over a merging cursor with long version chains, bounds and random snapshots.
         for seed in 0..80 {
             println!("seed {seed}");
             let mut random = Random::new(seed);
@@ -515,7 +529,7 @@ mod tests {
                         match kind {
                             Kind::Put => drop(model.insert(key.clone(), value.clone())),
                             Kind::Delete | Kind::DeleteRange => drop(model.remove(key)),
-                            // The operator appends.
+                            // The merge operator is `Append`.
                             Kind::Merge => model.entry(key.clone()).or_default().extend(value),
                         }
                     }
@@ -559,7 +573,7 @@ mod tests {
 
     #[test]
     fn tombstones_beyond_a_bound_are_not_scanned() {
-        // Promise 2.
+        // Guarantee 2.
         let mut entries: Entries = (0..1000).map(|n| delete(&format!("a{n:04}"), n)).collect();
         entries.extend((0..1000).map(|n| delete(&format!("z{n:04}"), n)));
         entries.push(put("m", 5));
@@ -607,7 +621,8 @@ mod tests {
 
     #[test]
     fn a_long_run_of_versions_is_passed_by_a_seek() {
-        // Promise 3: newer than the snapshot, shadowed, and under a tombstone, in both directions.
+        // Guarantee 3, in both directions, for versions that are newer than the snapshot, shadowed,
+        // or below a tombstone.
         for snapshot in [500, 1500] {
             let mut entries: Entries = (100..1000).map(|n| put("hot", n)).collect();
             entries.extend((100..999).map(|n| put("gone", n)));

@@ -1,13 +1,14 @@
-//! Bytes to which bytes are appended.
+//! The built-in merge operator for concatenation.
 
 use super::MergeOperator;
 
-/// The operator "append": the value is the put value and all operands after it, one behind the other, with nothing in between.
+/// A [`MergeOperator`] that appends each operand to the existing value, without a separator.
 #[derive(Clone, Copy, Debug)]
 pub struct Append;
 
 impl Append {
-    /// Its name.
+    /// The operator's name, for
+    /// [`KeyspaceOptions::merge_operator`](crate::KeyspaceOptions::merge_operator).
     pub const NAME: &'static str = "append";
 }
 

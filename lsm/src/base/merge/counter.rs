@@ -1,9 +1,11 @@
-//! A number to which numbers are added.
+//! The built-in merge operator for integer counters.
 
 use super::MergeOperator;
 
-/// The operator "counter": values and operands are signed 64-bit numbers, 8 bytes, little-endian. A key without a value counts from 0.
-/// Sums wrap around, so that it does not matter in which groups they are made.
+/// A [`MergeOperator`] that adds integers.
+///
+/// Values and operands are little-endian `i64`s of exactly 8 bytes. A missing key counts as 0.
+/// Addition wraps on overflow, so the result does not depend on how operands are grouped.
 ///
 /// ```
 /// use treering_lsm::{Counter, Db, KeyspaceOptions};
@@ -14,7 +16,7 @@ use super::MergeOperator;
 /// let visits = db.create_keyspace("visits", options)?;
 /// visits.merge(b"front page", &Counter::add(1))?;
 /// visits.merge(b"front page", &Counter::add(2))?;
-/// let value = visits.get(b"front page")?.expect("it was visited");
+/// let value = visits.get(b"front page")?.expect("the key exists");
 /// assert_eq!(Counter::value(&value), Some(3));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -22,15 +24,17 @@ use super::MergeOperator;
 pub struct Counter;
 
 impl Counter {
-    /// Its name.
+    /// The operator's name, for
+    /// [`KeyspaceOptions::merge_operator`](crate::KeyspaceOptions::merge_operator).
     pub const NAME: &'static str = "counter";
 
-    /// The operand that adds `number`, and the value `number` for a put.
+    /// Encodes `number`. As a merge operand, the result adds `number` to the counter. As the value
+    /// of a put, it sets the counter to `number`.
     pub fn add(number: i64) -> [u8; 8] {
         number.to_le_bytes()
     }
 
-    /// The number in a value; `None` if it is none.
+    /// Decodes a counter value. Returns `None` unless `bytes` is exactly 8 bytes long.
     pub fn value(bytes: &[u8]) -> Option<i64> {
         Some(i64::from_le_bytes(bytes.try_into().ok()?))
     }
@@ -49,7 +53,7 @@ impl MergeOperator for Counter {
     ) -> Result<Vec<u8>, String> {
         let numbers = existing.iter().chain(operands).map(|bytes| {
             Counter::value(bytes).ok_or_else(|| {
-                format!("a counter has 8 bytes, this value or operand has {}", bytes.len())
+                format!("counter values and operands must be 8 bytes long, but this one has {}", bytes.len())
             })
         });
         let mut sum = 0i64;

@@ -1,12 +1,14 @@
-//! A set of byte strings to which sets are added.
+//! The built-in merge operator for sets of byte strings.
 
 use super::MergeOperator;
 use crate::base::coding::{put_prefixed, take_prefixed};
 use std::collections::BTreeSet;
 
-/// The operator "set-union": a value or operand is a set of byte strings; the value is the union of all.
+/// A [`MergeOperator`] that computes the union of sets of byte strings.
 ///
-/// A set is its elements, each as a length (varint) and its bytes. In values they ascend and stand there once; in operands they need not.
+/// Values and operands are sets, encoded as a sequence of elements that are each prefixed with
+/// their length as a varint. The elements of a merged value are sorted and unique. Those of an
+/// operand need not be.
 ///
 /// ```
 /// use treering_lsm::SetUnion;
@@ -18,10 +20,11 @@ use std::collections::BTreeSet;
 pub struct SetUnion;
 
 impl SetUnion {
-    /// Its name.
+    /// The operator's name, for
+    /// [`KeyspaceOptions::merge_operator`](crate::KeyspaceOptions::merge_operator).
     pub const NAME: &'static str = "set-union";
 
-    /// The set of these elements, as an operand or a value for a put.
+    /// Encodes `elements` as a set, for use as a merge operand or as the value of a put.
     pub fn encode<'e>(elements: impl IntoIterator<Item = &'e [u8]>) -> Vec<u8> {
         let elements: BTreeSet<&[u8]> = elements.into_iter().collect();
         let mut bytes = Vec::new();
@@ -29,7 +32,8 @@ impl SetUnion {
         bytes
     }
 
-    /// The elements of a value, in order. Ends at the first that is cut.
+    /// Returns the elements of an encoded set in stored order. Stops at the first truncated
+    /// element.
     pub fn elements(mut value: &[u8]) -> impl Iterator<Item = &[u8]> {
         std::iter::from_fn(move || take_prefixed(&mut value))
     }
@@ -53,7 +57,7 @@ impl MergeOperator for SetUnion {
                 let length = rest.len();
                 elements.push(take_prefixed(&mut rest).ok_or_else(|| {
                     format!(
-                        "a set of {} bytes ends inside an element, {length} before its end",
+                        "the encoded set of {} bytes has a truncated element in its last {length} bytes",
                         set.len()
                     )
                 })?);

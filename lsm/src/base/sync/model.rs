@@ -1,4 +1,4 @@
-//! The substitutes of `loom` and `shuttle`, in the shape of `parking_lot` and `arc_swap`.
+//! Adapters that give the `loom` and `shuttle` primitives the APIs of `parking_lot` and `arc_swap`.
 
 #[cfg(loom)]
 use loom::sync as body;
@@ -12,56 +12,57 @@ use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How often a wait for a time lets the others go on before the time is over.
+/// Number of times that a timed wait yields to other threads before it times out.
 const LOOKS: usize = 6;
-/// A wait of this time is a precaution (`LOOK_AGAIN` of db/background.rs). In a model it never ends by itself, so that whoever would
-/// sleep through it is found.
+/// A timeout of at least this length is only a safety net against lost wakeups (the background
+/// scheduler uses one). It never fires under a model checker, so a lost wakeup shows up as a
+/// deadlock.
 const PRECAUTION: Duration = Duration::from_secs(3);
 
-/// A mutex that does not poison.
+/// A mutex without poisoning.
 #[derive(Default)]
 pub struct Mutex<T> {
     body: body::Mutex<T>,
 }
 
-/// A lock for many readers or one writer; to a model every holder is alone.
+/// A reader-writer lock, modelled as an exclusive lock.
 #[derive(Debug, Default)]
 pub struct RwLock<T> {
     alone: Mutex<T>,
 }
 
 impl<T> RwLock<T> {
-    /// Waits for the right to read.
+    /// Acquires the lock for reading.
     pub fn read(&self) -> MutexGuard<'_, T> {
         self.alone.lock()
     }
 
-    /// Waits for the right to write.
+    /// Acquires the lock for writing.
     pub fn write(&self) -> MutexGuard<'_, T> {
         self.alone.lock()
     }
 }
 
-/// The right to the value of a [`Mutex`].
+/// A guard that gives access to the value of a locked [`Mutex`].
 pub struct MutexGuard<'a, T> {
     mutex: &'a Mutex<T>,
-    /// Taken out only while the mutex is given up for a moment.
+    /// `None` only while the mutex is temporarily unlocked.
     body: Option<body::MutexGuard<'a, T>>,
 }
 
 impl<T> Mutex<T> {
-    /// An open mutex.
+    /// Creates an unlocked mutex.
     pub fn new(value: T) -> Mutex<T> {
         Mutex { body: body::Mutex::new(value) }
     }
 
-    /// Waits for the right.
+    /// Blocks until the mutex is acquired.
     pub fn lock(&self) -> MutexGuard<'_, T> {
         let body = self.body.lock().unwrap_or_else(PoisonError::into_inner);
         MutexGuard { mutex: self, body: Some(body) }
     }
 
-    /// The right, if nobody has it.
+    /// Acquires the mutex if it is unlocked.
     pub fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
         let body = self.body.try_lock().ok()?;
         Some(MutexGuard { mutex: self, body: Some(body) })
@@ -75,7 +76,7 @@ impl<T> fmt::Debug for Mutex<T> {
 }
 
 impl<T> MutexGuard<'_, T> {
-    /// Gives the mutex up while `work` runs.
+    /// Unlocks the mutex while `work` runs.
     pub fn unlocked<R>(guard: &mut Self, work: impl FnOnce() -> R) -> R {
         guard.body = None;
         let result = work();
@@ -83,7 +84,8 @@ impl<T> MutexGuard<'_, T> {
         result
     }
 
-    /// As a drop; whoever waits may be next.
+    /// Unlocks the mutex. Equivalent to dropping the guard, since the checker may run any waiter
+    /// next.
     pub fn unlock_fair(guard: Self) {
         drop(guard);
     }
@@ -93,13 +95,13 @@ impl<T> Deref for MutexGuard<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.body.as_ref().expect("a guard in use holds its mutex")
+        self.body.as_ref().expect("a live guard holds its mutex")
     }
 }
 
 impl<T> DerefMut for MutexGuard<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
-        self.body.as_mut().expect("a guard in use holds its mutex")
+        self.body.as_mut().expect("a live guard holds its mutex")
     }
 }
 
@@ -113,18 +115,19 @@ impl<T: fmt::Debug> fmt::Debug for MutexGuard<'_, T> {
 #[derive(Default)]
 pub struct Condvar {
     body: body::Condvar,
-    /// Calls of the two `notify`, for those who wait for a time.
+    /// Number of `notify_one` and `notify_all` calls. Timed waits poll it.
     calls: AtomicU64,
 }
 
 impl Condvar {
-    /// Sleeps until somebody notifies.
+    /// Blocks until notified.
     pub fn wait<T>(&self, guard: &mut MutexGuard<'_, T>) {
-        let body = guard.body.take().expect("a guard in use holds its mutex");
+        let body = guard.body.take().expect("a live guard holds its mutex");
         guard.body = Some(self.body.wait(body).unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Sleeps until somebody notifies or the time is over: no time passes in a model, but the others may take some steps.
+    /// Blocks until notified or timed out. Time does not pass under a model checker, so the timeout
+    /// is emulated by yielding a fixed number of times.
     pub fn wait_for<T>(&self, guard: &mut MutexGuard<'_, T>, time: Duration) {
         if time >= PRECAUTION {
             return self.wait(guard);
@@ -138,13 +141,13 @@ impl Condvar {
         }
     }
 
-    /// Wakes one who waits.
+    /// Wakes one waiter.
     pub fn notify_one(&self) {
         self.calls.fetch_add(1, Ordering::Relaxed);
         self.body.notify_one();
     }
 
-    /// Wakes all who wait.
+    /// Wakes all waiters.
     pub fn notify_all(&self) {
         self.calls.fetch_add(1, Ordering::Relaxed);
         self.body.notify_all();
@@ -157,14 +160,14 @@ impl fmt::Debug for Condvar {
     }
 }
 
-/// A pointer that is replaced as a whole.
+/// An `Arc` that can be replaced atomically.
 #[derive(Debug)]
 pub struct ArcSwap<T> {
     current: Mutex<Arc<T>>,
     releases: Arc<super::atomic::AtomicU64>,
 }
 
-/// What a load gives.
+/// The guard returned by [`ArcSwap::load`].
 #[derive(Debug)]
 pub struct ViewOf<T> {
     value: Arc<T>,
@@ -179,8 +182,9 @@ impl<T> Deref for ViewOf<T> {
     }
 }
 
-/// Who drops the last `Arc` sees all that others did before they dropped theirs. The models do not know of std's counters, so they are
-/// told with one of their own.
+/// The thread that drops the last `Arc` sees everything that other threads did before dropping
+/// theirs. The checkers cannot observe `std`'s reference counts, so an instrumented counter
+/// reproduces that ordering.
 impl<T> Drop for ViewOf<T> {
     fn drop(&mut self) {
         release(&self.releases);
@@ -192,7 +196,7 @@ fn release(releases: &super::atomic::AtomicU64) {
 }
 
 impl<T> ArcSwap<T> {
-    /// Points at `value`.
+    /// Creates an `ArcSwap` that holds `value`.
     pub fn from_pointee(value: T) -> ArcSwap<T> {
         ArcSwap {
             current: Mutex::new(Arc::new(value)),
@@ -200,17 +204,17 @@ impl<T> ArcSwap<T> {
         }
     }
 
-    /// The present value.
+    /// Returns a guard for the current value.
     pub fn load(&self) -> ViewOf<T> {
         ViewOf { value: self.load_full(), releases: Arc::clone(&self.releases) }
     }
 
-    /// The present value.
+    /// Returns a new reference to the current value.
     pub fn load_full(&self) -> Arc<T> {
         Arc::clone(&self.current.lock())
     }
 
-    /// Replaces the value; the old one goes when its last holder does.
+    /// Replaces the value. The old value is dropped with its last reference.
     pub fn store(&self, value: Arc<T>) {
         let old = std::mem::replace(&mut *self.current.lock(), value);
         release(&self.releases);
@@ -218,13 +222,14 @@ impl<T> ArcSwap<T> {
     }
 }
 
-/// Runs a model to its end, with at most `preemptions` switches away from a thread that could go on, or as many as
-/// LOOM_MAX_PREEMPTIONS says. Nothing else cuts the search short. The last of all models says so in one line.
+/// Runs a loom model exhaustively, with at most `preemptions` preemptions per execution, or
+/// `LOOM_MAX_PREEMPTIONS` if that is set. No other limit applies. Prints one line per model, and a
+/// summary line after the last model in the crate.
 #[cfg(all(test, loom))]
 pub(crate) fn check(name: &str, preemptions: usize, model: impl Fn() + Send + Sync + 'static) {
     use std::io::Write;
     use std::sync::atomic::AtomicUsize;
-    /// Models in the crate.
+    /// Number of loom models in the crate.
     const MODELS: usize = 9;
     static COMPLETE: AtomicUsize = AtomicUsize::new(0);
     let runs = Arc::new(AtomicU64::new(0));
@@ -233,16 +238,17 @@ pub(crate) fn check(name: &str, preemptions: usize, model: impl Fn() + Send + Sy
     builder.max_branches = builder.max_branches.max(50_000);
     assert!(
         builder.max_permutations.is_none() && builder.max_duration.is_none(),
-        "models run to their end"
+        "loom models must run exhaustively; unset the permutation and duration limits"
     );
     let counter = Arc::clone(&runs);
     builder.check(move || {
         counter.fetch_add(1, Ordering::Relaxed);
         model();
     });
-    // Past the capture of the test harness: these lines are for programs that read them.
+    // Write directly to stdout to bypass the test harness's capture. The stress test runner parses
+    // these lines.
     let mut out = std::io::stdout();
-    let mut say = |line: String| out.write_all(line.as_bytes()).expect("stdout takes a line");
+    let mut say = |line: String| out.write_all(line.as_bytes()).expect("failed to write to stdout");
     say(format!("\nloom_model={name} executions={}\n", runs.load(Ordering::Relaxed)));
     if COMPLETE.fetch_add(1, Ordering::Relaxed) + 1 == MODELS {
         say(format!("\nloom_models={MODELS} complete={MODELS}\n"));
