@@ -1,8 +1,11 @@
-//! Writes and reads change files (`format/change.rs`).
+//! Writes and reads change files, which retain flushed commits for the change feed. The byte layout
+//! is in [`format::change`](crate::format::change).
 //!
-//! Promises:
-//! 1. A file gets its name when all of it is durable, and the name is durable when `write` returns. A file of that name is replaced.
-//! 2. Reading checks every byte that is handed out; damage is [`Error::Corruption`] with file and offset.
+//! Guarantees:
+//! 1. A file is renamed to its final name only after all of it is durable, and the name is durable
+//!    when `write` returns. An existing file of that name is replaced.
+//! 2. The reader verifies every byte that it returns. It reports corruption as
+//!    [`Error::Corruption`] with the file and offset.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
@@ -17,16 +20,18 @@ use crate::io::{Disk, File, OpenMode, read_full};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What is read at once where frames are small.
+/// Minimum read size, so that one read covers many small frames.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// A frame to be written: its head and its payload.
+/// A frame's header and payload.
 pub type Frame<'a> = (FrameHead, &'a [u8]);
 
-/// Writes frames, of which there is at least one, as the file of the first one's sequence number. Returns its size.
+/// Writes `frames`, which must not be empty, to a file named after the first frame's sequence
+/// number. Returns the file size.
 ///
 /// # Errors
-/// [`Error::Io`], [`Error::NoSpace`]: no file is left, but perhaps the name of an older one.
+/// [`Error::Io`] or [`Error::NoSpace`]. The temporary file is removed, but a file may still exist
+/// under the final name.
 pub fn write<'a>(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -36,7 +41,7 @@ pub fn write<'a>(
     let first = frames.peek().map_or(0, |(head, _)| head.sequence);
     let path = name::changes(directory, first);
     let half_made = path.with_extension("chg.tmp");
-    // Of an earlier try.
+    // An earlier attempt may have left the temporary file behind.
     let _there_may_be_none = disk.remove(&half_made);
     let written = write_to(disk, &half_made, first, frames).and_then(|bytes| {
         disk.rename(&half_made, &path).map_err(|e| Error::io("rename", &half_made, e))?;
@@ -69,7 +74,7 @@ fn write_to<'a>(
     Ok(bytes)
 }
 
-/// A change file being read from front to back.
+/// A sequential reader of one change file.
 #[derive(Debug)]
 pub struct ChangeReader {
     file: Arc<dyn File>,
@@ -77,16 +82,17 @@ pub struct ChangeReader {
     first: SequenceNumber,
     last: SequenceNumber,
     size: u64,
-    /// Where the next frame begins.
+    /// Offset of the next frame.
     offset: u64,
     has_passed_loss: bool,
-    /// Bytes of the file from `chunk_at` on.
+    /// Read buffer: the file's contents starting at `chunk_at`.
     chunk: Vec<u8>,
     chunk_at: u64,
 }
 
 impl ChangeReader {
-    /// Opens the file that begins with `first`; looks at both ends of it.
+    /// Opens the change file whose first sequence number is `first`, and validates its header and
+    /// end frame.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::Corruption`], [`Error::NewerFormat`].
@@ -114,7 +120,7 @@ impl ChangeReader {
             chunk_at: 0,
         };
         let Some(end_at) = size.checked_sub(FRAME_HEADER_BYTES as u64) else {
-            return Err(reader.damaged(0, format!("{size} bytes, shorter than its end")));
+            return Err(reader.damaged(0, format!("change file of {size} bytes is too short for its end frame")));
         };
         let mut head = [0; HEADER_BYTES];
         let read = read_full(&*reader.file, 0, &mut head).map_err(io("read"))?;
@@ -122,7 +128,7 @@ impl ChangeReader {
             Ok(found) if found == first && read == HEADER_BYTES => {}
             Ok(found) => {
                 let detail =
-                    format!("it begins with sequence number {found}, its name says {first}");
+                    format!("change file header has first sequence number {found}, but the file name has {first}");
                 return Err(reader.damaged(0, detail));
             }
             Err(ChangeDamage::Newer(found)) => {
@@ -136,27 +142,29 @@ impl ChangeReader {
             Ok(found) if found.kind == FrameKind::End && check_frame(first, end_at, &end, &[]) => {
                 reader.last = found.sequence;
             }
-            _ => return Err(reader.damaged(end_at, "it has no end".to_owned())),
+            _ => return Err(reader.damaged(end_at, "end frame is missing or corrupt".to_owned())),
         }
         Ok(reader)
     }
 
-    /// The last sequence number in it.
+    /// Returns the last sequence number in the file.
     pub fn last(&self) -> SequenceNumber {
         self.last
     }
 
-    /// True if a frame up to here says that a crash took commits back.
+    /// Returns true if a [`FrameKind::Lost`] frame has been read, meaning that a crash rolled back
+    /// commits.
     pub fn has_passed_loss(&self) -> bool {
         self.has_passed_loss
     }
 
-    /// Size of the file.
+    /// Returns the file size.
     pub fn bytes(&self) -> u64 {
         self.size
     }
 
-    /// The next frame; `None` at the end. The payload is good until the next call.
+    /// Returns the next frame, or `None` at the end of the file. The payload is valid until the
+    /// next call.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::Corruption`].
@@ -169,7 +177,7 @@ impl ChangeReader {
         let from = (at - self.chunk_at) as usize;
         let payload = from..from + told.length as usize;
         if !check_frame(self.first, offset, &head, &self.chunk[payload.clone()]) {
-            return Err(self.damaged(offset, "the checksum of a frame is wrong".to_owned()));
+            return Err(self.damaged(offset, "frame checksum mismatch".to_owned()));
         }
         if told.kind == FrameKind::End {
             return Ok(None);
@@ -187,11 +195,11 @@ impl ChangeReader {
         Ok(out)
     }
 
-    /// Has `length` bytes from `offset` on in the chunk.
+    /// Ensures that `chunk` holds the `length` bytes at `offset`.
     fn load(&mut self, offset: u64, length: usize) -> Result<()> {
         let end = offset + length as u64;
         if end > self.size {
-            return Err(self.damaged(offset, "it ends inside a frame".to_owned()));
+            return Err(self.damaged(offset, "change file is truncated within a frame".to_owned()));
         }
         if offset >= self.chunk_at && end <= self.chunk_at + self.chunk.len() as u64 {
             return Ok(());
@@ -203,7 +211,7 @@ impl ChangeReader {
             .map_err(|error| Error::io("read", &self.path, error))?;
         self.chunk.truncate(read);
         if read < length {
-            return Err(self.damaged(offset, "it ends inside a frame".to_owned()));
+            return Err(self.damaged(offset, "change file is truncated within a frame".to_owned()));
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! A copy of a file, byte for byte, durable when it is done.
+//! Copies a file and syncs the copy.
 
 use crate::base::error::{Error, Result};
 use crate::file::table_writer::output::Output;
@@ -6,14 +6,17 @@ use crate::io::{AlignedBuffer, Disk, OpenMode, read_full};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Bytes of one read.
+/// Size of each read.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Copies `from` to `to`, which must not exist, past the page cache. `go_on` is asked between the pieces. The name is not
-/// durable until the caller syncs the directory; after an error the caller removes what there is of `to`.
+/// Copies `from` to `to`, which must not exist, using direct I/O. Calls `check_cancelled` before
+/// each chunk and stops if it returns an error.
+///
+/// The contents are durable on success, but the name is not until the caller syncs the directory.
+/// After an error the caller must remove the partial copy.
 ///
 /// # Errors
-/// [`Error::Io`], [`Error::NoSpace`]; what `go_on` answers.
+/// [`Error::Io`], [`Error::NoSpace`], or the error from `check_cancelled`.
 pub fn copy(
     disk: &Arc<dyn Disk>,
     from: &Path,

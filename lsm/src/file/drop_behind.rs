@@ -1,30 +1,38 @@
-//! Drop-behind: a table that only its compaction reads leaves the page cache as it is read, and is brought back if a reader comes after all.
+//! Drop-behind for compaction inputs. A table that is read only by its compaction is evicted from
+//! the page cache as the compaction advances. If a user read arrives after all, the evicted pages
+//! are read back in.
 //!
-//! So the output takes the place of the input and not that of others' pages, and no gigabyte becomes free at once when the inputs are removed: a guest
-//! that gives free pages back to its host stands still for that. Overwriting at full speed for 120 s, the page cache held at most 1.0 GB and not 2.0, and the longest put took 9 to 17 ms (three runs) and not 22 (one).
+//! The compaction's output then reuses the input's pages instead of evicting other data. It also
+//! avoids freeing gigabytes at once when the inputs are deleted, which stalls a virtual machine
+//! that returns free pages to its host.
 //!
-//! All of it is advice: no answer depends on it. A compaction that fails, or ends with the database, leaves what it has read uncached.
+//! All of this is advisory and never affects results. A compaction that fails, or is interrupted by
+//! a close, leaves the evicted ranges uncached.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// A table leaves in the pieces in which it was written.
+/// Eviction granularity. Equals the size of the table writer's write requests.
 const PIECE_BYTES: u64 = 512 << 10;
-/// The page cache lets go of whole folios only, and may have read a table into such ones.
+/// Largest page cache folio. The kernel evicts only whole folios, so evicted ranges start at a
+/// multiple of this size.
 const FOLIO_BYTES_MAX: u64 = 2 << 20;
-/// Linux reads no more for one advice than it reads ahead, which is this by default.
+/// Size of each request to reload pages. Linux caps one request at its read-ahead size, which
+/// defaults to this value.
 const RETURN_BYTES: u64 = 128 << 10;
 
-/// See the head of the file. Of one table, and used by the one job that has reserved it.
+/// Tracks how much of one table was evicted from the page cache. Used only by the job that has
+/// reserved the table.
 #[derive(Debug, Default)]
 pub(crate) struct DropBehind {
-    /// What lies before this offset was dropped.
+    /// Everything before this offset has been evicted.
     dropped: AtomicU64,
     is_undone: AtomicBool,
 }
 
 impl DropBehind {
-    /// What is to be dropped now that all before `offset` was read.
+    /// Records that everything before `offset` has been read, and returns the range to evict, if
+    /// any.
     #[inline]
     pub(crate) fn pass(&self, offset: u64) -> Option<Range<u64>> {
         let dropped = self.dropped.load(Ordering::Relaxed);
@@ -36,7 +44,7 @@ impl DropBehind {
         Some(dropped / FOLIO_BYTES_MAX * FOLIO_BYTES_MAX..end)
     }
 
-    /// What is to be brought back. Nothing is dropped from now on.
+    /// Stops further eviction and returns the ranges to read back in.
     pub(crate) fn undo(&self) -> impl Iterator<Item = Range<u64>> {
         self.is_undone.store(true, Ordering::Relaxed);
         let count = self.dropped.swap(0, Ordering::Relaxed) / RETURN_BYTES;

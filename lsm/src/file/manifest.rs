@@ -1,27 +1,31 @@
-//! The manifest: the log of version edits that says which files make up the database.
+//! The manifest: a log of version edits that records which files make up the database. The
+//! `CURRENT` file names the current manifest.
 //!
 //! ```text
 //! MANIFEST-n = header record*
-//! header  | magic u64 | version u32 | 0 u32 | number u64 | crc u32 | 0 u32 |                 32 bytes
+//! header  | magic u64 | version u32 | 0 u32 | number u64 | crc u32 | 0 u32 |   32 bytes
 //! record  | crc u32 | length u32 | type u8 | durable u64 | payload: length bytes |
 //!           crc over all that follows it, with the context (number, offset of the record);
 //!           durable = offset below which the manifest was durable when the record was written
-//! type 1 = version edit; type 2 = mark: no payload, written for its `durable` alone
+//! type 1 = version edit; type 2 = mark: no payload, only updates `durable`
 //! CURRENT   "MANIFEST-000012 durable=4711 crc32c=xxxxxxxx\n"
 //! ```
 //!
-//! Promises:
-//! 1. When `append` returns Ok, the edit is durable. It is one record, so it is there whole or not at all.
-//! 2. After an edit is durable a mark follows it (without waiting for the device). So a damaged record below what any
-//!    intact record behind it calls durable is damage and is reported; a damaged record above is the torn tail of an edit that nobody was
-//!    told about. (That a later record is intact proves nothing by itself: unsynced writes may survive in any order.)
-//! 3. CURRENT says, too, how far the manifest was durable when CURRENT was written: when the manifest began, after every edit
-//!    without which something would be missing (one that moves the start of the log, makes a keyspace, or brings tables from outside), and when the
-//!    database was closed. A manifest that ends before is damaged. What can be cut off it unseen is compactions: the tables
-//!    that they read are still there, with the same contents, or their absence is seen.
-//! 4. A manifest is in force from the moment when CURRENT, replaced by rename, is durable.
-//! 5. After a failed write or sync the writer refuses everything: the database is then poisoned and must be reopened. Only a
-//!    write that met a full disk may be tried again, at the same place.
+//! Guarantees:
+//! 1. When `append` returns `Ok`, the edit is durable. An edit is a single record, so it is atomic.
+//! 2. Each durable edit is followed by a mark, which is not synced. An invalid record below the
+//!    `durable` offset of any later intact record is reported as corruption. Any other invalid
+//!    record is a torn tail: an edit that was never acknowledged. A later intact record proves
+//!    nothing by itself, because unsynced writes can reach the disk in any order.
+//! 3. `CURRENT` also stores the manifest's durable length, and a shorter manifest is corrupt.
+//!    `CURRENT` is rewritten when the manifest is created, when the database is closed, and after
+//!    every edit whose loss would lose data: one that moves the WAL start, creates a keyspace or
+//!    ingests tables. Only compaction edits can be truncated away undetected. Their input tables
+//!    then either still exist, with the same data, or are reported missing.
+//! 4. A manifest becomes current once the rename that replaces `CURRENT` is durable.
+//! 5. After a failed write or sync, the writer rejects all further edits. The database is then
+//!    poisoned and must be reopened. The exception is a write that failed on a full disk, which can
+//!    be retried at the same offset.
 
 pub mod walk;
 
@@ -37,15 +41,15 @@ use crate::io::{self, Disk, File, OpenMode};
 use std::path::Path;
 use std::sync::Arc;
 
-/// First eight bytes of a manifest.
+/// Magic number in the first 8 bytes of a manifest.
 pub const MAGIC: u64 = u64::from_le_bytes(*b"TreeMANI");
-/// Bytes of the header.
+/// Size of the file header.
 pub const HEADER_BYTES: usize = 32;
-/// Bytes of a record before its payload.
+/// Size of a record header.
 pub const RECORD_HEADER_BYTES: usize = 17;
-/// Largest manifest that is read.
+/// Size limit for reading a manifest.
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
-/// Largest CURRENT that is read.
+/// Size limit for reading `CURRENT`.
 const CURRENT_BYTES_MAX: u64 = 4096;
 
 const TYPE_EDIT: u8 = 1;
@@ -62,11 +66,12 @@ pub struct ManifestWriter {
 }
 
 impl ManifestWriter {
-    /// Makes a manifest that begins with `snapshot`, makes it durable and puts it in force.
+    /// Creates a manifest whose first edit is `snapshot`, syncs it and makes it current.
     ///
     /// # Errors
-    /// [`Error::NoSpace`]: the old manifest is still in force. [`Error::Io`]: so it is, unless the rename was the last thing
-    /// done; the caller must not go on without reading CURRENT again.
+    /// After [`Error::NoSpace`] the old manifest is still current. After [`Error::Io`] either
+    /// manifest may be current, because the rename may have happened. The caller must then read
+    /// `CURRENT` again before it continues.
     pub fn create(
         disk: &Arc<dyn Disk>,
         directory: &Path,
@@ -88,7 +93,7 @@ impl ManifestWriter {
         Ok(writer)
     }
 
-    /// Writes CURRENT: this manifest counts, and it does not end before what is durable of it now.
+    /// Rewrites `CURRENT` with this manifest's name and durable length.
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::NoSpace`]; see [`ManifestWriter::create`].
@@ -96,10 +101,11 @@ impl ManifestWriter {
         set_current(disk, directory, Current { number: self.number, durable: self.durable })
     }
 
-    /// Appends an edit and makes it durable.
+    /// Appends an edit and syncs it.
     ///
     /// # Errors
-    /// The first failure poisons the writer: every later call returns it again.
+    /// [`Error::NoSpace`] can be retried. Any other failure poisons the writer, and every later
+    /// call returns the same error.
     pub fn append(&mut self, edit: &VersionEdit) -> Result<()> {
         if let Some(failed) = &self.failed {
             return Err(failed.clone());
@@ -110,7 +116,7 @@ impl ManifestWriter {
         let record = encode_record(self.number, self.offset, TYPE_EDIT, self.durable, &payload);
         let written = io::write_full(&*self.file, self.offset, &record, false);
         if let Err(error) = written.map_err(|e| Error::io("write", &path, e)) {
-            // On a full disk nothing behind `offset` counts yet: the next append writes over it.
+            // A full disk is retryable: the next append overwrites the partial record at `offset`.
             if !matches!(error, Error::NoSpace { .. }) {
                 self.failed = Some(error.clone());
             }
@@ -125,7 +131,8 @@ impl ManifestWriter {
         }
         self.offset += record.len() as u64;
         self.durable = self.offset;
-        // The edit is durable; without its mark only less can be said about damage. The next record stands in the same place then.
+        // The edit is already durable, and the mark only improves corruption detection. If writing
+        // it fails, the next record takes its offset.
         let mark = encode_record(self.number, self.offset, TYPE_MARK, self.durable, &[]);
         if io::write_full(&*self.file, self.offset, &mark, false).is_ok() {
             self.offset += mark.len() as u64;
@@ -133,11 +140,12 @@ impl ManifestWriter {
         Ok(())
     }
 
-    /// Says in CURRENT that the manifest reaches this far, and with it the edit that was appended last. On a full disk it stays
-    /// unsaid until the next time: that loses nothing, only less can be said about damage.
+    /// Records the durable length in `CURRENT`, so that losing the last appended edit is detected.
+    /// A full disk is ignored: no data is lost, and corruption detection is only weaker until the
+    /// next call.
     ///
     /// # Errors
-    /// [`Error::Io`]; it poisons the writer.
+    /// [`Error::Io`], which poisons the writer.
     pub fn vouch(&mut self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
         match self.put_in_force(disk, directory) {
             Err(Error::NoSpace { .. }) => Ok(()),
@@ -149,52 +157,54 @@ impl ManifestWriter {
         }
     }
 
-    /// Takes no more edits: from now on every one gets `error`.
+    /// Poisons the writer, so that every later append returns `error`. An earlier error takes
+    /// precedence.
     pub fn refuse(&mut self, error: &Error) {
         self.failed.get_or_insert_with(|| error.clone());
     }
 
-    /// Bytes so far.
+    /// Returns the number of bytes written so far.
     pub fn bytes(&self) -> u64 {
         self.offset
     }
 
-    /// Its file number.
+    /// Returns the manifest's file number.
     pub fn number(&self) -> FileNumber {
         self.number
     }
 }
 
-/// What CURRENT and its manifest say.
+/// The decoded contents of the current manifest.
 #[derive(Debug)]
 pub struct ManifestContents {
-    /// Number of the manifest in force.
+    /// File number of the manifest.
     pub number: FileNumber,
-    /// Its edits, oldest first; the first is a snapshot.
+    /// The edits, oldest first. The first is a snapshot of the whole state.
     pub edits: Vec<VersionEdit>,
 }
 
-/// Reads the manifest in force; `None` if there is no CURRENT.
+/// Reads the current manifest. Returns `None` if `CURRENT` does not exist.
 ///
 /// # Errors
-/// [`Error::Corruption`] for damage anywhere but in a torn tail, [`Error::NewerFormat`], [`Error::Io`].
+/// [`Error::Corruption`] (a torn tail is not an error), [`Error::NewerFormat`], [`Error::Io`].
 pub fn read(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<ManifestContents>> {
     let Some(Current { number, durable }) = current(disk, directory)? else { return Ok(None) };
     let path = name::manifest(directory, number);
     let bytes = read_file(disk, &path, MANIFEST_BYTES_MAX)?.ok_or_else(|| {
-        Error::corruption(&path, 0, "CURRENT names this manifest, but it is not there")
+        Error::corruption(&path, 0, "the manifest named by CURRENT does not exist")
     })?;
     check_header(&path, number, &bytes)?;
     let (edits, end) = read_records(&path, number, &bytes)?;
     if end < durable || edits.is_empty() {
         let detail =
-            format!("the manifest ends here, but CURRENT says that it was durable up to {durable}");
+            format!("the manifest ends here, but CURRENT records that it was durable up to offset {durable}");
         return Err(Error::corruption(&path, end, detail));
     }
     Ok(Some(ManifestContents { number, edits }))
 }
 
-/// A whole file, or `None` if it is not there. One that is longer than any that is written is damaged.
+/// Reads a whole file, or returns `None` if it does not exist. A file longer than `bytes_max` is
+/// corrupt.
 fn read_file(disk: &Arc<dyn Disk>, path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>> {
     match io::read_whole(&**disk, path, bytes_max) {
         Ok(bytes) => Ok(Some(bytes)),
@@ -206,7 +216,7 @@ fn read_file(disk: &Arc<dyn Disk>, path: &Path, bytes_max: u64) -> Result<Option
     }
 }
 
-/// The edits, and where the last intact record ends.
+/// Returns the edits and the end offset of the last intact record.
 fn read_records(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<(Vec<VersionEdit>, u64)> {
     let mut edits = Vec::new();
     let mut offset = HEADER_BYTES;
@@ -219,16 +229,17 @@ fn read_records(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<(Vec<Ve
             }
             TYPE_MARK => {}
             other => {
-                let detail = format!("record type {other}, this release knows 1 and 2");
+                let detail = format!("unknown manifest record type {other}, expected 1 or 2");
                 return Err(Error::corruption(path, offset as u64, detail));
             }
         }
         offset += RECORD_HEADER_BYTES + payload.len();
     }
-    // The chain ends here: a torn tail, unless a record behind it says that this place was durable.
+    // No valid record starts here. That is a torn tail, unless a later record shows that this
+    // offset was durable.
     let behind = (offset + 1..bytes.len()).filter_map(|at| decode_record(number, at, bytes));
     if behind.map(|record| record.durable).any(|durable| durable > offset as u64) {
-        let detail = "a damaged record, although the manifest was durable beyond it";
+        let detail = "corrupt record within the durable part of the manifest";
         return Err(Error::corruption(path, offset as u64, detail));
     }
     Ok((edits, offset as u64))
@@ -286,10 +297,11 @@ fn check_header(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<()> {
         return Err(Error::corruption(
             path,
             0,
-            format!("{} bytes, shorter than a header", bytes.len()),
+            format!("manifest of {} bytes is too short for its header", bytes.len()),
         ));
     };
-    // The checksum first: a flipped bit must not send anybody looking for a newer release.
+    // Trust the version only under a valid checksum, so that a flipped bit is not reported as a
+    // newer format.
     let crc = extend(context_seed(number.0, 0), &header[..24]).to_le_bytes();
     let (magic, version) = (header[..8] == MAGIC.to_le_bytes(), &mut &header[8..12]);
     let version = take_u32(version).unwrap_or(0);
@@ -301,12 +313,12 @@ fn check_header(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<()> {
         });
     }
     if *header != encode_header(number) {
-        return Err(Error::corruption(path, 0, "the header is not that of this manifest"));
+        return Err(Error::corruption(path, 0, "manifest header is corrupt or belongs to another file"));
     }
     Ok(())
 }
 
-/// What CURRENT says.
+/// The contents of `CURRENT`.
 #[derive(Clone, Copy, Debug)]
 struct Current {
     number: FileNumber,
@@ -327,7 +339,7 @@ fn current(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<Current>> {
     match found.filter(|found| text == current_text(*found)) {
         Some(found) => Ok(Some(found)),
         None => {
-            let detail = "expected a manifest's name, length and checksum, \"MANIFEST-n durable=n crc32c=x\"";
+            let detail = "invalid CURRENT file, expected \"MANIFEST-n durable=n crc32c=x\" with a valid checksum";
             Err(Error::corruption(&path, 0, detail))
         }
     }
@@ -339,7 +351,7 @@ fn current_text(current: Current) -> String {
     format!("{text} crc32c={:08x}\n", crc32c::crc32c(text.as_bytes()))
 }
 
-/// Puts a manifest in force.
+/// Atomically replaces `CURRENT`.
 fn set_current(disk: &Arc<dyn Disk>, directory: &Path, current: Current) -> Result<()> {
     let path = directory.join(name::CURRENT);
     let temporary = name::half_made_current(directory);
@@ -356,7 +368,8 @@ fn set_current(disk: &Arc<dyn Disk>, directory: &Path, current: Current) -> Resu
     if planted(Bug::CurrentDirectorySyncSkipped) {
         return Ok(());
     }
-    // Not even for want of space may this pass for a failure after which the old manifest is in force.
+    // Always report `Error::Io`, even on a full disk: `NoSpace` would imply that the old manifest
+    // is still current.
     disk.sync_directory(directory).map_err(|error| {
         let source = Arc::new(error);
         Error::Io { operation: "sync", path: directory.to_owned(), source }

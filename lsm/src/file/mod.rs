@@ -1,4 +1,5 @@
-//! Floor 4: readers and writers of the files of a database.
+//! Readers and writers for the files of a database: tables (SSTs), the WAL, the manifest and change
+//! files. Their byte layouts are in [`format`](mod@crate::format).
 
 pub mod bounds;
 pub mod change_file;

@@ -1,17 +1,17 @@
-//! Names of the files of a database directory.
+//! File names in a database directory.
 //!
 //! ```text
 //! LOCK              held while the database is open
-//! CURRENT           names the manifest in force
+//! CURRENT           names the current manifest
 //! MANIFEST-000001   log of version edits
 //! 000012.sst        table with file number 12
 //! 000003.wal        WAL segment, slot 3 (recycled in place where writes are synced)
 //! 000120.chg        change file that begins with sequence number 120
-//! RING              the newest WAL bytes, mapped shared
-//! BALLAST           reserve that is given up when the disk is full
+//! RING              WAL ring buffer: the newest WAL bytes, memory-mapped
+//! BALLAST           reserved space, deleted when the disk is full
 //! MARK-000123       empty; its name is the high-water mark (only if one was ever raised)
-//! LOG               notes of a program that runs the database (db_bench); the engine lets it be
-//! *.tmp             half-made; removed at open
+//! LOG               text log written by an application (db_bench); unused by the engine
+//! *.tmp             incomplete file; removed at open
 //! ```
 
 use crate::base::key::{FileNumber, SequenceNumber};
@@ -20,17 +20,17 @@ use std::path::{Path, PathBuf};
 
 /// Name of the lock file.
 pub const LOCK: &str = "LOCK";
-/// Name of the file that names the manifest.
+/// Name of the file that points to the current manifest.
 pub const CURRENT: &str = "CURRENT";
-/// Name of the mapped ring of WAL bytes.
+/// Name of the file that backs the WAL ring buffer.
 pub const RING: &str = "RING";
-/// Name of the reserve file.
+/// Name of the ballast file, which reserves disk space.
 pub const BALLAST: &str = "BALLAST";
 
-/// Name of a file that a program may keep notes in.
+/// Name of a text log that applications may write. The engine never reads or writes it.
 pub const LOG: &str = "LOG";
 
-/// What a file of the directory is, from its name.
+/// The type of a file in a database directory, as parsed from its name.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum FileKind {
     /// `LOCK`.
@@ -45,55 +45,55 @@ pub enum FileKind {
     Manifest(FileNumber),
     /// `n.sst`.
     Table(FileNumber),
-    /// `n.wal`, a segment slot.
+    /// `n.wal`, the WAL segment file with slot number n.
     Wal(u64),
-    /// `n.chg`, which begins with sequence number n.
+    /// `n.chg`, the change file whose first sequence number is n.
     Changes(SequenceNumber),
     /// `MARK-n`, where n is the high-water mark.
     Mark(u64),
     /// `LOG`.
     Notes,
-    /// Something half-made.
+    /// Any of the other names followed by `.tmp`: an incomplete file.
     Temporary,
 }
 
-/// Path of a table.
+/// Returns the path of a table.
 pub fn table(directory: &Path, number: FileNumber) -> PathBuf {
     directory.join(format!("{:06}.sst", number.0))
 }
 
-/// Path of a manifest.
+/// Returns the path of a manifest.
 pub fn manifest(directory: &Path, number: FileNumber) -> PathBuf {
     directory.join(format!("MANIFEST-{:06}", number.0))
 }
 
-/// Path of a `CURRENT` that is being written.
+/// Returns the temporary path at which a new `CURRENT` is written.
 pub fn half_made_current(directory: &Path) -> PathBuf {
     directory.join(format!("{CURRENT}.tmp"))
 }
 
-/// Path of a WAL segment slot.
+/// Returns the path of the WAL segment file with number `slot`.
 pub fn wal(directory: &Path, slot: u64) -> PathBuf {
     directory.join(format!("{slot:06}.wal"))
 }
 
-/// Path of the change file that begins with a sequence number.
+/// Returns the path of the change file whose first sequence number is `first`.
 pub fn changes(directory: &Path, first: SequenceNumber) -> PathBuf {
     directory.join(format!("{first:06}.chg"))
 }
 
-/// Path of the file that records a high-water mark.
+/// Returns the path of the file that records a high-water mark.
 pub fn mark(directory: &Path, value: u64) -> PathBuf {
     directory.join(format!("MARK-{value:06}"))
 }
 
-/// True for entries that file systems and tools put into a directory that is otherwise empty:
+/// Returns true for entries that file systems and tools add to an otherwise empty directory:
 /// `lost+found`, and names that start with a dot. The database never touches them.
 pub fn is_ignored(name: &str) -> bool {
     name == "lost+found" || name.starts_with('.')
 }
 
-/// What `name` is; `None` for a file that is not ours.
+/// Parses a file name. Returns `None` if it is not the name of a database file.
 pub fn parse(name: &str) -> Option<FileKind> {
     match name {
         LOCK => return Some(FileKind::Lock),

@@ -1,21 +1,25 @@
-//! Moves over the entries of a table in both directions.
+//! A bidirectional cursor over the entries of one table.
 //!
-//! Within a block `next` decodes the entry that follows, without search or copy of the value; the key is put together in a reused
-//! buffer only where it shares bytes with its restart. Three ways to read blocks:
+//! Within a block, `next` decodes the following entry without a search and without copying the
+//! value. The key is assembled in a reusable buffer only if it shares a prefix with its restart
+//! point.
 //!
-//! - `Off`: one block at a time, through the cache. For point-like seeks.
-//! - `Auto`: as `Off`, and from the second of neighbouring blocks on, in either direction, a block that is not cached is fetched by one
-//!   read of 32 KiB, and where the scan outruns that, by twice as much each time up to 256 KiB; never past the block of a bound.
-//! - `Full`: past the cache, long requests with two in flight through the disk's queue, past the page cache too. For
-//!   compaction. Blocks are decompressed into the memory of the block before, unless somebody pinned it. Such a cursor
-//!   stays with the thread that first moves it.
+//! [`ReadAhead`] selects how blocks are read:
 //!
-//! A seek has steps, so that a merge can take each step with all its sources before the next (`version/seek.rs`): [`aim`](TableCursor::aim)
-//! finds the block by the index, `look_up` takes it from the cache or says that it must be read, and
-//! [`land`](TableCursor::land) finds the entry.
+//! - `Off`: one block at a time, through the block cache. Suits seeks that read few entries.
+//! - `Auto`: like `Off` until the cursor moves to an adjacent block, in either direction. From then
+//!   on a cache miss reads 32 KiB. The size doubles, up to 256 KiB, each time the scan exhausts the
+//!   buffer. Read-ahead stops at the block that contains a scan bound.
+//! - `Full`: for compaction. Bypasses the block cache and keeps two large requests in flight on the
+//!   disk's I/O queue. Each block is decompressed into the previous block's buffer, unless that
+//!   block is pinned. The cursor must stay on the thread that first moves it.
 //!
-//! Measured (2-core EPYC guest, the table of `table_writer`): 15 to 16 ns an entry over 62 MB of cached blocks, 14 backward. A seek takes
-//! 130 ns over 2 K keys and 700 to 900 over 500 K.
+//! A seek is split into phases, so that a merging cursor can run each phase on all its sources and
+//! overlap their cache misses and reads:
+//!
+//! 1. [`begin_seek`](TableCursor::begin_seek) finds the block in the index.
+//! 2. `lookup_block` takes the block from the cache, or reports that it must be read.
+//! 3. [`finish_seek`](TableCursor::finish_seek) finds the entry in the block.
 
 mod release;
 mod span;
@@ -36,27 +40,29 @@ use std::ops::Range;
 use std::sync::Arc;
 use stream::Stream;
 
-/// How a cursor reads what lies ahead.
+/// The read-ahead policy of a table cursor.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum ReadAhead {
-    /// Starts after two neighbouring blocks and grows.
+    /// Starts reading ahead when the cursor moves to an adjacent block, with a growing size.
     #[default]
     Auto,
-    /// Streams everything, past the caches, in requests of so many bytes, a multiple of [`IO_ALIGN`](crate::base::limits::IO_ALIGN).
+    /// Streams the table in large requests, bypassing the block cache.
     Full {
-        /// Bytes of a request. Three of them are in memory, more only for a block that is longer.
+        /// Request size, a multiple of [`IO_ALIGN`](crate::base::limits::IO_ALIGN). Three chunks
+        /// are held in memory, or more if a single block needs them.
         chunk_bytes: u64,
     },
-    /// Never.
+    /// Reads one block at a time.
     Off,
 }
 
-/// How a table cursor reads.
+/// Options of a [`TableCursor`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct TableCursorOptions {
-    /// Put blocks that were read into the cache. Ignored by [`ReadAhead::Full`].
+    /// Whether to insert blocks that were read into the block cache. Ignored by
+    /// [`ReadAhead::Full`].
     pub fill_cache: bool,
-    /// What is read ahead.
+    /// The read-ahead policy.
     pub read_ahead: ReadAhead,
 }
 
@@ -66,30 +72,32 @@ impl Default for TableCursorOptions {
     }
 }
 
-/// A position in a table.
+/// A cursor over the entries of one table.
 #[derive(Debug)]
 pub struct TableCursor {
     table: Arc<TableReader>,
     options: TableCursorOptions,
     bounds: Option<Arc<Bounds>>,
-    /// The filter knows that nothing of the table lies between the bounds.
+    /// The prefix filter shows that the table has no key within the bounds.
     is_denied: bool,
-    /// The partition that `at_block` counts in, and its number; none in a flat index.
+    /// Number and contents of the current index partition, to which `block_index` refers. `None`
+    /// for a flat index.
     partition: Option<(usize, Arc<Index>)>,
     at_block: usize,
     block: Option<(BlockHandle, Arc<Block>)>,
     walk: Walk,
     valid: bool,
-    /// The last `aim` found a block.
+    /// The last `begin_seek` found a block, and `finish_seek` has not run yet.
     aimed: bool,
     span: Span,
     stream: Option<Box<Stream>>,
-    /// The key at which a block was left; kept for its memory.
+    /// Scratch buffer for the key at which the cursor left a block.
     left_key: Vec<u8>,
     has_large_blocks: bool,
     /// Set while `block` is a placeholder.
     released: Option<Released>,
-    /// Offset of the block that was last released, and how often it was since the last seek.
+    /// Offset of the last released block, and the number of times it was released since the last
+    /// seek.
     releases: (u32, u8),
 }
 
@@ -115,33 +123,34 @@ impl TableCursor {
         }
     }
 
-    /// Reads nothing ahead beyond these bounds, and nothing at all where the filter denies that anything is between them: then the cursor stands nowhere.
+    /// Limits read-ahead to `bounds`. If the prefix filter rules out every key within them, seeks
+    /// read nothing and leave the cursor invalid.
     pub fn set_bounds(&mut self, bounds: Arc<Bounds>) {
         self.is_denied = !self.table.may_hold(&bounds);
         self.bounds = Some(bounds);
     }
 
-    /// True if the filter knows that nothing of the table lies between the bounds.
+    /// Returns true if the prefix filter shows that the table has no key within the bounds.
     pub fn is_denied(&self) -> bool {
         self.is_denied
     }
 
-    /// The table.
+    /// Returns the table being read.
     pub(crate) fn table(&self) -> &Arc<TableReader> {
         &self.table
     }
 
-    /// Sequence number of the newest entry of the table.
+    /// Returns the largest sequence number in the table.
     pub fn newest(&self) -> SequenceNumber {
         self.table.properties().info.sequence_max
     }
 
-    /// True if blocks that were read go into the cache.
+    /// Returns true if blocks that were read are inserted into the block cache.
     pub(crate) fn fills_cache(&self) -> bool {
         self.options.fill_cache
     }
 
-    /// Asks the CPU for what `aim` will read.
+    /// Prefetches the part of the index that `begin_seek` will read into the CPU cache.
     #[inline]
     pub(crate) fn prepare(&self, target: Target<'_>) {
         if let Target::At(key, _) | Target::Before(key) = target {
@@ -149,10 +158,11 @@ impl TableCursor {
         }
     }
 
-    /// Goes to the block where `target` lies, without reading it. The cursor stands on no entry until it has landed.
+    /// Finds the block for `target` without reading it. The cursor is invalid until
+    /// [`finish_seek`](Self::finish_seek) is called.
     ///
     /// # Errors
-    /// Those of loading a partition of the index.
+    /// Fails if an index partition cannot be loaded.
     pub fn aim(&mut self, target: Target<'_>) -> Result<()> {
         (self.valid, self.aimed) = (false, false);
         (self.released, self.releases) = (None, (0, 0));
@@ -176,7 +186,8 @@ impl TableCursor {
         Ok(())
     }
 
-    /// After `aim`: asks the CPU for the block, if the cache has it.
+    /// Prefetches the target block into the CPU cache, if it is in the block cache. Call after
+    /// `begin_seek`.
     #[inline]
     pub(crate) fn prefetch_cached(&self) {
         if self.aimed {
@@ -184,8 +195,11 @@ impl TableCursor {
         }
     }
 
-    /// After `aim`: takes the block from the cache, or says where it is to be read; [`hold`](Self::hold) brings it then. `None` too
-    /// where `land` reads by itself: what follows the block before belongs to a scan, which reads ahead.
+    /// Takes the target block from the block cache. Call after `begin_seek`.
+    ///
+    /// On a miss, returns the block's handle; the caller reads the block and passes it to
+    /// [`set_block`](Self::set_block). Returns `None` on a hit, and also when `finish_seek` should
+    /// do the read itself, such as for an adjacent block that benefits from read-ahead.
     pub(crate) fn look_up(&mut self) -> Option<BlockHandle> {
         if !self.aimed || matches!(self.options.read_ahead, ReadAhead::Full { .. }) {
             return None;
@@ -200,16 +214,17 @@ impl TableCursor {
         }
         self.span.note(false);
         self.block = self.table.cached(handle).map(|block| (handle, block));
-        // Blocks that may be large are left to `land`, so that a merge reads one at a time.
+        // Blocks that may be large are left to `finish_seek`, so that a merge reads one at a time.
         (self.block.is_none() && !self.has_large_blocks).then_some(handle)
     }
 
-    /// Takes the block that `look_up` missed.
+    /// Supplies the block that `lookup_block` did not find in the cache.
     pub(crate) fn hold(&mut self, handle: BlockHandle, block: Arc<Block>) {
         self.block = Some((handle, block));
     }
 
-    /// After `look_up`: asks the CPU for what `land` will read.
+    /// Prefetches the part of the block that `finish_seek` will read into the CPU cache. Call after
+    /// `lookup_block`.
     #[inline]
     pub(crate) fn prefetch_block(&self) {
         if let Some((_, block)) = &self.block {
@@ -217,10 +232,11 @@ impl TableCursor {
         }
     }
 
-    /// Finishes the move that began with `aim` to the same target.
+    /// Completes the seek that `begin_seek` started. `target` must be the same.
     ///
     /// # Errors
-    /// [`Error::Io`](crate::base::error::Error::Io) or [`Error::Corruption`](crate::base::error::Error::Corruption) of blocks that are still to be read.
+    /// [`Error::Io`](crate::base::error::Error::Io) or
+    /// [`Error::Corruption`](crate::base::error::Error::Corruption) from reading a block.
     pub fn land(&mut self, target: Target<'_>) -> Result<()> {
         if !std::mem::take(&mut self.aimed) {
             self.drop_large_block();
@@ -248,7 +264,8 @@ impl TableCursor {
         Ok(())
     }
 
-    /// Goes to the block that may hold `key`, without reading it. False if `key` is above all.
+    /// Selects the block that may contain `key`, without reading it. Returns false if `key` is past
+    /// the last block.
     fn find_block(&mut self, key: &[u8]) -> Result<bool> {
         let Some(mut found) = self.table.top().search(key) else { return Ok(false) };
         if self.table.partitioned() {
@@ -278,7 +295,7 @@ impl TableCursor {
         Ok(())
     }
 
-    /// To the next block, without reading it. False at the end.
+    /// Selects the next block, without reading it. Returns false at the end of the table.
     fn find_next_block(&mut self) -> Result<bool> {
         if self.at_block + 1 < self.index().count() {
             self.at_block += 1;
@@ -294,7 +311,7 @@ impl TableCursor {
         }
     }
 
-    /// To the block before, without reading it. False at the start.
+    /// Selects the previous block, without reading it. Returns false at the start of the table.
     fn find_previous_block(&mut self) -> Result<bool> {
         if self.at_block > 0 {
             self.at_block -= 1;
@@ -310,7 +327,7 @@ impl TableCursor {
         }
     }
 
-    /// Makes the block at the position the current one.
+    /// Loads the selected block, unless it is already loaded.
     fn load(&mut self) -> Result<()> {
         let handle = self.index().handle(self.at_block);
         if matches!(&self.block, Some((current, _)) if *current == handle) {
@@ -362,12 +379,13 @@ impl TableCursor {
         Ok(block)
     }
 
-    /// The part of the file that a scan inside the bounds can come to from here, at least as far as the index at hand tells.
+    /// Returns the file range that read-ahead may cover: the blocks of the current index or
+    /// partition that are within the bounds.
     fn reach(&self) -> Range<u64> {
         let index = self.index();
         let all = u64::from(index.handle(0).offset)..index.blocks_end();
         let Some(bounds) = &self.bounds else { return all };
-        // In a partitioned index a bound counts where it lies in the partition at hand: its search knows.
+        // With a partitioned index, a bound is resolved only within the current partition.
         let block_of = |bound: &Option<Vec<u8>>| {
             bound.as_ref().and_then(|key| index.search(key)).map(|found| index.handle(found))
         };
@@ -391,7 +409,7 @@ impl TableCursor {
         Ok(Arc::new(self.table.decode(handle, stored, memory.unwrap_or_default())?))
     }
 
-    /// Stands on the first entry of the block at the position.
+    /// Positions the cursor at the first entry of the selected block.
     fn stand_first(&mut self) -> Result<()> {
         self.load()?;
         if let Some((_, block)) = &self.block {
@@ -401,7 +419,7 @@ impl TableCursor {
         Ok(())
     }
 
-    /// Stands on the last entry of the block at the position.
+    /// Positions the cursor at the last entry of the selected block.
     fn stand_last(&mut self) -> Result<()> {
         self.load()?;
         if let Some((_, block)) = &self.block {
@@ -411,13 +429,15 @@ impl TableCursor {
         Ok(())
     }
 
-    /// Stands on the first entry at or after (`key`, `tag`), which lies in the block at the position or begins the next.
+    /// Positions the cursor at the first entry at or after (`key`, `tag`). That entry is in the
+    /// selected block or is the first of the next one.
     fn stand_at(&mut self, key: &[u8], tag: Tag) -> Result<()> {
         self.load()?;
         let Some((_, block)) = &self.block else { return Ok(()) };
         let index = block.lower_bound_version(key, tag);
         if index as usize == block.count() {
-            // Only older versions than wanted, or a separator above all keys of the block.
+            // The block has only newer versions of `key`, or `key` falls between the block's last
+            // key and its separator.
             return self.cross(Ordering::Greater, key);
         }
         self.walk.set(block, index);
@@ -425,7 +445,8 @@ impl TableCursor {
         Ok(())
     }
 
-    /// Stands on the last entry below `key`, which lies in the block at the position or ends the one before.
+    /// Positions the cursor at the last entry before `key`. That entry is in the selected block or
+    /// is the last of the previous one.
     fn stand_before(&mut self, key: &[u8]) -> Result<()> {
         self.load()?;
         let Some((_, block)) = &self.block else { return Ok(()) };
@@ -439,7 +460,8 @@ impl TableCursor {
         }
     }
 
-    /// Goes from the last entry of a block to the next one (`Greater`), or from the first to the one before (`Less`).
+    /// Steps from the last entry of a block to the next block (`Greater`), or from the first entry
+    /// to the previous block (`Less`).
     #[cold]
     fn leave_block(&mut self, way: Ordering) -> Result<()> {
         debug_assert!(self.released.is_none(), "a released cursor cannot step");
@@ -450,8 +472,9 @@ impl TableCursor {
         crossed
     }
 
-    /// Stands on the nearest entry of the neighbouring block, which must lie that way from `key`. Checksums do not show that it does, and
-    /// whoever seeks on from the key that he has come to would go round for ever.
+    /// Positions the cursor at the nearest entry of the adjacent block, and checks that this entry
+    /// is on the `direction` side of `key`. Checksums do not guarantee the order of blocks, and
+    /// without the check a caller that seeks from its current key could loop forever.
     #[cold]
     fn cross(&mut self, way: Ordering, key: &[u8]) -> Result<()> {
         self.valid = false;
@@ -467,14 +490,14 @@ impl TableCursor {
             return Ok(());
         }
         self.valid = false;
-        let detail = "the keys of this block are out of order with those of its neighbour";
+        let detail = "the keys of this block are out of order with those of the adjacent block";
         Err(self.table.damaged(self.index().handle(self.at_block), detail.to_owned()))
     }
 
     #[inline]
     fn current(&self) -> &Arc<Block> {
-        debug_assert!(self.valid, "the cursor stands on no entry");
-        &self.block.as_ref().expect("a cursor that is valid has a block").1
+        debug_assert!(self.valid, "the cursor is not positioned at an entry");
+        &self.block.as_ref().expect("a valid cursor has a block").1
     }
 }
 
@@ -502,7 +525,8 @@ impl EntryCursor for TableCursor {
 
     fn pin_value(&self) -> PinnedSlice {
         let block = self.current();
-        // SAFETY: the value lies in the block's buffer, which stays in place and unchanged as long as the Arc.
+        // SAFETY: the value is in the block's buffer, which is neither moved nor modified while the
+        // `Arc` is alive.
         unsafe { PinnedSlice::new(Arc::clone(block) as Arc<_>, self.walk.value(block)) }
     }
 

@@ -1,18 +1,17 @@
-//! Reads a table: point reads through the block cache, and the pieces from which batched reads and cursors are made.
+//! Reads a table (SST file). Provides point reads through the block cache, and the building blocks
+//! for batched reads and cursors.
 //!
-//! Opening reads the tail in one request and keeps it: filter and index are used in the bytes that were read, without
-//! decoding. A warm point read is an index search, a cache lookup and a block search; it allocates nothing and its value is
-//! a slice of the cached block.
+//! Opening a table reads its *tail* (filter, index, properties and footer) in one request and keeps
+//! it in memory. The filter and index are used in place, without decoding. A point read of a cached
+//! block is an index search, a cache lookup and a block search. It does not allocate, and the value
+//! it returns is a slice of the cached block.
 //!
-//! Promises:
-//! 1. Every byte that is used was covered by a checksum that knows this table and this offset.
-//! 2. Damage is [`Error::Corruption`] with file and offset; a damaged block is never cached; nothing allocates more than the
-//!    file's size and its properties allow.
+//! Guarantees:
+//! 1. Every byte that is used has passed a checksum that covers the table id and the offset.
+//! 2. Corruption is reported as [`Error::Corruption`] with the file and offset, and a corrupt block
+//!    is never cached. Allocations are bounded by the file size and the table's properties.
 //!
-//! Measured (2-core EPYC guest, the table of `table_writer`, on one thread, times with the making of the random key): `get` of a
-//! cached block 84 ns over 2 K keys, about 115 over 20 K, 500 to 600 over 500 K (62 MB of blocks, far more than L2); of that the index takes 22 to 29 and the block cache 23 to over 100. `may_contain` takes 7.
-//!
-//! Not here: when a table is opened and closed, and in which order tables are asked.
+//! The [`version`](crate::version) module decides when tables are opened and closed.
 
 mod large;
 mod tail;
@@ -47,24 +46,24 @@ use std::path::Path;
 use std::sync::Arc;
 use tail::Tail;
 
-/// A thread keeps a read buffer up to this size; larger blocks get one of their own.
+/// Size limit of the per-thread read buffer. Larger blocks use a temporary buffer.
 const SCRATCH_BYTES_MAX: usize = 1 << 20;
 
 thread_local! {
-    /// Where stored blocks are read before they are decompressed into their own memory.
+    /// Holds a stored block until it is decompressed into its own allocation.
     static SCRATCH: RefCell<AlignedBuffer> = RefCell::new(AlignedBuffer::with_capacity(16 << 10));
 }
 
-/// Buffers of block requests that a thread keeps for the next ones, and the largest of them.
+/// Limits of the per-thread pool of request buffers: their number, and the size of each.
 const SPARES_MAX: usize = 64;
 const SPARE_BYTES_MAX: usize = 16 << 10;
 
 thread_local! {
-    /// Buffers of requests that were answered: a new one costs an allocation and a page of zeros.
+    /// Buffers of completed requests. Reusing one saves an allocation and zeroing a page.
     static SPARES: RefCell<Vec<AlignedBuffer>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A buffer for a request; what is in it does not matter.
+/// Returns a request buffer of `length` bytes with unspecified contents.
 fn take_buffer(length: usize) -> AlignedBuffer {
     let spare = SPARES.with_borrow_mut(|spares| {
         let at = spares.iter().rposition(|spare| spare.capacity() >= length)?;
@@ -89,29 +88,31 @@ fn give_back(buffer: AlignedBuffer) {
     }
 }
 
-/// Blocks looked at by [`TableReader::cached_share`].
+/// Number of blocks sampled by [`TableReader::cached_fraction`].
 const SAMPLES: usize = 64;
 
-/// What a table is opened for.
+/// The intended use of an open table.
 #[derive(Debug)]
 pub(crate) enum Purpose {
     Anything,
-    /// To be read from end to end by its compaction: its filter is not kept, nor are its pages.
+    /// The table is read sequentially by its compaction. Its filter is not kept in memory, and its
+    /// pages are evicted from the page cache once read.
     Stream(Arc<DropBehind>),
 }
 
-/// An open table. Any number of threads may use it at once.
+/// An open table. Safe for concurrent use by any number of threads.
 #[derive(Debug)]
 pub struct TableReader {
     disk: Arc<dyn Disk>,
     file: Arc<dyn File>,
     purpose: Purpose,
-    /// What the places and lengths of its reads are multiples of.
+    /// Required alignment of read offsets and lengths.
     read_unit: u64,
     table_id: u64,
-    /// What its checksums were made with.
+    /// The table id that seeds the file's checksums. Differs from `table_id` for an ingested table.
     context: u64,
-    /// The sequence number of all entries, which have 0 in the file; for a table that was ingested.
+    /// For an ingested table, the global sequence number of its entries, which are stored with
+    /// sequence number 0.
     sequence: Option<SequenceNumber>,
     filter: Filter,
     top: Index,
@@ -123,11 +124,13 @@ pub struct TableReader {
 }
 
 impl TableReader {
-    /// Opens a table that the manifest knows as `info`, with one read of its tail. `direct` reads past the page cache.
+    /// Opens the table that the manifest describes as `info`, with a single read of its tail.
+    /// `direct` selects direct I/O.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::Corruption`] where the file is not what `info` says, [`Error::NewerFormat`], [`Error::InvalidOption`] for a compression
-    /// that this program was built without.
+    /// [`Error::Io`], [`Error::NewerFormat`], [`Error::Corruption`] if the file is corrupt or does
+    /// not match `info`, or [`Error::InvalidOption`] if this build lacks the table's compression
+    /// codec.
     pub fn open(
         disk: &Arc<dyn Disk>,
         path: &Path,
@@ -139,7 +142,7 @@ impl TableReader {
         TableReader::open_for(Purpose::Anything, disk, path, info, direct, cache, budget)
     }
 
-    /// As [`open`](Self::open), which checks as much whatever the purpose.
+    /// Like [`open`](Self::open), for a given purpose. Validation is the same for every purpose.
     pub(crate) fn open_for(
         purpose: Purpose,
         disk: &Arc<dyn Disk>,
@@ -155,7 +158,7 @@ impl TableReader {
         let fits = info.tail_offset.checked_add(FOOTER_BYTES as u64).is_some_and(|end| end <= size);
         if size != info.file_bytes || size > TABLE_BYTES_MAX || !fits {
             let detail = format!(
-                "the table has {size} bytes, the manifest says {} with a tail at {}",
+                "the table has {size} bytes, but the manifest records {} bytes with a tail at offset {}",
                 info.file_bytes, info.tail_offset
             );
             return Err(Error::corruption(path, size, detail));
@@ -164,7 +167,7 @@ impl TableReader {
         let footer = tail.footer(path)?;
         if footer.table_id != info.checksum_context() || footer.tail_offset != info.tail_offset {
             let detail = format!(
-                "this is table {} with a tail at {}, expected table {} with a tail at {}",
+                "found table {} with a tail at offset {}, expected table {} with a tail at offset {}",
                 footer.table_id,
                 footer.tail_offset,
                 info.checksum_context(),
@@ -224,7 +227,8 @@ impl TableReader {
         }))
     }
 
-    /// True if a file ends as tables do, damaged or not.
+    /// Returns true if the file's footer has the table magic number. The table may still be
+    /// corrupt.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -239,16 +243,17 @@ impl TableReader {
         Ok(Footer::is_marked(&footer))
     }
 
-    /// What a table file says of itself, for repair and ingest: without a manifest.
+    /// Reads a table's [`TableInfo`] from its properties. Used by repair and ingestion, which have
+    /// no manifest entry for the file.
     ///
     /// # Errors
-    /// As [`open`](Self::open).
+    /// Same as [`open`](Self::open).
     pub fn info_from_file(disk: &Arc<dyn Disk>, path: &Path) -> Result<TableInfo> {
         let file =
             disk.open(path, OpenMode::READ).map_err(|error| Error::io("open", path, error))?;
         let size = file.size().map_err(|error| Error::io("stat", path, error))?;
         let Some(footer_offset) = size.checked_sub(FOOTER_BYTES as u64) else {
-            return Err(Error::corruption(path, 0, format!("{size} bytes, shorter than a footer")));
+            return Err(Error::corruption(path, 0, format!("file of {size} bytes is too short for a table footer")));
         };
         let footer = Tail::read(&*file, footer_offset, size)?.footer(path)?;
         let tail = Tail::read(&*file, footer.properties.start, size)?;
@@ -264,25 +269,26 @@ impl TableReader {
         Ok(info)
     }
 
-    /// Asks the CPU for the part of the index that a search for `key` will read.
+    /// Prefetches the part of the index that a search for `key` will read into the CPU cache.
     #[inline]
     pub(crate) fn prefetch_index(&self, key: &[u8]) {
         self.top.prefetch(key);
     }
 
-    /// Asks the CPU for the filter line that [`may_contain`](Self::may_contain) will read.
+    /// Prefetches the filter's cache line that [`may_contain`](Self::may_contain) will read.
     #[inline]
     pub fn prefetch_filter(&self, hash: u64) {
         self.filter.prefetch(hash);
     }
 
-    /// False only if no version of a key with this hash is in the table.
+    /// Queries the filter. Returns false only if the table has no key with this hash.
     #[inline]
     pub fn may_contain(&self, hash: u64) -> bool {
         self.filter.may_contain(hash)
     }
 
-    /// False only if no key between the bounds is in the table, by the prefix that they all have.
+    /// Queries the filter for the prefix shared by all keys within `bounds`. Returns false only if
+    /// the table has no such key.
     pub fn may_hold(&self, bounds: &Bounds) -> bool {
         let Some(length) = self.properties.prefix_bytes else { return true };
         let Some(prefix) = bounds.prefix(usize::from(length)) else { return true };
@@ -293,7 +299,8 @@ impl TableReader {
         may_hold
     }
 
-    /// The newest version of `key` not newer than `sequence`. `hash` is the key's. Does not ask the filter.
+    /// Returns the newest version of `key` whose sequence number is at most `sequence`. `hash` is
+    /// the hash of `key`. Does not query the filter.
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::Corruption`].
@@ -309,10 +316,11 @@ impl TableReader {
         Ok(pin(block, key, hash, sequence))
     }
 
-    /// Where the only block that can hold `key` lies; `None` if `key` is above all keys of the table.
+    /// Returns the handle of the only block that can contain `key`, or `None` if `key` is greater
+    /// than every key in the table.
     ///
     /// # Errors
-    /// [`Error::Io`] or [`Error::Corruption`] from loading a partition of a large index.
+    /// [`Error::Io`] or [`Error::Corruption`] from loading an index partition.
     #[inline]
     pub fn locate(&self, key: &[u8]) -> Result<Option<BlockHandle>> {
         let Some(found) = self.top.search(key) else { return Ok(None) };
@@ -328,25 +336,27 @@ impl TableReader {
         Ok(partition.search(key).map(|found| partition.handle(found)))
     }
 
-    /// The block, if the cache has it.
+    /// Returns the block if it is in the block cache.
     #[inline]
     pub fn cached(&self, handle: BlockHandle) -> Option<Arc<Block>> {
         self.cache.get(self.table_id, handle.offset)
     }
 
-    /// Asks the CPU for the place of a block in the cache.
+    /// Prefetches the block's slot of the block cache into the CPU cache.
     #[inline]
     pub fn prefetch_place(&self, handle: BlockHandle) {
         self.cache.prefetch(self.table_id, handle.offset);
     }
 
-    /// Asks the CPU for the head of a block, if the cache has it: for after [`prefetch_place`](Self::prefetch_place).
+    /// Prefetches the start of a cached block into the CPU cache. Call after
+    /// [`prefetch_cache_slot`](Self::prefetch_cache_slot).
     #[inline]
     pub fn prefetch_cached(&self, handle: BlockHandle) {
         self.cache.prefetch_value(self.table_id, handle.offset);
     }
 
-    /// The request that reads a block, for a queue. Aligned where the file is direct.
+    /// Builds an I/O queue request that reads a block. The request is aligned if the file uses
+    /// direct I/O.
     pub fn request(&self, handle: BlockHandle, token: u64) -> Request {
         let (offset, length) = self.span(handle);
         Request {
@@ -358,7 +368,7 @@ impl TableReader {
         }
     }
 
-    /// Turns the completion of [`request`](Self::request) into a checked block.
+    /// Verifies and decodes the block that a [`read_request`](Self::read_request) has read.
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::Corruption`].
@@ -382,10 +392,11 @@ impl TableReader {
         Ok(block)
     }
 
-    /// The newest version of `key` in `block` not newer than `sequence`. `hash` is the key's.
+    /// Returns the newest version of `key` in `block` whose sequence number is at most `sequence`.
+    /// `hash` is the hash of `key`.
     ///
     /// # Errors
-    /// None today: blocks are checked when they are admitted.
+    /// Currently never fails, because blocks are validated when they are read.
     #[inline]
     pub fn find(
         block: &Arc<Block>,
@@ -394,34 +405,36 @@ impl TableReader {
         sequence: u64,
     ) -> Result<Option<(Tag, PinnedSlice)>> {
         let Some((tag, value)) = block.find(key, hash, sequence) else { return Ok(None) };
-        // SAFETY: the value lies in the block's buffer, which stays in place and unchanged as long as the Arc.
+        // SAFETY: the value is in the block's buffer, which is neither moved nor modified while the
+        // `Arc` is alive.
         Ok(Some((tag, unsafe { PinnedSlice::new(Arc::clone(block) as Arc<_>, value) })))
     }
 
-    /// A cursor over all entries.
+    /// Returns a cursor over all entries.
     pub fn cursor(self: &Arc<Self>, options: TableCursorOptions) -> TableCursor {
         TableCursor::new(Arc::clone(self), options)
     }
 
-    /// Memory that the open table holds beside its cached blocks.
+    /// Returns the memory held by the open table, excluding its cached blocks.
     pub fn metadata_bytes(&self) -> u64 {
         self.charge.bytes()
     }
 
-    /// What the table says of itself.
+    /// Returns the table's properties.
     pub fn properties(&self) -> &Properties {
         &self.properties
     }
 
-    /// Reads and checks the whole table, past the cache: checksums, order, index, filter, fingerprints and counts.
+    /// Reads the whole table, bypassing the block cache, and verifies its checksums, key order,
+    /// index, filter, fingerprints and counts.
     ///
     /// # Errors
-    /// [`Error::Corruption`] with the first thing that is wrong, or [`Error::Io`].
+    /// [`Error::Corruption`] for the first problem found, or [`Error::Io`].
     pub fn verify(&self) -> Result<TableCheck> {
         verify::verify(self)
     }
 
-    /// The block, from the cache or the file.
+    /// Returns a block from the cache, or from the file on a miss.
     #[inline]
     pub(crate) fn block(&self, handle: BlockHandle, fill_cache: bool) -> Result<Arc<Block>> {
         if fill_cache {
@@ -435,7 +448,7 @@ impl TableReader {
         }
     }
 
-    /// The block, from the file: whoever calls has asked the cache.
+    /// Reads a block from the file without a cache lookup, for callers that have already done one.
     pub(crate) fn fetch(&self, handle: BlockHandle, fill_cache: bool) -> Result<Arc<Block>> {
         let block = Arc::new(self.load(handle)?);
         if fill_cache {
@@ -444,12 +457,12 @@ impl TableReader {
         Ok(block)
     }
 
-    /// Keeps a block that a cursor has read by itself.
+    /// Inserts a block that the caller has read into the block cache.
     pub(crate) fn keep(&self, handle: BlockHandle, block: &Arc<Block>) {
         self.cache.insert(self.table_id, handle.offset, Arc::clone(block));
     }
 
-    /// Reads a block from the file.
+    /// Reads a block from the file and updates the perf counters.
     #[cold]
     fn load(&self, handle: BlockHandle) -> Result<Block> {
         let is_compressed = self.properties.compression != Compression::None;
@@ -469,7 +482,7 @@ impl TableReader {
         if self.properties.compression != Compression::None || self.file.direct() {
             return self.with_stored(handle, |stored| self.decode(handle, stored, Vec::new()));
         }
-        // Raw: the block is used where it was read.
+        // Uncompressed table: parse the block in the buffer that it is read into.
         let mut bytes = self.cache.memory_for(handle.bytes as usize);
         bytes.resize(handle.bytes as usize, 0);
         let read = read_full(&*self.file, u64::from(handle.offset), &mut bytes)
@@ -495,7 +508,7 @@ impl TableReader {
         }
     }
 
-    /// Checks, decompresses (into `memory`, if that is any) and parses a stored block.
+    /// Verifies, decompresses and parses a stored block. Reuses `memory` if it has any capacity.
     pub(crate) fn decode(
         &self,
         handle: BlockHandle,
@@ -523,7 +536,7 @@ impl TableReader {
         decoded.map_err(|detail| self.damaged(handle, detail))
     }
 
-    /// Reads a stored block into the thread's buffer and hands it to `use_it`.
+    /// Reads a stored block into the per-thread buffer and passes it to `consume`.
     fn with_stored<T>(
         &self,
         handle: BlockHandle,
@@ -539,7 +552,8 @@ impl TableReader {
             let stored = buffer[..read].get(skew..end);
             use_it(stored.ok_or_else(|| self.ends_early(handle))?)
         };
-        // The threads of a shuttle world are one thread of the system, and read while others are in here.
+        // Shuttle runs all its threads on one OS thread, so they would share the thread-local
+        // buffer.
         if length > SCRATCH_BYTES_MAX || cfg!(shuttle) {
             return read_into(&mut AlignedBuffer::with_capacity(length));
         }
@@ -551,7 +565,7 @@ impl TableReader {
         })
     }
 
-    /// The partition of a two-level index.
+    /// Returns a partition of a two-level index, through the block cache.
     pub(crate) fn partition(&self, number: usize) -> Result<Arc<Index>> {
         let handle = self.top.handle(number);
         self.cache.partition(self.table_id, handle.offset, || {
@@ -567,7 +581,8 @@ impl TableReader {
         })
     }
 
-    /// About how much of the table's data is in the cache, from 0 to 1: a compaction asks whether its output will be read.
+    /// Estimates the fraction of the table's blocks that are cached, from 0 to 1. Compaction uses
+    /// this to predict whether its output will be read.
     pub fn cached_share(&self) -> f64 {
         let is_cached = |handle: BlockHandle| self.cache.contains(self.table_id, handle.offset);
         let (mut seen, mut cached) = (0u32, 0u32);
@@ -576,7 +591,7 @@ impl TableReader {
             let handle = self.top.handle(i);
             let found = match self.partitioned {
                 false => is_cached(handle),
-                // A partition that nobody keeps has blocks that nobody reads.
+                // If a partition is not cached, assume that its blocks are not being read either.
                 true => self
                     .cache
                     .peek_partition(self.table_id, handle.offset)
@@ -588,7 +603,8 @@ impl TableReader {
         f64::from(cached) / f64::from(seen.max(1))
     }
 
-    /// Takes everything of this table out of the cache: its file is about to go.
+    /// Evicts all of this table's blocks and index partitions from the cache. Called before the
+    /// file is deleted.
     pub fn forget_blocks(&self) {
         for i in 0..self.top.count() {
             let handle = self.top.handle(i);
@@ -610,7 +626,7 @@ impl TableReader {
         self.partitioned
     }
 
-    /// End of the data blocks in the file.
+    /// Returns the file offset at which the data blocks end.
     pub(crate) fn data_end(&self) -> u64 {
         self.data_end
     }
@@ -623,7 +639,7 @@ impl TableReader {
         &self.file
     }
 
-    /// A stream has read what lies before `offset`.
+    /// Applies drop-behind after a compaction has read everything before `offset`.
     #[inline]
     pub(in crate::file) fn streamed_to(&self, offset: u64) {
         if let Purpose::Stream(drop_behind) = &self.purpose
@@ -638,14 +654,14 @@ impl TableReader {
         self.read_unit
     }
 
-    /// Offset and length of the read that covers a block.
+    /// Returns the offset and length of the aligned read that covers a block.
     fn span(&self, handle: BlockHandle) -> (u64, usize) {
         let unit = self.read_unit;
         let start = u64::from(handle.offset) / unit * unit;
         (start, (handle.end().next_multiple_of(unit) - start) as usize)
     }
 
-    /// Bytes of that read before the block.
+    /// Returns the offset of the block within its aligned read.
     fn skew(&self, handle: BlockHandle) -> usize {
         (u64::from(handle.offset) % self.read_unit) as usize
     }
@@ -661,7 +677,7 @@ impl TableReader {
 
     #[cold]
     pub(crate) fn ends_early(&self, handle: BlockHandle) -> Error {
-        self.damaged(handle, format!("the file ends inside a block of {} bytes", handle.bytes))
+        self.damaged(handle, format!("the file is truncated within a block of {} bytes", handle.bytes))
     }
 }
 
@@ -669,8 +685,8 @@ impl TableReader {
 fn pin(block: Arc<Block>, key: &[u8], hash: u64, sequence: u64) -> Option<(Tag, PinnedSlice)> {
     let (tag, value) = block.find(key, hash, sequence)?;
     let value: *const [u8] = value;
-    // SAFETY: the value lies in the block's buffer, which stays in place and unchanged as long as the Arc that moves into the
-    // slice; the pointer is used for nothing else.
+    // SAFETY: the value is in the block's buffer, which is neither moved nor modified while the
+    // `Arc` is alive. The `Arc` moves into the slice, and the pointer has no other use.
     let slice = unsafe { PinnedSlice::new(block, &*value) };
     Some((tag, slice))
 }

@@ -1,22 +1,21 @@
-//! Writes a table: sorted entries in, one file out.
+//! Writes sorted entries to a table (SST file).
 //!
 //! ```text
 //! data block ... | index partition ... | zeros to 64 | filter | index | properties | footer
 //! ```
 //!
-//! A block is cut before it would pass `block_bytes`, and never between two versions of a user key. Blocks follow one another without
-//! padding. The tail begins at a cache line, so that the filter's lines are whole lines in the buffer it is read into.
+//! A block ends before it would exceed `block_bytes`, but never between two versions of a user key.
+//! Blocks are contiguous, without padding. The *tail* (filter, index, properties and footer) starts
+//! at a multiple of 64 bytes, so that the filter stays aligned to cache lines in the reader's
+//! buffer.
 //!
-//! Promises:
-//! 1. When `finish` returns `Ok` every byte is durable; the name is not, until the caller syncs the directory. After an error the
-//!    caller removes the file.
-//! 2. Nothing is allocated per entry or per block once the buffers have grown, but 8 bytes of hash per user key for the filter
-//!    and the separators of the index.
+//! Guarantees:
+//! 1. When `finish` returns `Ok`, the contents are durable. The name is not until the caller syncs
+//!    the directory. After an error the caller must remove the file.
+//! 2. Once the buffers have grown, the writer does not allocate per entry or per block, except for
+//!    an 8-byte filter hash per user key and the index separators.
 //!
-//! Measured (2-core EPYC guest, 16-byte keys, 100-byte values that halve, blocked filter, 500 K entries, best of 2): `add` costs 59 ns an
-//! entry raw, 135 with LZ4, 534 with zstd level 3; `finish` adds 10.
-//!
-//! Not here: choosing where tables are cut, dropping versions.
+//! The caller decides where one table ends and the next begins, and which versions to drop.
 
 mod huge;
 pub(in crate::file) mod output;
@@ -44,30 +43,31 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What a new table is to be.
+/// Parameters of a new table.
 #[derive(Clone, Debug)]
 pub struct TableSpec {
-    /// File number of the table; the context of every checksum in it.
+    /// File number of the table. Seeds every checksum in the file.
     pub table_id: u64,
-    /// Uncompressed bytes of a data block, about.
+    /// Target uncompressed size of a data block.
     pub block_bytes: u32,
     /// Compression of data blocks.
     pub compression: Compression,
     /// Filter over the user keys.
     pub filter: FilterPolicy,
-    /// The filter also holds the first bytes of user keys that have so many.
+    /// If set, the filter also holds the prefix of this length of every user key that is long
+    /// enough.
     pub prefix_bytes: Option<u16>,
     /// Keyspace that the table belongs to.
     pub keyspace: KeyspaceId,
-    /// Level that it is written for.
+    /// Level that the table is written for.
     pub level: u8,
-    /// Write past the page cache.
+    /// Whether to use direct I/O.
     pub direct: bool,
-    /// Every range delete up to this sequence number has been applied to what is added.
+    /// Every range delete up to this sequence number has already been applied to the added entries.
     pub applied: SequenceNumber,
 }
 
-/// A table being written.
+/// Builds one table file from entries added in sorted order.
 #[derive(Debug)]
 pub struct TableWriter {
     spec: TableSpec,
@@ -82,9 +82,11 @@ pub struct TableWriter {
     last_key: Vec<u8>,
     last_tag: Tag,
     last_hash: u64,
-    /// Stored bytes of the open block are those of its blocks before, in 1/256 of the uncompressed ones.
+    /// Moving average of stored size to uncompressed size, in units of 1/256. Estimates the stored
+    /// size of the open block.
     ratio: u64,
-    /// Offset and last key of the finished block whose separator waits for the first key of the next one.
+    /// Offset of the last finished block, whose last key is `pending_last`. Its index separator
+    /// needs the first key of the next block.
     pending: Option<u32>,
     pending_last: Vec<u8>,
     scratch: Vec<u8>,
@@ -94,17 +96,17 @@ pub struct TableWriter {
     largest_block: usize,
     data_bytes: u64,
     flat_index_max: usize,
-    /// Takes every finished block, where the table will be read soon.
+    /// If set, finished blocks are inserted into this cache.
     cache: Option<Arc<BlockCache>>,
     streamed: Option<StreamedBlock>,
     /// The open block holds a copy of a huge value.
     has_huge_buffer: bool,
-    /// Covers the buffers of such a block.
+    /// Memory budget charge for the buffers of a block with a huge value.
     charge: Option<Charge>,
 }
 
 impl TableWriter {
-    /// Makes the file, which must not exist.
+    /// Creates the file, which must not exist.
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::NoSpace`] from the file system.
@@ -142,8 +144,8 @@ impl TableWriter {
         })
     }
 
-    /// Puts the blocks of this table into `cache` as they are written. For tables that take the place of data that is read
-    /// now: otherwise every flush and compaction would cost the readers one miss per block.
+    /// Inserts blocks into `cache` as they are written. Use this for tables that replace hot data;
+    /// otherwise every flush and compaction would cost readers one cache miss per block.
     pub fn keep_blocks_in(&mut self, cache: Arc<BlockCache>) {
         self.cache = Some(cache);
     }
@@ -153,11 +155,13 @@ impl TableWriter {
         self.charge = Some(budget.charge(Use::Jobs, 0));
     }
 
-    /// Appends an entry: user keys ascend, tags of one user key descend.
+    /// Appends an entry. User keys must ascend, and the tags of one user key must descend.
     ///
     /// # Errors
-    /// [`Error::Io`] or [`Error::NoSpace`] when a write failed, perhaps of an earlier entry; the table is then lost.
-    /// [`Error::InvalidOption`] when the versions of one user key do not fit a block of 1 GiB. [`Error::Corruption`] if the order is not kept.
+    /// - [`Error::Io`] or [`Error::NoSpace`] if a write failed, possibly for an earlier entry. The
+    ///   table must then be discarded.
+    /// - [`Error::InvalidOption`] if the versions of one user key do not fit in a block of 1 GiB.
+    /// - [`Error::Corruption`] if the entry is out of order.
     #[inline]
     pub fn add(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
         let is_new_key = if self.info.entry_count == 0 {
@@ -191,18 +195,19 @@ impl TableWriter {
         Ok(())
     }
 
-    /// The tables that this one is made of are checked block by block, so that what is out of order lies between two blocks.
+    /// Builds the error for an out-of-order entry. Order within each input block is validated when
+    /// it is read, so the cause is an input table whose blocks are out of order.
     #[cold]
     fn out_of_order(&self, key: &[u8]) -> Error {
         let detail = format!(
-            "b\"{}\" was to be written behind b\"{}\": a table that this one is made of is damaged; `treering-tool check` says which",
+            "cannot write key b\"{}\" after b\"{}\": an input table is corrupt; run `treering-tool check` to find it",
             key.escape_ascii(),
             self.last_key.escape_ascii()
         );
         Error::corruption(self.output.path(), self.output.offset(), detail)
     }
 
-    /// A key not seen before: the only place where a block may end.
+    /// Starts a new user key. This is the only point at which a block can end.
     #[inline]
     fn begin_key(&mut self, key: &[u8], value_length: usize) -> Result<()> {
         let block_bytes = self.spec.block_bytes as usize;
@@ -233,7 +238,8 @@ impl TableWriter {
         Ok(())
     }
 
-    /// Keys that share a prefix follow one another.
+    /// Adds the key's prefix to the filter. Keys that share a prefix are consecutive, so comparing
+    /// with the previous key removes duplicates.
     fn begin_prefix(&mut self, key: &[u8], length: usize) {
         let is_forgotten = planted(Bug::FilterForgetsPrefix) && self.info.entry_count == 0;
         if let Some(prefix) = key.get(..length)
@@ -274,7 +280,8 @@ impl TableWriter {
         {
             let mut memory = cache.memory_for(raw.len());
             raw.clone_into(&mut memory);
-            // A block of our own making parses; if not, reading it will say so.
+            // A block that was just built always parses. If it did not, a later read would report
+            // the error.
             if let Ok(mut block) = Block::parse(memory) {
                 if is_large_block(raw.len(), self.spec.block_bytes) {
                     block = block.reclaimed_by(Lease::new(cache.budget().charge(Use::Jobs, 0)));
@@ -285,19 +292,20 @@ impl TableWriter {
         Ok((offset, raw.len()))
     }
 
-    /// Bytes of the file so far, with an estimate for the open block; without index and filter.
+    /// Estimates the file size so far, including the open block but not the index and filter.
     #[inline]
     pub fn file_bytes(&self) -> u64 {
         self.output.offset() + (self.block.bytes() as u64 * self.ratio) / 256
     }
 
-    /// Entries so far.
+    /// Returns the number of entries added.
     #[inline]
     pub fn entry_count(&self) -> u64 {
         self.info.entry_count
     }
 
-    /// Bytes of memory that the writer holds, for the budget: write buffers, hashes, index and the open block.
+    /// Returns the memory held by the write buffers, filter hashes, index and open block, for the
+    /// memory budget.
     pub fn memory_bytes(&self) -> u64 {
         let bytes = Output::memory_bytes()
             + self.hashes.len() * 8
@@ -306,14 +314,15 @@ impl TableWriter {
         bytes as u64
     }
 
-    /// Writes the tail and makes the file durable.
+    /// Writes the tail and syncs the file.
     ///
     /// # Errors
-    /// [`Error::Io`] or [`Error::NoSpace`]: the table is lost, remove the file. [`Error::InvalidOption`] for a table without
-    /// entries, which the format does not have.
+    /// [`Error::Io`] or [`Error::NoSpace`], after which the caller must remove the file.
+    /// [`Error::InvalidOption`] if no entry was added, because the format cannot represent an empty
+    /// table.
     pub fn finish(mut self) -> Result<TableInfo> {
         if self.info.entry_count == 0 {
-            return Err(Error::invalid_option("table", "a table has at least one entry"));
+            return Err(Error::invalid_option("table", "a table must have at least one entry"));
         }
         if !self.block.is_empty() {
             self.finish_block()?;
@@ -336,7 +345,7 @@ impl TableWriter {
                 }
                 match top.finish(self.output.offset() as u32, usize::MAX) {
                     BuiltIndex::Flat(bytes) => (true, bytes),
-                    // Not reached: nothing is larger than usize::MAX.
+                    // Unreachable: no index is larger than `usize::MAX`.
                     BuiltIndex::Partitioned(_) => return Err(versions_too_large()),
                 }
             }
@@ -374,18 +383,19 @@ impl TableWriter {
         self.output.append(&footer.encode(offset))?;
         let mut info = self.info;
         info.file_bytes = offset + FOOTER_BYTES as u64;
-        assert!(info.file_bytes < TABLE_BYTES_MAX, "a table is cut below {TABLE_BYTES_MAX} bytes");
+        assert!(info.file_bytes < TABLE_BYTES_MAX, "a table must be smaller than {TABLE_BYTES_MAX} bytes");
         self.output.finish()?;
         Ok(info)
     }
 
-    /// Cuts the index into partitions of `bytes` as soon as it is longer. Only tests have tables so small that they need to say so.
+    /// Partitions the index if it exceeds `bytes`, and limits partitions to that size. Lets tests
+    /// partition the index of a small table.
     pub fn set_flat_index_max(&mut self, bytes: usize) {
         self.flat_index_max = bytes;
     }
 }
 
-/// Appends a payload with its trailer; returns its place.
+/// Appends a payload and its trailer. Returns the file range that they occupy.
 fn append_frame(
     output: &mut Output,
     table_id: u64,
@@ -394,7 +404,7 @@ fn append_frame(
 ) -> Result<Range<u64>> {
     let start = output.offset();
     let end = start + (payload.len() + frame::TRAILER_BYTES) as u64;
-    assert!(end < TABLE_BYTES_MAX, "a table is cut below {TABLE_BYTES_MAX} bytes");
+    assert!(end < TABLE_BYTES_MAX, "a table must be smaller than {TABLE_BYTES_MAX} bytes");
     output.append(payload)?;
     output.append(&frame::trailer(table_id, start, payload, kind))?;
     Ok(start..end)
@@ -403,7 +413,7 @@ fn append_frame(
 #[cold]
 fn versions_too_large() -> Error {
     let detail = format!(
-        "the versions of one key pass {BLOCK_BYTES_MAX} bytes; release snapshots so that old ones can go"
+        "the versions of one key exceed {BLOCK_BYTES_MAX} bytes; release snapshots so that old versions can be dropped"
     );
     Error::invalid_option("snapshots", detail)
 }

@@ -1,19 +1,22 @@
-//! The bytes of a write batch: what a WAL record carries and what is applied to the memtables.
+//! The encoding of a write batch, as stored in a WAL record and applied to the memtables.
 //!
 //! ```text
-//! operation:  kind u8 │ keyspace varint │ key_len varint │ value_len varint (not Delete) │ key │ value
-//! batch:      operation │ operation │ ...          (the count stands beside it, in the WAL record)
+//! operation:  kind u8 │ keyspace varint │ key_len varint │ value_len varint (not for Delete) │
+//!             key │ value
+//! batch:      operation │ operation │ ...          (the count is stored in the WAL record header)
 //! ```
 //!
-//! The value of a DeleteRange is the first key that stays; empty, if none does from the key on.
+//! For a DeleteRange, the key is the inclusive start and the value is the exclusive end. An empty
+//! end means that the range is unbounded.
 //!
-//! All lengths of an operation come before its bytes, so that a single put is three slices (header on the stack, key,
-//! value) and needs no copy before it reaches the WAL.
+//! An operation's lengths all precede its data. A single put is therefore three slices (a header on
+//! the stack, the key and the value), which reach the WAL without an intermediate copy.
 //!
-//! Promises:
-//! 1. What a [`BatchBuilder`] takes, a [`BatchReader`] gives back, in order.
-//! 2. A builder never exceeds the limits of [`base::limits`](crate::base::limits); a refused push changes nothing.
-//! 3. A reader of damaged bytes ends with a [`BatchDamage`]; it neither panics nor allocates.
+//! Guarantees:
+//! 1. A [`BatchReader`] returns the operations added to a [`BatchBuilder`], in order.
+//! 2. A builder never exceeds the limits in [`base::limits`](crate::base::limits). A rejected push
+//!    leaves it unchanged.
+//! 3. A reader reports malformed input as a [`BatchDecodeError`]. It never panics or allocates.
 
 use crate::base::coding::{VARINT32_BYTES_MAX, take_bytes, take_varint, take_varint32};
 use crate::base::coding::{VARINT64_BYTES_MAX, write_varint};
@@ -21,26 +24,28 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, Kind};
 use crate::base::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
-/// Longest header of an operation: kind, keyspace and two lengths, with room for `write_varint`'s ten bytes.
+/// Maximum size of an operation header: kind, keyspace and two lengths, including the 10 bytes of
+/// room that `write_varint` needs.
 pub const OPERATION_HEADER_BYTES_MAX: usize = 1 + 2 * VARINT32_BYTES_MAX + VARINT64_BYTES_MAX;
 
-/// Longest bound of a range delete: the longest key and the zero byte that makes it the one after.
+/// Maximum length of a range delete bound: the longest key, plus the zero byte that forms its
+/// successor.
 pub const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
 /// One operation of a batch.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Operation<'a> {
-    /// What it does.
+    /// The type of operation.
     pub kind: Kind,
-    /// The keyspace that it changes.
+    /// The keyspace that the operation modifies.
     pub keyspace: KeyspaceId,
     /// The user key.
     pub key: &'a [u8],
-    /// The value; empty for a delete, the end of a range delete.
+    /// The value or merge operand. Empty for a delete. For a range delete, the end key.
     pub value: &'a [u8],
 }
 
-/// The encoded head of one operation, without key and value, on the stack.
+/// The encoded header of one operation, without its key and value. Does not allocate.
 #[derive(Clone, Copy, Debug)]
 pub struct OperationHeader {
     bytes: [u8; OPERATION_HEADER_BYTES_MAX],
@@ -48,7 +53,7 @@ pub struct OperationHeader {
 }
 
 impl OperationHeader {
-    /// Head of a put. The batch of one put is `header.bytes()`, key, value.
+    /// Encodes the header of a put. A batch of one put is `header.bytes()`, key, value.
     ///
     /// # Errors
     /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`].
@@ -73,16 +78,16 @@ impl OperationHeader {
         Ok(header)
     }
 
-    /// Head of a merge. The batch of one merge is `header.bytes()`, key, operand.
+    /// Encodes the header of a merge. A batch of one merge is `header.bytes()`, key, operand.
     ///
     /// # Errors
-    /// As [`OperationHeader::put`].
+    /// Same as [`OperationHeader::put`].
     #[inline]
     pub fn merge(keyspace: KeyspaceId, key: &[u8], operand: &[u8]) -> Result<OperationHeader> {
         OperationHeader::with_value(Kind::Merge, keyspace, key, operand)
     }
 
-    /// Head of a delete. The batch of one delete is `header.bytes()`, key.
+    /// Encodes the header of a delete. A batch of one delete is `header.bytes()`, key.
     ///
     /// # Errors
     /// [`Error::KeyTooLarge`].
@@ -92,10 +97,11 @@ impl OperationHeader {
         Ok(OperationHeader::start(Kind::Delete, keyspace, key))
     }
 
-    /// Head of a range delete. Its batch is `header.bytes()`, start, end. The end is after the start, or empty: no end.
+    /// Encodes the header of a range delete. A batch of one range delete is `header.bytes()`,
+    /// start, end. `end` must be greater than `start`, or empty for an unbounded range.
     ///
     /// # Errors
-    /// [`Error::KeyTooLarge`]; a bound may have one byte more than a key, for "after this key" is a bound, too.
+    /// [`Error::KeyTooLarge`] if a bound exceeds [`BOUND_BYTES_MAX`] or `start` is empty.
     pub fn delete_range(keyspace: KeyspaceId, start: &[u8], end: &[u8]) -> Result<OperationHeader> {
         debug_assert!(end.is_empty() || start < end);
         check_length(start, BOUND_BYTES_MAX)?;
@@ -107,7 +113,7 @@ impl OperationHeader {
         Ok(header)
     }
 
-    /// The encoded bytes.
+    /// Returns the encoded header.
     #[inline]
     pub fn bytes(&self) -> &[u8] {
         &self.bytes[..usize::from(self.length)]
@@ -142,12 +148,12 @@ fn check_length(key: &[u8], max: usize) -> Result<()> {
     Ok(())
 }
 
-/// A value of this size is followed by spare capacity. Otherwise the next small operation would
-/// double the buffer and copy the value.
+/// Spare capacity is reserved after a value of at least this size. Otherwise the next small
+/// operation would double the buffer and copy the value.
 const LARGE_VALUE_BYTES: usize = 1 << 20;
 const LARGE_VALUE_SLACK_BYTES: usize = 128 << 10;
 
-/// Collects operations.
+/// Encodes operations into a batch.
 #[derive(Clone, Debug, Default)]
 pub struct BatchBuilder {
     bytes: Vec<u8>,
@@ -155,7 +161,7 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// An empty batch; allocates nothing yet.
+    /// Creates an empty batch, without allocating.
     pub fn new() -> BatchBuilder {
         BatchBuilder::default()
     }
@@ -163,7 +169,8 @@ impl BatchBuilder {
     /// Adds a put.
     ///
     /// # Errors
-    /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`], [`Error::BatchTooLarge`]; the batch is as before then.
+    /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`] or [`Error::BatchTooLarge`]. The batch is
+    /// unchanged on error.
     pub fn push_put(&mut self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) -> Result<()> {
         let header = OperationHeader::put(keyspace, key, value)?;
         self.push(&header, key, value)
@@ -172,7 +179,7 @@ impl BatchBuilder {
     /// Adds a merge.
     ///
     /// # Errors
-    /// As [`BatchBuilder::push_put`].
+    /// Same as [`BatchBuilder::push_put`].
     pub fn push_merge(&mut self, keyspace: KeyspaceId, key: &[u8], operand: &[u8]) -> Result<()> {
         let header = OperationHeader::merge(keyspace, key, operand)?;
         self.push(&header, key, operand)
@@ -181,16 +188,16 @@ impl BatchBuilder {
     /// Adds a delete.
     ///
     /// # Errors
-    /// [`Error::KeyTooLarge`], [`Error::BatchTooLarge`]; the batch is as before then.
+    /// [`Error::KeyTooLarge`] or [`Error::BatchTooLarge`]. The batch is unchanged on error.
     pub fn push_delete(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result<()> {
         let header = OperationHeader::delete(keyspace, key)?;
         self.push(&header, key, &[])
     }
 
-    /// Adds a range delete: keys from `start` to before `end`, without end if that is empty.
+    /// Adds a range delete of `start..end`. An empty `end` means that the range is unbounded.
     ///
     /// # Errors
-    /// [`Error::KeyTooLarge`], [`Error::BatchTooLarge`]; the batch is as before then.
+    /// [`Error::KeyTooLarge`] or [`Error::BatchTooLarge`]. The batch is unchanged on error.
     pub fn push_delete_range(
         &mut self,
         keyspace: KeyspaceId,
@@ -201,33 +208,33 @@ impl BatchBuilder {
         self.push(&header, start, end)
     }
 
-    /// Forgets all operations and keeps the memory.
+    /// Removes all operations, but keeps the allocation.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.count = 0;
     }
 
-    /// Number of operations.
+    /// Returns the number of operations.
     pub fn len(&self) -> u32 {
         self.count
     }
 
-    /// True without operations.
+    /// Returns true if the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The encoded operations.
+    /// Returns the encoded operations.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Reads the operations back.
+    /// Returns an iterator over the operations.
     pub fn reader(&self) -> BatchReader<'_> {
         BatchReader::new(&self.bytes, self.count)
     }
 
-    // The count cannot overflow: an operation has at least four bytes and a batch less than 2^31.
+    // The count cannot overflow: an operation takes at least 4 bytes, and a batch less than 2^31.
     fn push(&mut self, header: &OperationHeader, key: &[u8], value: &[u8]) -> Result<()> {
         let length = self.bytes.len() + header.bytes().len() + key.len() + value.len();
         if length > BATCH_BYTES_MAX {
@@ -244,16 +251,16 @@ impl BatchBuilder {
     }
 }
 
-/// Why bytes are not a batch.
+/// Describes a malformed batch.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct BatchDamage {
-    /// Offset in the batch of the operation that does not decode.
+    /// Offset of the malformed operation within the batch.
     pub offset: usize,
-    /// What is wrong with it.
+    /// Description of the problem.
     pub detail: &'static str,
 }
 
-/// Iterates over the operations of encoded bytes; ends after the first damage.
+/// An iterator over the operations of an encoded batch. Ends after the first error.
 #[derive(Clone, Debug)]
 pub struct BatchReader<'a> {
     rest: &'a [u8],
@@ -262,25 +269,25 @@ pub struct BatchReader<'a> {
 }
 
 impl<'a> BatchReader<'a> {
-    /// A reader of `bytes`, which must hold exactly `count` operations.
+    /// Creates a reader of `bytes`, which must hold exactly `count` operations.
     pub fn new(bytes: &'a [u8], count: u32) -> BatchReader<'a> {
         BatchReader { rest: bytes, length: bytes.len(), left: count }
     }
 
-    /// Operations not yet read.
+    /// Returns the number of operations not yet read.
     pub fn left(&self) -> u32 {
         self.left
     }
 
     fn decode(&mut self) -> std::result::Result<Operation<'a>, &'static str> {
         let input = &mut self.rest;
-        let kind = take_bytes(input, 1).ok_or("fewer operations than counted")?[0];
-        let kind = Kind::from_u8(kind).ok_or("unknown kind of operation")?;
-        let keyspace = take_varint32(input).ok_or("keyspace id cut or above 32 bits")?;
-        let key_bytes = take_varint(input).ok_or("key length cut")?;
+        let kind = take_bytes(input, 1).ok_or("batch has fewer operations than its count")?[0];
+        let kind = Kind::from_u8(kind).ok_or("unknown operation kind")?;
+        let keyspace = take_varint32(input).ok_or("keyspace id is truncated or exceeds 32 bits")?;
+        let key_bytes = take_varint(input).ok_or("key length is truncated")?;
         let value_bytes = match kind {
             Kind::Put | Kind::Merge | Kind::DeleteRange => {
-                take_varint(input).ok_or("value length cut")?
+                take_varint(input).ok_or("value length is truncated")?
             }
             Kind::Delete => 0,
         };
@@ -294,10 +301,10 @@ impl<'a> BatchReader<'a> {
         if value_bytes > value_max as u64 {
             return Err("value length out of range");
         }
-        let key = take_bytes(input, key_bytes as usize).ok_or("key longer than the batch")?;
-        let value = take_bytes(input, value_bytes as usize).ok_or("value longer than the batch")?;
+        let key = take_bytes(input, key_bytes as usize).ok_or("key extends past the end of the batch")?;
+        let value = take_bytes(input, value_bytes as usize).ok_or("value extends past the end of the batch")?;
         if kind == Kind::DeleteRange && !value.is_empty() && key >= value {
-            return Err("a range ends before it begins");
+            return Err("range delete end is not greater than its start");
         }
         Ok(Operation { kind, keyspace: KeyspaceId(keyspace), key, value })
     }
@@ -313,7 +320,7 @@ impl<'a> Iterator for BatchReader<'a> {
         } else if self.rest.is_empty() {
             return None;
         } else {
-            Err("bytes after the last operation")
+            Err("trailing bytes after the last operation")
         };
         match result {
             Ok(operation) => {
@@ -395,7 +402,7 @@ mod tests {
         };
         assert!(!damaged(bytes, 20));
         for cut in 0..bytes.len() {
-            assert!(damaged(&bytes[..cut], 20), "cut at {cut}");
+            assert!(damaged(&bytes[..cut], 20), "truncated at {cut}");
         }
         assert!(damaged(bytes, 19) && damaged(bytes, 21) && damaged(bytes, 0));
         assert!(damaged(&[bytes, &[0]].concat(), 20));
@@ -404,11 +411,11 @@ mod tests {
             let mut copy = bytes.to_vec();
             let at = random.below(copy.len() as u64) as usize;
             copy[at] ^= 1 << random.below(8);
-            // A flip inside a key or value decodes; the WAL's checksum is what finds it.
+            // A bit flip in a key or value still decodes. Only the WAL checksum detects it.
             assert!(BatchReader::new(&copy, 20).count() <= 21);
             seen += u32::from(damaged(&copy, 20));
         }
-        assert!(seen > 100, "{seen} damages seen");
+        assert!(seen > 100, "only {seen} bit flips were detected");
     }
 
     #[test]

@@ -1,38 +1,43 @@
-//! The data block: the unit that is read, checked, compressed and cached.
+//! The data block of a table: the unit of reading, checksumming, compression and caching.
 //!
 //! ```text
-//! entries      entry ...                one after the other, no gaps
-//! suffixes     u16 or u32 per entry     length of its suffix; `parse` puts where its header stands there
-//! tags         0 to 8 bytes per entry   (sequence << 3 | kind) - smallest of the block
-//! heads        u64 per restart          first 8 bytes of the restart's key after the common prefix, as a number
+//! entries      entry ...                contiguous
+//! suffixes     u16 or u32 per entry     suffix length; `parse` replaces it with the header offset
+//! tags         0 to 8 bytes per entry   (sequence << 3 | kind) - smallest tag in the block
+//! heads        u64 per restart          8 key bytes after the block's common prefix, as an integer
 //! fingerprints u8 per entry             a byte of the key's hash
 //! footer       32 bytes:
-//!   | smallest tag u64 | entries bytes u32 | count u32 | common prefix u32 | offset width u8 | tag width u8 |
-//!   | restart shift u8 | 0 u8 | zeros 8 |
+//!   | smallest tag u64 | entries bytes u32 | count u32 | common prefix u32 |
+//!   | offset width u8 | tag width u8 | restart shift u8 | 0 u8 | zeros 8 |
 //!
 //! entry:   | suffix | shared varint | suffix length varint | value length varint | value |
 //! ```
 //!
-//! What repeats stands side by side, for compressors that know nothing but repetitions: the header beside the end of the key and the
-//! beginning of the value, and lengths of suffixes, which hardly change, in place of offsets, which always do. LZ4 makes entries of 116 bytes
-//! 5 % smaller for it.
+//! Every 16th entry (0, 16, 32, ...) is a *restart point*, which stores its whole key. For other
+//! entries, `shared` is the length of the prefix shared with the restart point's key, rather than
+//! with the previous key as in LevelDB. Each entry can therefore be decoded on its own, so binary
+//! search within a restart group and reverse iteration never replay earlier entries. A restart
+//! interval of 8 was no faster, and 16 gives smaller blocks.
 //!
-//! `shared` counts bytes in common with the key of the entry's *restart* (entry 0, 16, 32, ...; there it is 0), not with the
-//! entry before, so that every entry is decoded by itself: binary search inside a group and reverse iteration replay
-//! nothing. Tags stand in a column of their own with one width per block: no varint to decode, no byte at all where all
-//! are equal (the last level). A point read compares the key's fingerprint with 16 entries per instruction and verifies the
-//! candidates; a seek compares heads as numbers, then binary-searches one group.
+//! A *tag* is an entry's sequence number and kind. Tags are stored in a separate column with one
+//! width per block. They need no varint decoding, and take no space if all are equal, as in the
+//! last level.
 //!
-//! Measured (34 entries of 116 bytes): `find` 21 ns in L1; the walk of promise 2 costs 180 to 220 ns
-//! a block, 80 of them for the order, and lets every later read go unchecked. Intervals of 8 and 16 could not be told apart above the
-//! noise of the machine, nor could the prefetches of the columns be shown to help; 16 is the smaller block.
+//! A point read compares the key's *fingerprint* (one byte of its hash) with 16 entries per SIMD
+//! instruction, then verifies the candidates. A seek binary-searches the *heads* (8 key bytes as an
+//! integer) of the restart points, and then one restart group.
 //!
-//! Promises:
-//! 1. All versions of a user key stand in one block, newest first.
-//! 2. `parse` walks the whole block once; a parsed block is never read out of bounds, and its entries ascend, even if the bytes are
-//!    wrong under a right checksum. All access after it relies on that walk: out of order, a search could go back for ever.
+//! The layout keeps repetitive bytes together for LZ-style compressors. The entry header is placed
+//! between the end of the key and the start of the value, and the block stores suffix lengths,
+//! which rarely vary, instead of offsets. With LZ4 this makes 116-byte entries 5% smaller.
 //!
-//! Not here: the frame with the checksum ([`frame`]), reading from a file.
+//! Invariants:
+//! 1. All versions of a user key are in one block, newest first.
+//! 2. `parse` validates the whole block in one pass. A parsed block is never read out of bounds and
+//!    its entries are sorted, even if it was malformed under a valid checksum. Later reads rely on
+//!    this and are unchecked. With unsorted entries, a search could loop forever.
+//!
+//! The checksum is in the enclosing [`frame`].
 
 pub mod builder;
 pub mod frame;
@@ -53,7 +58,7 @@ pub const RESTART_INTERVAL: usize = 1 << RESTART_SHIFT;
 const RESTART_SHIFT: u8 = 4;
 const KIND_BITS: u32 = 3;
 const FOOTER_BYTES: usize = 32;
-/// By number: so many bytes of a word, from the highest on.
+/// `FIRST_BYTES[n]` is a mask of the `n` most significant bytes of a `u64`.
 const FIRST_BYTES: [u64; 9] = {
     let mut masks = [u64::MAX; 9];
     let mut count = 0;
@@ -63,11 +68,12 @@ const FIRST_BYTES: [u64; 9] = {
     }
     masks
 };
-/// Above this many entries a point read searches like a seek: the fingerprint scan is linear.
+/// Above this number of entries a point read uses binary search, because the fingerprint scan is
+/// linear.
 const FINGERPRINT_COUNT_MAX: usize = 512;
 
-/// The byte of a key's hash that blocks keep: the filters choose their line by the top of this half, so that it is nearly
-/// independent of them.
+/// Returns the byte of a key's hash that blocks store, bits 32 to 39. Filters select a cache line
+/// by the top bits of the hash, so the fingerprint is nearly independent of them.
 #[inline]
 pub fn fingerprint(hash: u64) -> u8 {
     (hash >> 32) as u8
@@ -80,7 +86,7 @@ pub(crate) trait Reclaim:
     fn reclaim(&self, bytes: Vec<u8>);
 }
 
-/// A parsed data block, immutable.
+/// A validated, immutable data block.
 #[derive(Debug)]
 #[repr(C)]
 pub struct Block {
@@ -96,7 +102,8 @@ pub struct Block {
     offset_width: u8,
     tag_width: u8,
     restart_shift: u8,
-    /// One word, and last, so that the fields above stay within the prefetched cache lines.
+    /// Double-boxed to one word and placed last, so that the fields above stay within the
+    /// prefetched cache lines.
     reclaim: Option<Box<Box<dyn Reclaim>>>,
 }
 
@@ -109,7 +116,7 @@ impl Drop for Block {
     }
 }
 
-/// Where the parts of one entry lie in the block.
+/// The decoded header of an entry: offsets and lengths of its parts within the block.
 #[derive(Clone, Copy, Debug, Default)]
 struct Entry {
     shared: u32,
@@ -120,13 +127,14 @@ struct Entry {
 }
 
 impl Block {
-    /// Takes the uncompressed bytes of a block and checks every length in them.
+    /// Parses the uncompressed bytes of a block, validating every length and the order of the
+    /// entries.
     ///
     /// # Errors
-    /// What was expected and what was found.
+    /// Returns a description of the problem if the block is malformed.
     pub fn parse(bytes: Vec<u8>) -> Result<Block, String> {
         let Some((body, footer)) = bytes.split_last_chunk::<FOOTER_BYTES>() else {
-            return Err(format!("a block of {} bytes, shorter than its footer", bytes.len()));
+            return Err(format!("block of {} bytes is too short for its footer", bytes.len()));
         };
         let word = |at: usize| {
             u32::from_le_bytes([footer[at], footer[at + 1], footer[at + 2], footer[at + 3]])
@@ -137,7 +145,7 @@ impl Block {
         let is_wide_enough = offset_width == 4 || offset_width == 2 && entries_bytes <= 1 << 16;
         if !is_wide_enough || tag_width > 8 || restart_shift > 8 || count == 0 {
             return Err(format!(
-                "block widths {offset_width}, {tag_width}, {restart_shift} with {count} entries in {entries_bytes} bytes"
+                "invalid block footer: offset width {offset_width}, tag width {tag_width}, restart shift {restart_shift}, {count} entries in {entries_bytes} bytes"
             ));
         }
         let wide_count = u64::from(count);
@@ -147,7 +155,7 @@ impl Block {
         let fingerprints_at = heads_at + restarts * 8;
         let body_bytes = fingerprints_at + wide_count;
         if body_bytes != body.len() as u64 || bytes.len() > super::compression::BLOCK_BYTES_MAX {
-            return Err(format!("a block of {} bytes, its footer says {body_bytes}", body.len()));
+            return Err(format!("block body has {} bytes, but its footer implies {body_bytes}", body.len()));
         }
         let tag_mask = match tag_width {
             8 => u64::MAX,
@@ -172,45 +180,46 @@ impl Block {
         Ok(block)
     }
 
-    /// The one linear pass: entries follow one another without a gap, stay inside, borrow only from their restart, and ascend. Finds where
-    /// their headers stand and notes it in the column of the suffixes.
+    /// Checks in one pass that the entries are contiguous, in bounds and sorted, and share no more
+    /// bytes than their restart key has. Also overwrites each length in the suffix column with the
+    /// offset of that entry's header.
     fn place_entries(&mut self) -> Result<(), String> {
         let restart_mask = (1u32 << self.restart_shift) - 1;
         let count = self.count;
         let mut end = 0u32;
         let (mut restart_at, mut restart_length) = (0, 0);
-        // The entry before. A restart shares all of itself.
+        // The previous entry. A restart point is treated as sharing its whole key with itself.
         let (mut last, mut last_head) = (Entry::default(), 0);
         for index in 0..count {
             let wrong = |what: &str| Err(format!("block entry {index} of {count}: {what}"));
             let suffix_length = self.offset(index);
             let Some(at) = end.checked_add(suffix_length).filter(|&at| at < self.entries_bytes)
             else {
-                return wrong("its key runs out of the block");
+                return wrong("key extends past the end of the block");
             };
-            // The footer behind the entries makes four bytes readable.
+            // The footer follows the entries, so 4 bytes are always readable.
             let entry = match self.read_u32(at) {
                 word if word & 0x0080_8080 == 0 => short_entry(at, word),
                 _ => match checked_entry(self.entries(), at) {
                     Some(entry) => entry,
-                    None => return wrong("its header runs out of the block"),
+                    None => return wrong("header extends past the end of the block"),
                 },
             };
             if entry.suffix_length != suffix_length {
-                return wrong("its header stands elsewhere");
+                return wrong("suffix length in the header does not match the suffix column");
             }
             let length = u64::from(entry.shared) + u64::from(suffix_length);
             let value_end = u64::from(entry.value_at) + u64::from(entry.value_length);
             if length > KEY_BYTES_MAX as u64 || value_end > u64::from(self.entries_bytes) {
-                return wrong("it runs out of the block");
+                return wrong("key is too long or value extends past the end of the block");
             }
             let is_after = if index & restart_mask == 0 {
                 let key = self.slice(end, suffix_length);
                 if entry.shared != 0 || self.prefix > suffix_length {
-                    return wrong("a restart without its whole key");
+                    return wrong("restart point does not store its whole key");
                 }
                 if self.head(index >> self.restart_shift) != head(key, self.prefix as usize) {
-                    return wrong("the head of its restart is not that of its key");
+                    return wrong("stored head does not match the restart key");
                 }
                 let is_after = index == 0 || self.restarts_after(index, key, restart_at, last);
                 (restart_at, restart_length) = (end, suffix_length);
@@ -219,13 +228,14 @@ impl Block {
                 is_after
             } else {
                 if entry.shared > restart_length {
-                    return wrong("it shares more than its restart has");
+                    return wrong("shared prefix is longer than the restart key");
                 }
                 let head = self.suffix_head(entry);
                 let is_after = if entry.shared == last.shared {
                     head > last_head || head == last_head && self.is_after(index, entry, last)
                 } else {
-                    // It leaves the key of the restart earlier, and upwards.
+                    // The key must diverge from the restart key earlier than the previous key did,
+                    // and with a greater byte.
                     let left = self.bytes[(restart_at + entry.shared) as usize];
                     entry.shared < last.shared && head >> 56 > u64::from(left)
                 };
@@ -233,11 +243,11 @@ impl Block {
                 is_after
             };
             if !is_after {
-                return wrong("it does not come after the one before it");
+                return wrong("out of order with the previous entry");
             }
             let tag = self.tag(index);
             if Kind::of_entry(tag.kind_byte()).is_none() || tag.sequence() > SEQUENCE_MAX {
-                return wrong("its tag is not known to this release");
+                return wrong("unknown entry kind or invalid sequence number");
             }
             self.set_offset(index, at);
             end = value_end as u32;
@@ -245,23 +255,25 @@ impl Block {
         if last.shared < self.prefix
             || self.slice(restart_at, self.prefix) != self.slice(0, self.prefix)
         {
-            return Err(format!("the keys of a block do not share {} bytes", self.prefix));
+            return Err(format!("block keys do not share the declared prefix of {} bytes", self.prefix));
         }
         if end == self.entries_bytes {
             Ok(())
         } else {
-            Err(format!("block entries end at {end}, not at {}", self.entries_bytes))
+            Err(format!("block entries end at offset {end}, expected {}", self.entries_bytes))
         }
     }
 
-    /// The first 8 bytes of a suffix as [`head`] has them, without a branch by its length: the footer makes them readable.
+    /// Returns the first 8 bytes of a suffix as a zero-padded big-endian integer. Needs no branch
+    /// on the length, because the footer makes 8 bytes readable.
     #[inline]
     fn suffix_head(&self, entry: Entry) -> u64 {
         self.read_u64(entry.suffix_at).swap_bytes()
             & FIRST_BYTES[entry.suffix_length.min(8) as usize]
     }
 
-    /// True if an entry that shares as much with the restart as the one before, `last`, comes after it.
+    /// Returns true if `entry` sorts after the previous entry, `last`. Both must have the same
+    /// `shared` length.
     #[inline(never)]
     fn is_after(&self, index: u32, entry: Entry, last: Entry) -> bool {
         let suffix = |entry: Entry| self.slice(entry.suffix_at, entry.suffix_length);
@@ -269,7 +281,8 @@ impl Block {
         order.then_with(|| self.tag(index - 1).cmp(&self.tag(index))).is_gt()
     }
 
-    /// True if the restart `key` comes after `last`, whose own restart has its key at `restart_at`.
+    /// Returns true if the restart point with `key` sorts after the previous entry, `last`, whose
+    /// restart key is at offset `restart_at`.
     fn restarts_after(&self, index: u32, key: &[u8], restart_at: u32, last: Entry) -> bool {
         let (start, rest) = key.split_at(key.len().min(last.shared as usize));
         let order = start.cmp(self.slice(restart_at, last.shared));
@@ -277,15 +290,15 @@ impl Block {
         order.then_with(|| self.tag(index - 1).cmp(&self.tag(index))).is_gt()
     }
 
-    /// Gives all entries, which must have sequence number 0, this one: a block of a table that was ingested.
+    /// Assigns the global sequence number of an ingested table to all entries.
     ///
     /// # Errors
-    /// An entry with a number of its own.
+    /// Fails if an entry's stored sequence number is not 0.
     pub fn raised_to(mut self, sequence: SequenceNumber) -> Result<Block, String> {
         match (0..self.count).find(|&index| self.tag(index).sequence() != 0) {
             Some(index) => {
                 let found = self.tag(index).sequence();
-                Err(format!("block entry {index} has sequence number {found}, where 0 is due"))
+                Err(format!("block entry {index} of an ingested table has sequence number {found}, expected 0"))
             }
             None => {
                 self.tag_min = self.tag_min.wrapping_add(sequence << KIND_BITS);
@@ -294,26 +307,26 @@ impl Block {
         }
     }
 
-    /// The fingerprint that is kept of the key of an entry.
+    /// Returns the stored fingerprint of entry `index`.
     ///
     /// # Panics
-    /// If there is no such entry.
+    /// If `index` is out of range.
     pub fn fingerprint_of(&self, index: usize) -> u8 {
         assert!(index < self.count());
         self.bytes[self.fingerprints_at as usize + index]
     }
 
-    /// Number of entries, at least one.
+    /// Returns the number of entries, which is at least 1.
     pub fn count(&self) -> usize {
         self.count as usize
     }
 
-    /// Uncompressed size in bytes.
+    /// Returns the uncompressed size in bytes.
     pub fn byte_length(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Heap bytes behind this block beside the `Block` itself.
+    /// Returns the size of the block's heap buffer, excluding the `Block` itself.
     pub fn heap_bytes(&self) -> usize {
         self.bytes.capacity()
     }
@@ -330,7 +343,8 @@ impl Block {
         self
     }
 
-    /// The newest version of `key` not newer than `sequence`, with its value. `hash` is the key's.
+    /// Returns the tag and value of the newest version of `key` whose sequence number is at most
+    /// `sequence`. `hash` is the hash of `key`.
     #[inline]
     pub fn find(&self, key: &[u8], hash: u64, sequence: u64) -> Option<(Tag, &[u8])> {
         if self.count as usize > FINGERPRINT_COUNT_MAX {
@@ -368,7 +382,8 @@ impl Block {
         }
     }
 
-    /// From the newest version of `key` at `index` on, the first that `sequence` may see.
+    /// Returns the first version of `key` that is visible at `sequence`, starting from its newest
+    /// version at `index`.
     #[inline]
     fn visible(
         &self,
@@ -393,7 +408,8 @@ impl Block {
         }
     }
 
-    /// Index of the first entry whose user key is not below `key`; `count` if there is none.
+    /// Returns the index of the first entry whose user key is at least `key`, or `count` if there
+    /// is none.
     pub fn lower_bound(&self, key: &[u8]) -> u32 {
         self.prefetch_columns();
         let prefix = self.prefix as usize;
@@ -408,7 +424,7 @@ impl Block {
         }
         let wanted = head(key, prefix);
         let restarts = ((self.count - 1) >> self.restart_shift) + 1;
-        // Restarts below `low` are below the key, those from `high` on are not.
+        // Restart keys before `low` are less than `key`. Those from `high` onwards are not.
         let (mut low, mut high) = (0, restarts);
         while low < high {
             let middle = (low + high) / 2;
@@ -428,7 +444,8 @@ impl Block {
         self.lower_bound_in_group(low - 1, key)
     }
 
-    /// As `lower_bound`, where the restart of `group` is below `key` and the next one, if any, is not.
+    /// Like `lower_bound`, given that the restart key of `group` is less than `key` and the next
+    /// restart key, if any, is not.
     fn lower_bound_in_group(&self, group: u32, key: &[u8]) -> u32 {
         let start = group << self.restart_shift;
         let end = (start + (1 << self.restart_shift)).min(self.count);
@@ -442,7 +459,8 @@ impl Block {
         while low < high {
             let middle = (low + high) / 2;
             let entry = self.entry(middle);
-            // An entry that shares more with its restart than the key does stands to the key as the restart does: below.
+            // An entry that shares more with the restart key than `key` does compares like the
+            // restart key: it is less than `key`.
             let below = entry.shared > shared_with_key
                 || self.slice(entry.suffix_at, entry.suffix_length) < &key[entry.shared as usize..];
             if below {
@@ -454,7 +472,8 @@ impl Block {
         low
     }
 
-    /// Index of the first entry at or after (`key`, `tag`); `count` if there is none.
+    /// Returns the index of the first entry at or after (`key`, `tag`), or `count` if there is
+    /// none.
     pub fn lower_bound_version(&self, key: &[u8], tag: Tag) -> u32 {
         let mut index = self.lower_bound(key);
         while index < self.count
@@ -480,8 +499,8 @@ impl Block {
         }
     }
 
-    /// Asks for the cache lines of the columns at once: one after the other they would be a miss each in a block that only DRAM
-    /// holds. A large block's are too many, and it is searched by few of them.
+    /// Prefetches the columns together, so that their CPU cache misses overlap. Stops after 8 cache
+    /// lines, because a search touches only a few lines of a large block.
     #[inline]
     pub(crate) fn prefetch_columns(&self) {
         let mut at = self.entries_bytes;
@@ -497,7 +516,7 @@ impl Block {
         prefetch(self.bytes.as_ptr().wrapping_add(at as usize));
     }
 
-    /// Bit i of the answer: the fingerprint of entry `base + i` is `wanted`.
+    /// Returns a mask in which bit `i` is set if entry `base + i` has the fingerprint `needle`.
     #[inline]
     fn match_fingerprints(&self, base: u32, wanted: u8) -> u32 {
         let at = (self.fingerprints_at + base) as usize;
@@ -508,8 +527,8 @@ impl Block {
             use std::arch::x86_64::{
                 _mm_cmpeq_epi8, _mm_loadu_si128, _mm_movemask_epi8, _mm_set1_epi8,
             };
-            // SAFETY: `base < count`, so `at` lies inside the fingerprints, and the footer behind them makes 16 bytes
-            // readable (promise 2). SSE2 is part of x86-64.
+            // SAFETY: `base < count`, so `at` is within the fingerprints, and the footer after them
+            // makes 16 bytes readable (invariant 2). SSE2 is part of x86-64.
             unsafe {
                 let group = _mm_loadu_si128(self.bytes.as_ptr().add(at).cast());
                 _mm_movemask_epi8(_mm_cmpeq_epi8(group, _mm_set1_epi8(wanted as i8))) as u32
@@ -523,13 +542,13 @@ impl Block {
         equal & ((1 << valid) - 1)
     }
 
-    /// Decodes entry `index`, which is below `count`.
+    /// Decodes entry `index`, which must be less than `count`.
     #[inline]
     fn entry(&self, index: u32) -> Entry {
         self.entry_at(self.offset(index))
     }
 
-    /// Decodes the entry whose header stands at `at`.
+    /// Decodes the entry whose header is at offset `at`.
     #[inline]
     fn entry_at(&self, at: u32) -> Entry {
         let word = self.read_u32(at);
@@ -538,7 +557,7 @@ impl Block {
 
     #[cold]
     fn long_entry(&self, at: u32) -> Entry {
-        // `parse` decoded the same bytes before, so this does not fail; an empty entry would be harmless.
+        // Cannot fail, because `parse` decoded the same bytes. An empty entry would be harmless.
         checked_entry(self.entries(), at).unwrap_or_default()
     }
 
@@ -546,7 +565,7 @@ impl Block {
         &self.bytes[..self.entries_bytes as usize]
     }
 
-    /// Where the header of an entry stands.
+    /// Returns the offset of an entry's header.
     #[inline]
     fn offset(&self, index: u32) -> u32 {
         debug_assert!(index < self.count);
@@ -581,28 +600,30 @@ impl Block {
     #[inline]
     fn read_u32(&self, at: u32) -> u32 {
         debug_assert!(at as usize + 4 <= self.bytes.len());
-        // SAFETY: `at` is the start of a header, offset or tag below the footer, which is longer than 4 bytes (promise 2).
+        // SAFETY: `at` is the start of a header, offset or tag, which precede the footer. The
+        // footer is longer than 4 bytes (invariant 2).
         u32::from_le(unsafe { self.bytes.as_ptr().add(at as usize).cast::<u32>().read_unaligned() })
     }
 
     #[inline]
     fn read_u64(&self, at: u32) -> u64 {
         debug_assert!(at as usize + 8 <= self.bytes.len());
-        // SAFETY: `at` is the start of a tag or head below the footer, which is longer than 8 bytes (promise 2).
+        // SAFETY: `at` is the start of a suffix, tag or head, which precede the footer. The footer
+        // is longer than 8 bytes (invariant 2).
         u64::from_le(unsafe { self.bytes.as_ptr().add(at as usize).cast::<u64>().read_unaligned() })
     }
 
     #[inline]
     fn slice(&self, at: u32, length: u32) -> &[u8] {
         debug_assert!(at as usize + length as usize <= self.bytes.len());
-        // SAFETY: at and length come from an entry that `parse` found inside the block (promise 2).
-        // Test: a_wrong_block_under_a_right_checksum_is_refused_or_read_in_bounds.
+        // SAFETY: `at` and `length` come from an entry that `parse` found to be in bounds
+        // (invariant 2). Test: `malformed_block_is_rejected_or_read_in_bounds`.
         unsafe { self.bytes.get_unchecked(at as usize..at as usize + length as usize) }
     }
 }
 
-/// The entry whose header stands at `at` and has its three lengths in the low bytes of `word`. A suffix that cannot lie before it is one
-/// that `parse` refuses.
+/// Decodes the entry whose header is at offset `at` and consists of three 1-byte varints, the low
+/// bytes of `word`. The suffix offset can wrap around, but `parse` rejects such an entry.
 #[inline]
 fn short_entry(at: u32, word: u32) -> Entry {
     let suffix_length = word >> 8 & 0x7f;
@@ -615,7 +636,7 @@ fn short_entry(at: u32, word: u32) -> Entry {
     }
 }
 
-/// As [`short_entry`], for lengths of any size.
+/// Like [`short_entry`], for varints of any length.
 fn checked_entry(entries: &[u8], at: u32) -> Option<Entry> {
     let mut input = entries.get(at as usize..)?;
     let shared = take_varint32(&mut input)?;

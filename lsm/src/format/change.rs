@@ -1,82 +1,94 @@
-//! The bytes of a change file: the commits of one flushed generation, in their order, kept for whoever follows the database.
+//! The encoding of a change file, which retains commits for the change feed. A file holds the
+//! commits of one generation (the memtables that are flushed together), in commit order.
 //!
 //! ```text
-//! header  32 bytes: | magic "TRCHANGE" | version u32 | 0 u32 | first sequence u64 | crc u32 | 0 u32 |
-//! frame ...:        | crc u32 | length u32 | kind u8 | sequence u64 | count u32 | payload, `length` bytes |
+//! header (32 bytes):
+//!   | magic "TRCHANGE" | version u32 | 0 u32 | first sequence u64 | crc u32 | 0 u32 |
+//! frame (repeated):
+//!   | crc u32 | length u32 | kind u8 | sequence u64 | count u32 | payload, `length` bytes |
 //! ```
-//! Kind 1, a batch: `count` operations from `sequence` on, as in the log. Kind 2, an ingest at `sequence` (count 1): for each file its keyspace
-//! (varint), smallest and largest key (prefixed). Kind 4, lost (no payload): `count` numbers from `sequence` on were given out and then taken back by a
-//! crash: there are no such commits. Kind 5, void (no payload): the same of numbers that no commit ever had. Kind 3, the end (no payload): `sequence` is the last one in the file, `count` the frames before.
-//! Checksums are made with the first sequence number of the file and the offset; a frame's covers all of it behind the checksum.
+//! Frame kinds:
+//! - 1, batch: `count` operations starting at `sequence`, encoded as in the WAL.
+//! - 2, ingest at `sequence` (`count` is 1): for each file, its keyspace id (varint) and its
+//!   smallest and largest keys (length-prefixed).
+//! - 3, end (no payload): `sequence` is the last sequence number in the file, and `count` is the
+//!   number of preceding frames.
+//! - 4, lost (no payload): `count` sequence numbers starting at `sequence` have no commits, because
+//!   a crash rolled them back.
+//! - 5, void (no payload): like lost, for sequence numbers that never belonged to a commit.
+//!
+//! Checksums are seeded with the file's first sequence number and the offset. A frame's checksum
+//! covers the rest of the frame.
 
 use crate::base::checksum::{context_checksum, context_seed, extend};
 use crate::base::coding::{put_prefixed, put_varint, take_prefixed, take_varint32};
 use crate::base::key::{KeyspaceId, SEQUENCE_MAX, SequenceNumber};
 use crate::base::limits::{BATCH_BYTES_MAX, FORMAT_VERSION};
 
-/// Bytes of the header.
+/// Size of the file header.
 pub const HEADER_BYTES: usize = 32;
-/// Bytes of a frame before its payload.
+/// Size of a frame header.
 pub const FRAME_HEADER_BYTES: usize = 21;
-/// Longest payload: a batch, or what an ingest says of very many files.
+/// Maximum payload size: a batch, or the description of an ingest of very many files.
 pub const PAYLOAD_BYTES_MAX: usize = BATCH_BYTES_MAX + (1 << 20);
 
 const MAGIC: [u8; 8] = *b"TRCHANGE";
 
-/// What a frame holds.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub enum FrameKind {
     /// The operations of a commit.
     Batch = 1,
-    /// What an ingest brought.
+    /// The key ranges of ingested files.
     Ingest = 2,
-    /// Nothing comes behind it.
+    /// The last frame of the file.
     End = 3,
-    /// Numbers whose commits a crash has taken back.
+    /// Sequence numbers whose commits were rolled back by a crash.
     Lost = 4,
-    /// Numbers that no commit ever had: an expiry took them, or an ingest that failed.
+    /// Sequence numbers that never belonged to a commit. They were consumed by TTL expiry or a
+    /// failed ingest.
     Void = 5,
 }
 
 impl FrameKind {
-    /// True for a commit; the others say that there is none, or that nothing follows.
+    /// Returns true if the frame describes a commit, rather than a gap or the end of the file.
     #[inline]
     pub fn is_commit(self) -> bool {
         matches!(self, FrameKind::Batch | FrameKind::Ingest)
     }
 }
 
-/// The head of a frame.
+/// The header of a frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct FrameHead {
-    /// What it holds.
+    /// The type of the frame.
     pub kind: FrameKind,
-    /// First sequence number, but of an end.
+    /// First sequence number. In an end frame, the last sequence number in the file.
     pub sequence: SequenceNumber,
-    /// How many sequence numbers, but of an end.
+    /// Number of sequence numbers covered. In an end frame, the number of preceding frames.
     pub count: u32,
-    /// Bytes of the payload.
+    /// Payload size in bytes.
     pub length: u32,
 }
 
 impl FrameHead {
-    /// The last sequence number.
+    /// Returns the last sequence number that the frame covers.
     pub fn last(&self) -> SequenceNumber {
         self.sequence + u64::from(self.count.max(1)) - 1
     }
 }
 
-/// Why bytes are not a change file.
+/// An error from decoding a change file header.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum ChangeDamage {
-    /// What was expected and found.
+    /// The header is corrupt. Holds a description.
     Damaged(String),
-    /// Written by a later release.
+    /// The file has this format version, which is newer than this release supports.
     Newer(u32),
 }
 
-/// The header of a file that begins with `first`.
+/// Encodes the header of a file whose first sequence number is `first`.
 pub fn header(first: SequenceNumber) -> [u8; HEADER_BYTES] {
     let mut out = [0; HEADER_BYTES];
     out[..8].copy_from_slice(&MAGIC);
@@ -87,27 +99,27 @@ pub fn header(first: SequenceNumber) -> [u8; HEADER_BYTES] {
     out
 }
 
-/// Reads a header: the first sequence number.
+/// Decodes a file header and returns the first sequence number.
 ///
 /// # Errors
-/// [`ChangeDamage`].
+/// [`ChangeFileError`] if the header is corrupt or has a newer format version.
 pub fn read_header(bytes: &[u8; HEADER_BYTES]) -> Result<SequenceNumber, ChangeDamage> {
     let word =
         |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let first = u64::from(word(16)) | u64::from(word(20)) << 32;
     if bytes[..8] != MAGIC || word(24) != context_checksum(first, 0, &bytes[..24]) {
-        return Err(ChangeDamage::Damaged("the header of a change file is damaged".to_owned()));
+        return Err(ChangeDamage::Damaged("change file header has an invalid magic number or checksum".to_owned()));
     }
     match word(8) {
         version if version > FORMAT_VERSION => Err(ChangeDamage::Newer(version)),
         _ if bytes[12..16] != [0; 4] || bytes[28..] != [0; 4] => {
-            Err(ChangeDamage::Damaged("reserved bytes of the header are not zero".to_owned()))
+            Err(ChangeDamage::Damaged("reserved bytes of the change file header are not zero".to_owned()))
         }
         _ => Ok(first),
     }
 }
 
-/// The head of a frame, for the file that begins with `first`, at `offset`.
+/// Encodes the header of a frame at `offset` in the file whose first sequence number is `first`.
 pub fn frame_head(
     first: SequenceNumber,
     offset: u64,
@@ -124,10 +136,10 @@ pub fn frame_head(
     out
 }
 
-/// Reads the head of a frame; its checksum is [`check_frame`]'s.
+/// Decodes a frame header. The caller must verify the checksum with [`check_frame`].
 ///
 /// # Errors
-/// What was expected and found.
+/// Returns a description of the problem if the kind is unknown or a field is out of range.
 pub fn read_frame_head(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHead, String> {
     let word =
         |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
@@ -137,18 +149,19 @@ pub fn read_frame_head(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHead, St
         3 => FrameKind::End,
         4 => FrameKind::Lost,
         5 => FrameKind::Void,
-        other => return Err(format!("a frame of kind {other}")),
+        other => return Err(format!("unknown frame kind {other}")),
     };
     let sequence = u64::from(word(9)) | u64::from(word(13)) << 32;
     let head = FrameHead { kind, sequence, count: word(17), length: word(4) };
     let too_long = head.length as usize > PAYLOAD_BYTES_MAX;
     if too_long || sequence > SEQUENCE_MAX - u64::from(head.count) {
-        return Err(format!("a frame of {} bytes at sequence number {sequence}", head.length));
+        return Err(format!("frame length {} or sequence number {sequence} is out of range", head.length));
     }
     Ok(head)
 }
 
-/// True if a frame is what was written at `offset` of the file that begins with `first`.
+/// Returns true if a frame's checksum is valid for `offset` in the file whose first sequence number
+/// is `first`.
 pub fn check_frame(
     first: SequenceNumber,
     offset: u64,
@@ -159,14 +172,15 @@ pub fn check_frame(
     head[..4] == crc.to_le_bytes()
 }
 
-/// Adds what an ingest says of one file.
+/// Appends the description of one ingested file to an ingest payload.
 pub fn put_ingested(out: &mut Vec<u8>, keyspace: KeyspaceId, smallest: &[u8], largest: &[u8]) {
     put_varint(out, u64::from(keyspace.0));
     put_prefixed(out, smallest);
     put_prefixed(out, largest);
 }
 
-/// Takes what an ingest says of one file: keyspace, smallest and largest key.
+/// Decodes the description of one ingested file from the front of `input`: keyspace, smallest key
+/// and largest key.
 pub fn take_ingested<'a>(input: &mut &'a [u8]) -> Option<(KeyspaceId, &'a [u8], &'a [u8])> {
     Some((KeyspaceId(take_varint32(input)?), take_prefixed(input)?, take_prefixed(input)?))
 }

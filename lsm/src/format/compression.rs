@@ -1,18 +1,20 @@
-//! Compression of blocks: LZ4 block format and Zstandard, with reused buffers and contexts.
+//! Block compression with LZ4 (block format) or Zstandard, reusing buffers and contexts.
 //!
 //! ```text
 //! compressed payload:  | uncompressed length u32 | LZ4 block or zstd frame ... |
 //! ```
 //!
-//! Promises:
-//! 1. A payload is kept compressed only when it is smaller by at least an eighth; otherwise the caller stores the raw bytes, so that
-//!    reading incompressible data costs no decompression. The output buffer is cut to that size, so that the
-//!    compressor gives up early.
-//! 2. Decompression allocates at most the caller's limit (the table's largest block, from its properties) and at most what a payload
-//!    of that length can hold, and fails unless exactly the stated length comes out.
-//! 3. No allocation per block once the buffers have grown: contexts belong to the writer, or to the thread for readers.
+//! Guarantees:
+//! 1. A block is stored compressed only if that saves at least 12.5%, so incompressible data costs
+//!    no decompression. The output buffer is limited to that size, which makes the compressor give
+//!    up early.
+//! 2. Decompression allocates no more than the caller's limit (the table's largest block, from its
+//!    properties), and no more than the payload could expand to. It fails unless the output has
+//!    exactly the stated length.
+//! 3. Once the buffers have grown, nothing is allocated per block. Each writer owns its compression
+//!    context, and each thread its decompression context.
 //!
-//! Not here: dictionaries, parallel compression.
+//! Dictionaries and parallel compression are not supported.
 
 use crate::base::coding::take_u32;
 pub use crate::base::options::Compression;
@@ -20,21 +22,23 @@ use crate::io::AlignedBuffer;
 #[cfg(feature = "zstd")]
 use std::cell::RefCell;
 
-/// Largest uncompressed block in bytes (1 GiB): what one user key with all its versions may take.
+/// Maximum uncompressed block size (1 GiB). It also limits the total size of all versions of one
+/// user key.
 pub const BLOCK_BYTES_MAX: usize = 1 << 30;
 
-/// From this size on, output goes to a mapping of its own, whose pages are resident only if used.
+/// Output of at least this size uses a separate memory mapping, whose pages become resident only
+/// when used.
 const MAPPED_FROM_BYTES: usize = 512 << 10;
 
-/// Number and size of the samples by which the compressibility of a large value is estimated.
+/// Number and size of the samples used to estimate the compressibility of a large value.
 const SAMPLE_COUNT: usize = 4;
 const SAMPLE_BYTES: usize = 128 << 10;
 
-/// Zstandard level of table blocks.
+/// Zstandard compression level for table blocks.
 #[cfg(feature = "zstd")]
 const ZSTD_LEVEL: i32 = 3;
 
-/// Decodes the type byte of a block; `None` for one that this release does not know.
+/// Decodes a block's compression type byte. Returns `None` if the type is unknown.
 pub fn from_u8(byte: u8) -> Option<Compression> {
     match byte {
         0 => Some(Compression::None),
@@ -44,7 +48,7 @@ pub fn from_u8(byte: u8) -> Option<Compression> {
     }
 }
 
-/// Compresses the blocks of one table, one after the other.
+/// Compresses the blocks of one table, one at a time.
 pub struct Compressor {
     kind: Compression,
     #[cfg(feature = "zstd")]
@@ -54,7 +58,8 @@ pub struct Compressor {
 }
 
 impl Compressor {
-    /// A compressor of this kind. Where zstd finds no memory for its context, blocks are stored raw, which every reader takes.
+    /// Creates a compressor. If a Zstandard context cannot be allocated, blocks are stored
+    /// uncompressed, which is always valid.
     pub fn new(kind: Compression) -> Compressor {
         Compressor {
             kind,
@@ -81,7 +86,8 @@ impl Compressor {
         self.large_output = None;
     }
 
-    /// The payload to store for `raw` and how it is compressed. Borrows `raw` itself where compression does not pay.
+    /// Returns the compression type and payload to store for `raw`. The payload is `raw` itself if
+    /// compression saves too little.
     pub fn compress<'a>(&'a mut self, raw: &'a [u8]) -> (Compression, &'a [u8]) {
         let room = raw.len() - raw.len() / 8;
         if self.kind == Compression::None || room < 16 || raw.len() > BLOCK_BYTES_MAX {
@@ -96,10 +102,10 @@ impl Compressor {
             }
             &mut self.output
         };
-        #[allow(unused_variables, reason = "a build without any compression writes nothing to it")]
+        #[allow(unused_variables, reason = "unused in a build without any compression codec")]
         let (length, target) = output[..room].split_at_mut(4);
         length.copy_from_slice(&(raw.len() as u32).to_le_bytes());
-        // An error means that the result does not fit `target`: the block stays raw.
+        // An error means that the output does not fit in `target`, so the block stays uncompressed.
         let packed: Option<usize> = match self.kind {
             #[cfg(feature = "lz4")]
             Compression::Lz4 => lz4::block::compress_to_buffer(raw, None, false, target).ok(),
@@ -127,7 +133,8 @@ thread_local! {
     static ZSTD: RefCell<Option<zstd::bulk::Decompressor<'static>>> = const { RefCell::new(None) };
 }
 
-/// Bytes that one byte of a payload can stand for: an LZ4 length byte for 255, four bytes of Zstandard for a block of 128 KiB.
+/// Returns the maximum expansion ratio of a codec. One LZ4 length byte can encode 255 bytes, and 4
+/// bytes of Zstandard can encode a 128 KiB block.
 fn expansion_max(kind: Compression) -> usize {
     match kind {
         Compression::None => 1,
@@ -136,7 +143,7 @@ fn expansion_max(kind: Compression) -> usize {
     }
 }
 
-/// How many bytes a payload says that it stands for. Nobody has checked that.
+/// Returns the uncompressed size that a payload declares. The value is not validated.
 pub fn stated_bytes(kind: Compression, mut payload: &[u8]) -> usize {
     match kind {
         Compression::None => payload.len(),
@@ -144,46 +151,47 @@ pub fn stated_bytes(kind: Compression, mut payload: &[u8]) -> usize {
     }
 }
 
-/// Replaces `out` by the decompressed `payload`, of at most `bytes_max` bytes. `kind` is not `None`.
+/// Decompresses `payload` into `out`, replacing its contents. The output is limited to `bytes_max`
+/// bytes. `kind` must not be `None`.
 ///
 /// # Errors
-/// What was wrong with the payload, in words.
+/// Returns a description of the problem if the payload is malformed or too large.
 pub fn decompress(
     kind: Compression,
     mut payload: &[u8],
     bytes_max: usize,
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
-    let length = take_u32(&mut payload).ok_or("a compressed block without its length")? as usize;
+    let length = take_u32(&mut payload).ok_or("compressed block is too short for its length field")? as usize;
     if length > bytes_max.min(BLOCK_BYTES_MAX) {
-        return Err(format!("a block of {length} bytes in a table of blocks up to {bytes_max}"));
+        return Err(format!("uncompressed block size {length} exceeds the table's maximum of {bytes_max}"));
     }
     if length > payload.len().saturating_mul(expansion_max(kind)) {
-        return Err(format!("a block of {length} bytes, compressed to {}", payload.len()));
+        return Err(format!("uncompressed block size {length} is impossible for a payload of {} bytes", payload.len()));
     }
-    // What is there is overwritten to the last byte, or it is an error.
+    // Old contents need no clearing: success means that every byte was overwritten.
     out.resize(length, 0);
     let done: usize = match kind {
-        Compression::None => Err("a raw block taken for a compressed one".into()),
+        Compression::None => Err("cannot decompress an uncompressed block".into()),
         #[cfg(feature = "lz4")]
         Compression::Lz4 => lz4::block::decompress_to_buffer(payload, Some(length as i32), out)
-            .map_err(|error| format!("not an LZ4 block: {error}")),
+            .map_err(|error| format!("invalid LZ4 block: {error}")),
         #[cfg(feature = "zstd")]
         Compression::Zstd => ZSTD.with_borrow_mut(|context| {
             if context.is_none() {
                 *context = zstd::bulk::Decompressor::new().ok();
             }
-            let zstd = context.as_mut().ok_or("no memory for a zstd context")?;
+            let zstd = context.as_mut().ok_or("failed to allocate a zstd context")?;
             zstd.decompress_to_buffer(payload, &mut out[..])
-                .map_err(|error| format!("not a zstd frame: {error}"))
+                .map_err(|error| format!("invalid zstd frame: {error}"))
         }),
         #[cfg(not(all(feature = "lz4", feature = "zstd")))]
-        _ => Err(format!("{kind:?}, which this program was built without")),
+        _ => Err(format!("this build does not support {kind:?} compression")),
     }?;
     if done == length {
         Ok(())
     } else {
-        Err(format!("a block of {length} bytes decompressed to {done}"))
+        Err(format!("block decompressed to {done} bytes, expected {length}"))
     }
 }
 
@@ -192,7 +200,7 @@ mod tests {
     use super::*;
     use crate::base::random::Random;
 
-    /// Those of this build.
+    /// Returns the codecs in this build.
     fn codecs() -> impl Iterator<Item = Compression> {
         [Compression::Lz4, Compression::Zstd].into_iter().filter(|kind| kind.is_built_in())
     }
@@ -229,7 +237,7 @@ mod tests {
             (Compression::None, &text[..])
         );
     }
-    /// A length under a right checksum may be a lie all the same.
+    /// A length can be wrong even under a valid checksum.
     #[test]
     fn a_length_that_the_payload_cannot_hold_is_not_believed() {
         for kind in codecs() {
@@ -237,7 +245,7 @@ mod tests {
             let mut out = Vec::new();
             assert!(decompress(kind, &payload, BLOCK_BYTES_MAX, &mut out).is_err());
             assert_eq!(out.capacity(), 0, "{kind:?}");
-            // The densest that there is still comes back.
+            // Maximally compressible data must still round-trip.
             let raw = vec![7; 4 << 20];
             let (used, payload) = {
                 let mut compressor = Compressor::new(kind);

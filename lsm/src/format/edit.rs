@@ -1,25 +1,28 @@
-//! A version edit: one atomic change of the set of files, as a record of the manifest.
+//! The encoding of a version edit: one atomic change to the database's files and metadata, stored
+//! as one manifest record. `prefixed` means a varint length followed by that many bytes.
 //!
 //! ```text
 //! edit  = item*
 //! item  = tag:varint  length:varint  body
 //! tag 1 next file number      varint
 //! tag 2 last sequence number  varint
-//! tag 3 log start             epoch:varint lsn:varint
-//! tag 4 keyspace made         id:varint name:prefixed options:keyspace options; of one that is there: its options from now on
+//! tag 3 WAL start             epoch:varint lsn:varint
+//! tag 4 keyspace created      id:varint name:prefixed options (for an existing id: new options)
 //! tag 5 table added           keyspace:varint level:u8 table info
 //! tag 6 table removed         keyspace:varint level:u8 number:varint
-//! tag 7 log promised          lsn:varint, below which the log was durable when the edit was written
-//! tag 8 range deleted         keyspace:varint sequence:varint start:prefixed end:prefixed (empty: no end)
-//! tag 9 time mark             milliseconds since 1970:varint sequence:varint: what was written by then has no larger number
-//! tag 10 range forgotten      as tag 8; range deletes of these keys up to this number are no more
-//! tag 12 keyspace dropped     id:varint: nothing of it is left, and its number is never given out again
-//! tag 13 changes kept         sequence:varint: change files that begin up to this number count
-//! tag 11 guard keys           keyspace:varint key:prefixed ...: all of them, ascending, in the place of those before
-//! tag 14 expired              keyspace:varint sequence:varint: range deletes up to this number may have come after newer ones
+//! tag 7 WAL durable LSN       lsn:varint
+//! tag 8 range deleted         keyspace:varint sequence:varint start:prefixed end:prefixed
+//!                             (an empty end is unbounded)
+//! tag 9 time mark             Unix milliseconds:varint sequence:varint
+//! tag 10 range delete removed same fields as tag 8
+//! tag 11 guard keys           keyspace:varint key:prefixed ... (the whole set, ascending)
+//! tag 12 keyspace dropped     id:varint
+//! tag 13 change files valid   sequence:varint
+//! tag 14 expired              keyspace:varint sequence:varint
 //! ```
-//! Items carry their length so that a tool can show what it does not know; the engine refuses unknown tags, because an
-//! item that is skipped is a file that is lost.
+//! The fields of [`VersionEdit`] explain each item. Items carry their length, so that a tool can
+//! display unknown ones. The engine rejects unknown tags, because skipping an item could lose a
+//! file.
 
 use crate::base::coding::{
     put_prefixed, put_varint, take_bytes, take_prefixed, take_varint, take_varint32,
@@ -34,68 +37,73 @@ use crate::format::log::LSN_MAX;
 use crate::format::table_info::TableInfo;
 use std::time::Duration;
 
-/// A keyspace as the manifest knows it.
+/// The manifest's description of a keyspace.
 #[derive(Clone, Debug, PartialEq)]
 pub struct KeyspaceRecord {
-    /// Its number.
+    /// The keyspace id.
     pub id: KeyspaceId,
-    /// Its name.
+    /// The keyspace name.
     pub name: String,
-    /// Its options.
+    /// The keyspace options.
     pub options: KeyspaceOptions,
-    /// The last sequence number when a time to live came or went, 0 if none ever did. Entries up to there may have lost their numbers while nothing
-    /// expired: no time mark with a smaller one lets anything expire.
+    /// The last sequence number at the time a TTL was last enabled or disabled, or 0 if that never
+    /// happened. Compaction may have zeroed the sequence numbers of entries up to this point while
+    /// there was no TTL, so time marks with a smaller sequence number do not expire anything.
     pub expires_from: SequenceNumber,
 }
 
-/// Where the part of the log begins that is not in tables.
+/// The WAL position from which records have not been flushed to tables.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct LogMark {
-    /// Epoch of the log.
+    /// The WAL epoch.
     pub epoch: u64,
-    /// First byte that matters.
+    /// LSN of the first live byte.
     pub lsn: u64,
 }
 
-/// One atomic change.
+/// One atomic change to the state recorded in the manifest.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct VersionEdit {
-    /// File numbers from here on are free.
+    /// The next unused file number.
     pub next_file: Option<u64>,
-    /// Largest sequence number that a table may hold.
+    /// Upper bound on the sequence numbers in tables.
     pub last_sequence: Option<u64>,
-    /// Start of the log.
+    /// The new start of the WAL.
     pub log: Option<LogMark>,
-    /// The log was durable up to here: it must not end before.
+    /// The WAL was durable below this LSN. A WAL that ends earlier is corrupt.
     pub promised: Option<u64>,
-    /// Keyspaces made, and those whose options change.
+    /// Keyspaces that were created, or whose options changed.
     pub keyspaces: Vec<KeyspaceRecord>,
-    /// Tables added: keyspace, level, table.
+    /// Added tables, as (keyspace, level, table).
     pub added: Vec<(KeyspaceId, u8, TableInfo)>,
-    /// Tables removed: keyspace, level, number.
+    /// Removed tables, as (keyspace, level, file number).
     pub removed: Vec<(KeyspaceId, u8, FileNumber)>,
-    /// Range deletes that left the log.
+    /// Range deletes that moved from the WAL to the manifest.
     pub range_deletes: Vec<(KeyspaceId, RangeDelete)>,
-    /// Range deletes up to the number of each, of the keys of each, that nothing needs any more. They go before `range_deletes`.
+    /// Range deletes that are no longer needed. Each item removes the range deletes over its keys,
+    /// up to its sequence number. Applied before `range_deletes`.
     pub range_forgets: Vec<(KeyspaceId, RangeDelete)>,
-    /// The number of the newest expiry: range deletes up to there may have come after newer ones.
+    /// Sequence number of each keyspace's newest TTL expiry. Range deletes up to that number may
+    /// have been added after newer ones.
     pub expired: Vec<(KeyspaceId, SequenceNumber)>,
-    /// What had been written by then.
+    /// New time marks, which TTL expiry uses to map times to sequence numbers.
     pub time_marks: Vec<TimeMark>,
-    /// Change files that begin up to here count.
+    /// Change files whose first sequence number is at most this value are valid. Later ones were
+    /// left by an incomplete flush.
     pub changes: Option<SequenceNumber>,
-    /// Keyspaces dropped. They go after `keyspaces`, before all else.
+    /// Dropped keyspaces. Applied after `keyspaces` and before everything else. Their ids are never
+    /// reused.
     pub dropped: Vec<KeyspaceId>,
-    /// Where the tables of a keyspace are cut from now on.
+    /// Guard keys, at which the new tables of a keyspace are split. They replace the previous set.
     pub guards: Vec<(KeyspaceId, GuardKeys)>,
 }
 
-/// Everything that was written before a moment has a sequence number up to this one.
+/// Maps a wall-clock time to an upper bound on the sequence numbers written before that time.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct TimeMark {
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub millis: u64,
-    /// The sequence number.
+    /// Everything written by that time has at most this sequence number.
     pub sequence: SequenceNumber,
 }
 
@@ -115,7 +123,7 @@ const TAG_CHANGES: u64 = 13;
 const TAG_EXPIRED: u64 = 14;
 
 impl VersionEdit {
-    /// Appends the encoded edit.
+    /// Appends the encoded edit to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut body = Vec::new();
         let mut item = |tag: u64, write: &dyn Fn(&mut Vec<u8>)| {
@@ -196,12 +204,12 @@ impl VersionEdit {
         }
     }
 
-    /// Decodes an edit; the error says what is wrong with it.
+    /// Decodes an edit. On failure, returns a description of the problem.
     pub fn decode(mut input: &[u8]) -> Result<VersionEdit, String> {
         let mut edit = VersionEdit::default();
         while !input.is_empty() {
-            let tag = take_varint(&mut input).ok_or("edit ends inside a tag")?;
-            let body = take_prefixed(&mut input).ok_or("edit ends inside an item")?;
+            let tag = take_varint(&mut input).ok_or("version edit is truncated within a tag")?;
+            let body = take_prefixed(&mut input).ok_or("version edit is truncated within an item")?;
             edit.decode_item(tag, body)
                 .ok_or_else(|| format!("item with tag {tag} is malformed or unknown"))?;
         }
@@ -282,7 +290,7 @@ impl VersionEdit {
     }
 }
 
-/// A number that later sums may not overflow with.
+/// Decodes a varint of at most `max`. The limit keeps later arithmetic from overflowing.
 fn take_up_to(input: &mut &[u8], max: u64) -> Option<u64> {
     take_varint(input).filter(|&number| number <= max)
 }
@@ -305,7 +313,7 @@ fn encode_options(options: &KeyspaceOptions, expires_from: SequenceNumber, out: 
     put_varint(out, options.level_base_bytes);
     put_varint(out, u64::from(options.level_fanout));
     put_varint(out, u64::from(options.level0_tables));
-    // From here on fields may be missing at the end.
+    // The remaining fields are optional. Trailing fields that are unset are omitted.
     let fields = match options {
         _ if expires_from > 0 => 4,
         KeyspaceOptions { prefix_bytes: Some(_), .. } => 3,
@@ -353,14 +361,14 @@ fn decode_options(input: &mut &[u8]) -> Option<(KeyspaceOptions, SequenceNumber)
         options.merge_operator = Some(name).filter(|name| !name.is_empty());
     }
     if !input.is_empty() {
-        // None, before another field.
+        // 0 means no TTL. It is written only if another field follows.
         let millis = take_varint(input)?;
         options.ttl = (millis > 0).then(|| Duration::from_millis(millis));
     }
     let mut expires_from = 0;
     if !input.is_empty() {
         let bytes = u16::try_from(take_varint(input)?).ok()?;
-        // As before.
+        // 0 means no prefix. It is valid only if another field follows.
         options.prefix_bytes = Some(bytes).filter(|&bytes| bytes > 0 || input.is_empty());
     }
     if !input.is_empty() {
@@ -439,7 +447,8 @@ mod tests {
 
     #[test]
     fn options_say_no_more_than_they_must() {
-        // Guards: manifests from before a field was there decode without it, and a keyspace without it is written as it was then.
+        // Manifests without the optional fields must decode, and options that do not use those
+        // fields must encode without them.
         let encoded = |options: &KeyspaceOptions| {
             let mut bytes = Vec::new();
             encode_options(options, 0, &mut bytes);
@@ -449,17 +458,17 @@ mod tests {
         let bare = encoded(&options);
         options.prefix_bytes = Some(150);
         let tail = [0, 0, 150, 1];
-        assert_eq!(encoded(&options), [&bare[..], &tail].concat(), "no operator, no time to live");
+        assert_eq!(encoded(&options), [&bare[..], &tail].concat(), "the unset merge operator and TTL encode as zeros");
         for length in [0, 1, 2, 4] {
             let bytes = [&bare[..], &tail[..length]].concat();
             let decoded = decode_options(&mut &bytes[..]).unwrap();
             options.prefix_bytes = (length == 4).then_some(150);
-            assert_eq!(decoded, (options.clone(), 0), "{length} bytes of the tail");
+            assert_eq!(decoded, (options.clone(), 0), "{length} bytes of optional fields");
         }
         options.prefix_bytes = None;
         let mut bytes = Vec::new();
         encode_options(&options, 9, &mut bytes);
-        assert_eq!(bytes, [&bare[..], &[0, 0, 0, 9]].concat(), "no prefixes either");
+        assert_eq!(bytes, [&bare[..], &[0, 0, 0, 9]].concat(), "the unset prefix length also encodes as zero");
         assert_eq!(decode_options(&mut &bytes[..]), Some((options.clone(), 9)));
         for wrong in [0, 257] {
             options.prefix_bytes = Some(wrong);

@@ -1,15 +1,17 @@
-//! The filter of a table: says "not here" for nearly all keys that the table does not hold, and never for one that it holds.
+//! The Bloom filter of a table. It rules out nearly all keys that are not in the table, and has no
+//! false negatives.
 //!
 //! ```text
-//! filter bits    bytes           as the policy lays them out
+//! filter bits    bytes           layout depends on the policy
 //! footer         | policy u8 | bits per key u8 | probes u8 | 0 u8 | key count u32 | zeros 8 |
 //! ```
 //!
-//! The bits come first, so that a filter which begins at a cache line of the file stays aligned in the buffer that it is read
-//! into. Policy and parameters stand in the file: a table is read by what it says, not by today's options. A policy that this
-//! release does not know means no filter, not an error: the answers stay right and only cost more.
+//! The bits come first, so that a filter that is cache-line aligned in the file stays aligned in
+//! the read buffer. The policy and its parameters are stored in the file, so reading does not
+//! depend on the current options. An unknown policy is treated as no filter rather than as an
+//! error: reads stay correct, but cost more.
 //!
-//! Keyed by user key, through the one 64-bit hash of [`crate::base::hash`].
+//! Filters are built from the 64-bit hash of each user key; see [`crate::base::hash`].
 
 mod blocked;
 mod hashes;
@@ -30,7 +32,8 @@ const FOOTER_BYTES: usize = 16;
 const BLOCKED: u8 = 1;
 const STANDARD: u8 = 2;
 
-/// Builds the filter of a table from the hashes of its distinct user keys. `None` where the policy has none.
+/// Builds a table's filter from the hashes of its distinct user keys. Returns `None` for
+/// [`FilterPolicy::None`].
 pub fn build(policy: FilterPolicy, hashes: &Hashes) -> Option<Vec<u8>> {
     let count = hashes.len() - usize::from(planted(Bug::FilterForgetsKey));
     let members = hashes.iter().take(count);
@@ -50,7 +53,7 @@ pub fn build(policy: FilterPolicy, hashes: &Hashes) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// A filter being read, over bytes shared with the rest of the table's tail.
+/// A parsed filter. A blocked filter shares its buffer with the table's other metadata.
 #[derive(Debug)]
 pub struct Filter {
     body: Body,
@@ -65,19 +68,19 @@ enum Body {
 }
 
 impl Filter {
-    /// No filter: everything may be there.
+    /// Returns a filter that matches every key.
     pub fn none() -> Filter {
         Filter { body: Body::None, policy: FilterPolicy::None }
     }
 
-    /// Checks the filter in `bytes[range]`.
+    /// Parses and validates the filter in `bytes[range]`.
     ///
     /// # Errors
-    /// What was expected and what was found.
+    /// Returns a description of the problem if the filter is malformed.
     pub fn parse(bytes: Arc<AlignedBuffer>, range: Range<usize>) -> Result<Filter, String> {
-        let all = bytes.get(range.clone()).ok_or("the filter lies outside of its file")?;
+        let all = bytes.get(range.clone()).ok_or("filter extends past the end of the file")?;
         let Some((bits, footer)) = all.split_last_chunk::<FOOTER_BYTES>() else {
-            return Err(format!("a filter of {} bytes, shorter than its footer", all.len()));
+            return Err(format!("filter of {} bytes is too short for its footer", all.len()));
         };
         let [id, bits_per_key, probes, ..] = *footer;
         match id {
@@ -94,12 +97,12 @@ impl Filter {
         }
     }
 
-    /// The policy that the filter was built by.
+    /// Returns the policy that the filter was built with.
     pub fn policy(&self) -> FilterPolicy {
         self.policy
     }
 
-    /// Asks for the cache line that `may_contain` will read.
+    /// Prefetches the cache line that `may_contain` will read.
     #[inline]
     pub fn prefetch(&self, hash: u64) {
         if let Body::Blocked(blocked) = &self.body {
@@ -107,7 +110,7 @@ impl Filter {
         }
     }
 
-    /// False only if no key with this hash is in the table.
+    /// Returns false only if the table has no key with this hash.
     #[inline]
     pub fn may_contain(&self, hash: u64) -> bool {
         match &self.body {
@@ -117,7 +120,7 @@ impl Filter {
         }
     }
 
-    /// Bytes that it keeps resident beside the shared tail.
+    /// Returns the memory held in addition to the shared buffer.
     pub fn heap_bytes(&self) -> usize {
         match &self.body {
             Body::Standard(standard) => standard.heap_bytes(),
@@ -141,7 +144,8 @@ mod tests {
 
     #[test]
     fn a_key_of_the_table_is_never_denied_and_others_mostly_are() {
-        // (policy, largest accepted false positive rate; theory at 10 bits: 0.96 % blocked, 0.82 % standard)
+        // (policy, maximum false positive rate). At 10 bits per key, theory gives 0.96% for blocked
+        // and 0.82% for standard.
         let cases = [
             (FilterPolicy::Blocked { bits: 1 }, 0.70),
             (FilterPolicy::Blocked { bits: 5 }, 0.13),
@@ -160,7 +164,7 @@ mod tests {
                 assert_eq!(filter.policy(), policy);
                 for hash in members.iter() {
                     filter.prefetch(hash);
-                    assert!(filter.may_contain(hash), "{policy:?} denies a member of {count}");
+                    assert!(filter.may_contain(hash), "{policy:?} has a false negative with {count} keys");
                 }
                 if count < 50_000 {
                     continue;
@@ -180,7 +184,7 @@ mod tests {
             let mut unknown = good.clone();
             let at = unknown.len() - FOOTER_BYTES;
             unknown[at] = 77;
-            let filter = parse(&unknown).expect("unknown is not an error");
+            let filter = parse(&unknown).expect("an unknown policy is not an error");
             assert!(hashes(1000..2000).iter().all(|hash| filter.may_contain(hash)));
             for cut in 0..good.len() {
                 if let Ok(filter) = parse(&good[..cut]) {

@@ -1,4 +1,5 @@
-//! The last 64 bytes of a table: what it is, and where the parts of its tail lie.
+//! The footer, the last 64 bytes of a table. It identifies the table and locates the filter, index
+//! and properties, which together with the footer form the table's *tail*.
 //!
 //! ```text
 //! data block | ... | index partition ... |  tail: filter | index | properties | footer
@@ -17,51 +18,53 @@
 //!  60  | crc u32                |  CRC-32C of table id, footer offset, bytes 0 to 60
 //! ```
 //!
-//! Offsets are u32: tables are cut far below [`TABLE_BYTES_MAX`]. Lengths include the frame's trailer. Magic, version, crc and the
-//! size of the footer stay where they are in every later version, so that a newer table is told from a damaged one.
+//! Offsets are `u32`, because tables are split far below [`TABLE_BYTES_MAX`]. Lengths include the
+//! frame trailer. The footer's size and the positions of the magic number, version and CRC are
+//! fixed across all format versions, so that a reader can distinguish a newer table from a corrupt
+//! one.
 
 use crate::base::checksum::context_checksum;
 use crate::base::limits::FORMAT_VERSION;
 use std::ops::Range;
 
-/// Bytes of the footer.
+/// Size of the footer.
 pub const FOOTER_BYTES: usize = 64;
-/// Largest table in bytes; offsets in a table are `u32`.
+/// Maximum table size. Offsets within a table are `u32`.
 pub const TABLE_BYTES_MAX: u64 = 3 << 30;
 const MAGIC: u64 = u64::from_le_bytes(*b"TRTABLE\n");
 
 const _: () = assert!(TABLE_BYTES_MAX <= u32::MAX as u64);
 
-/// What the footer says.
+/// A decoded table footer.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Footer {
-    /// File number of the table, part of every checksum in it.
+    /// File number of the table. Seeds every checksum in the file.
     pub table_id: u64,
-    /// True where the index is cut into partitions.
+    /// Whether the index is partitioned.
     pub partitioned: bool,
-    /// Stored filter; empty if there is none.
+    /// File range of the filter. Empty if there is no filter.
     pub filter: Range<u64>,
-    /// Stored index, or the top of it.
+    /// File range of the index, or of the top-level index if it is partitioned.
     pub index: Range<u64>,
-    /// Stored properties.
+    /// File range of the properties.
     pub properties: Range<u64>,
-    /// End of the data blocks, which begin at 0.
+    /// End offset of the data blocks, which start at offset 0.
     pub data_end: u64,
-    /// Start of the tail.
+    /// Start offset of the tail.
     pub tail_offset: u64,
 }
 
-/// Why a footer was not taken.
+/// An error from decoding a footer.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum FooterError {
-    /// Not a footer, or a damaged one.
+    /// The bytes are not a valid footer. Holds a description.
     Damaged(String),
-    /// From a newer release.
+    /// The table has this format version, which is newer than this release supports.
     Newer(u32),
 }
 
 impl Footer {
-    /// Its bytes, to be written at `offset` of the file.
+    /// Encodes the footer, which will be written at `offset`.
     pub fn encode(&self, offset: u64) -> [u8; FOOTER_BYTES] {
         let mut out = [0; FOOTER_BYTES];
         out[..8].copy_from_slice(&MAGIC.to_le_bytes());
@@ -83,19 +86,20 @@ impl Footer {
         out
     }
 
-    /// True if these bytes, whatever else is in them, have the mark of a footer.
+    /// Returns true if `bytes` starts with the table magic number. Validates nothing else.
     pub fn is_marked(bytes: &[u8; FOOTER_BYTES]) -> bool {
         bytes.starts_with(&MAGIC.to_le_bytes())
     }
 
-    /// Reads the footer that stands at `offset`, the end of the file but [`FOOTER_BYTES`].
+    /// Decodes the footer that was read from `offset`, which is [`FOOTER_BYTES`] before the end of
+    /// the file.
     ///
     /// # Errors
-    /// [`FooterError`]: damaged, or from a newer release.
+    /// [`FooterError`] if the footer is corrupt or has a newer format version.
     pub fn decode(bytes: &[u8], offset: u64) -> Result<Footer, FooterError> {
         let damaged = |detail: String| Err(FooterError::Damaged(detail));
         let Some(bytes) = bytes.first_chunk::<FOOTER_BYTES>() else {
-            return damaged(format!("{} bytes, shorter than a table footer", bytes.len()));
+            return damaged(format!("{} bytes are too few for a table footer", bytes.len()));
         };
         let word = |at: usize| {
             u64::from(u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]))
@@ -106,7 +110,7 @@ impl Footer {
         let table_id = word(16) | word(20) << 32;
         let crc = u64::from(context_checksum(table_id, offset, &bytes[..60]));
         if crc != word(60) {
-            return damaged(format!("footer checksum {crc:08x}, it says {:08x}", word(60)));
+            return damaged(format!("footer checksum mismatch: computed {crc:08x}, stored {:08x}", word(60)));
         }
         let version = word(8) as u32;
         if version > FORMAT_VERSION {
@@ -126,7 +130,7 @@ impl Footer {
             .iter()
             .all(|part| footer.tail_offset <= part.start && part.end <= offset);
         if !matches!(word(12), 1 | 2) || !inside || footer.data_end > footer.tail_offset {
-            return damaged(format!("its parts do not fit the file: {footer:?}"));
+            return damaged(format!("footer describes an invalid table layout: {footer:?}"));
         }
         Ok(footer)
     }

@@ -1,7 +1,8 @@
-//! The index of a table: for each block (or partition) a separator, and where it lies. Keyed by user key.
+//! The index of a table. For each data block (or index partition), it holds a separator user key
+//! and the block's location.
 //!
 //! ```text
-//! heads          u64 x n        first 8 bytes of each separator after the common prefix, as a number
+//! heads          u64 x n        8 separator bytes after the common prefix, as an integer
 //! key offsets    u32 x (n + 1)  into the separator bytes
 //! block offsets  u32 x (n + 1)  in the file; blocks are contiguous, so a size is a difference
 //! separators     bytes          each without the common prefix
@@ -9,16 +10,19 @@
 //! footer         | n u32 | prefix length u32 |
 //! ```
 //!
-//! Separator i is not below any key of block i and below every key of block i + 1, and as short as that allows. The bytes on
-//! disk are the arrays in memory: opening a table decodes nothing. A search compares heads as numbers; the separators
-//! are touched only where heads are equal. Where heads grow evenly (as those of hashes, counters and dates do) a
-//! straight line fitted at open says where to look, with the largest error it made: the binary search then runs over that
-//! window only, which is some cache lines instead of the whole array.
+//! Separator `i` is a short key that is at least every key in block `i`, and less than every key in
+//! block `i + 1`. The on-disk arrays are used in place, so opening a table decodes nothing.
 //!
-//! A table with up to [`FLAT_BYTES_MAX`] of index has it in one piece. Above that the index is cut into partitions of about
-//! [`PARTITION_BYTES`], stored like blocks before the tail, and a top index over them stays resident.
+//! A search compares *heads* (8 separator bytes as an integer), and reads the separators only if
+//! heads are equal. If the heads grow evenly, as they do for hashes, counters and dates, a linear
+//! model fitted at open predicts the position. The binary search then covers only the window given
+//! by the model's maximum error, which is a few cache lines instead of the whole array.
 //!
-//! Promise: after `parse` no search reads out of bounds, whatever the bytes.
+//! An index of up to [`FLAT_BYTES_MAX`] is *flat*: a single block. A larger one is split into
+//! partitions of about [`PARTITION_BYTES`], which are stored like blocks after the data blocks. A
+//! top-level index over the partitions stays in memory.
+//!
+//! Invariant: once `parse` has succeeded, no search reads out of bounds, regardless of the input.
 
 mod builder;
 
@@ -31,35 +35,36 @@ use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Largest index that is kept in one piece.
+/// Maximum size of a flat (unpartitioned) index.
 pub const FLAT_BYTES_MAX: usize = 1 << 20;
-/// About the size of a partition of a larger index.
+/// Target size of an index partition.
 pub const PARTITION_BYTES: usize = 64 << 10;
 
 const FOOTER_BYTES: usize = 8;
-/// A line whose largest error is above this is not used.
+/// A linear model whose maximum error exceeds this number of entries is not used.
 const LINE_ERROR_MAX: usize = 512;
 
-/// Cache lines of heads asked for ahead of a search; a wider window is searched from its middle and profits less.
+/// Maximum number of cache lines of heads to prefetch. A wider window is searched from its middle
+/// and benefits less.
 const PREFETCH_LINES_MAX: usize = 8;
 
-/// Where a block lies in its table, frame included.
+/// The location of a block in its table, including the frame trailer.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct BlockHandle {
     /// Offset in bytes from the start of the file.
     pub offset: u32,
-    /// Stored bytes, trailer included.
+    /// Stored size, including the trailer.
     pub bytes: u32,
 }
 
 impl BlockHandle {
-    /// Offset of the byte after the block.
+    /// Returns the offset just past the block.
     pub fn end(self) -> u64 {
         u64::from(self.offset) + u64::from(self.bytes)
     }
 }
 
-/// A parsed index (or partition of one) over bytes that it shares with the rest of the table's tail.
+/// A parsed index or index partition. Its buffer may be shared with the table's other metadata.
 #[derive(Debug)]
 pub struct Index {
     bytes: Arc<AlignedBuffer>,
@@ -71,7 +76,7 @@ pub struct Index {
     line: Option<Line>,
 }
 
-/// `position ~ (head - origin) * slope`, off by at most `error`.
+/// Predicts an entry's position as `(head - origin) / 2 * slope`, to within `error` entries.
 #[derive(Debug)]
 struct Line {
     origin: u64,
@@ -82,34 +87,35 @@ struct Line {
 impl Line {
     #[inline]
     fn position(&self, head: u64) -> usize {
-        // Half of the distance fits an i64, whose conversion is one instruction.
+        // Half the distance fits in an `i64`, which converts to `f64` in one instruction.
         let half = (head.saturating_sub(self.origin) >> 1) as i64;
         (half as f64 * self.slope) as usize
     }
 }
 
 impl Index {
-    /// Checks the index in `bytes[range]`. Its blocks lie inside `blocks` of the file.
+    /// Parses and validates the index in `bytes[range]`. All of its blocks must be within the file
+    /// range `blocks`.
     ///
     /// # Errors
-    /// What was expected and what was found.
+    /// Returns a description of the problem if the index is malformed.
     pub fn parse(
         bytes: Arc<AlignedBuffer>,
         range: Range<usize>,
         blocks: Range<u64>,
     ) -> Result<Index, String> {
-        let all = bytes.get(range.clone()).ok_or("the index lies outside of its file")?;
+        let all = bytes.get(range.clone()).ok_or("index extends past the end of the file")?;
         let Some((_, footer)) = all.split_last_chunk::<FOOTER_BYTES>() else {
-            return Err(format!("an index of {} bytes, shorter than its footer", all.len()));
+            return Err(format!("index of {} bytes is too short for its footer", all.len()));
         };
         let count = u32::from_le_bytes([footer[0], footer[1], footer[2], footer[3]]) as usize;
         let prefix = u32::from_le_bytes([footer[4], footer[5], footer[6], footer[7]]) as usize;
         let fixed = count * 8 + 2 * (count + 1) * 4;
         let Some(separators_length) = (all.len() - FOOTER_BYTES).checked_sub(fixed + prefix) else {
-            return Err(format!("an index of {} bytes with {count} entries", all.len()));
+            return Err(format!("index of {} bytes is too short for {count} entries", all.len()));
         };
         if count == 0 {
-            return Err("an index without entries".into());
+            return Err("index has no entries".into());
         }
         let prefix_at = fixed + separators_length;
         let mut index = Index {
@@ -130,11 +136,11 @@ impl Index {
         let offset = |i| u64::from(self.block_offset(i));
         if self.key_offset(0) != 0 || self.key_offset(self.count) as usize != self.separators_length
         {
-            return Err("index separators do not fill their place".into());
+            return Err("index key offsets do not match the size of the separators".into());
         }
         if offset(0) < blocks.start || offset(self.count) > blocks.end {
             return Err(format!(
-                "index covers bytes {} to {}, blocks lie in {blocks:?}",
+                "index covers bytes {} to {}, outside the valid range {blocks:?}",
                 offset(0),
                 offset(self.count)
             ));
@@ -147,7 +153,7 @@ impl Index {
             if self.head(i) != head(self.separator(i), 0)
                 || i > 0 && self.head(i - 1) > self.head(i)
             {
-                return Err(format!("index entry {i} of {} has a wrong head", self.count));
+                return Err(format!("index entry {i} of {} has an invalid head", self.count));
             }
         }
         Ok(())
@@ -166,22 +172,23 @@ impl Index {
         (line.error <= LINE_ERROR_MAX && line.error * 4 < self.count).then_some(line)
     }
 
-    /// Number of entries, at least one.
+    /// Returns the number of entries, which is at least 1.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// Bytes that it keeps resident beside the shared tail.
+    /// Returns the memory held in addition to the shared buffer.
     pub fn heap_bytes(&self) -> usize {
         size_of::<Index>() + self.prefix.capacity()
     }
 
-    /// Bytes of the buffer that it shares; a partition has it alone.
+    /// Returns the size of the underlying buffer, which a partition owns exclusively.
     pub fn partition_bytes(&self) -> usize {
         self.bytes.capacity()
     }
 
-    /// Asks the CPU for what [`search`](Self::search) will read first: the heads where the line points and the offsets there.
+    /// Prefetches the memory that [`search`](Self::search) reads first: the heads and block offsets
+    /// around the predicted position.
     #[inline]
     pub fn prefetch(&self, key: &[u8]) {
         let prefix = self.prefix.len();
@@ -205,8 +212,8 @@ impl Index {
         prefetch(self.bytes.as_ptr().wrapping_add(offsets + guess * 4));
     }
 
-    /// Number of the first entry whose separator is not below `key`: the only block that can hold it. `None` if `key` is
-    /// above them all.
+    /// Returns the position of the first separator that is at least `key`, which identifies the
+    /// only block that can contain `key`. Returns `None` if `key` is greater than all separators.
     #[inline]
     pub fn search(&self, key: &[u8]) -> Option<usize> {
         let prefix = self.prefix.len();
@@ -220,7 +227,8 @@ impl Index {
         let wanted = head(key, prefix);
         let (mut low, mut high) = (0, self.count);
         if let Some(line) = &self.line {
-            // The line rises, so the answer lies within its largest error (and one step) of where it points.
+            // The model is monotonic, so the result is within its maximum error, plus 1, of the
+            // prediction.
             let guess = line.position(wanted);
             low = guess.saturating_sub(line.error + 1).min(self.count);
             high = guess.saturating_add(line.error + 2).min(self.count);
@@ -232,14 +240,15 @@ impl Index {
         (found < self.count).then_some(found)
     }
 
-    /// First entry in `low..high` whose head is not below `wanted`, or `high`.
+    /// Returns the first entry in `low..high` whose head is at least `needle`, or `high` if there
+    /// is none.
     #[inline]
     fn lower_bound_of_head(&self, low: usize, high: usize, wanted: u64) -> usize {
         let (mut base, mut size) = (low, high - low);
         if size == 0 {
             return base;
         }
-        // No branch depends on the heads: a mispredicted one costs more than the load.
+        // Branchless binary search: a mispredicted branch costs more than the load.
         while size > 1 {
             let half = size / 2;
             base = if self.head(base + half - 1) < wanted { base + half } else { base };
@@ -270,19 +279,19 @@ impl Index {
         low
     }
 
-    /// Where block `i` lies; `i` is below `count`.
+    /// Returns the handle of block `i`, which must be less than `count`.
     #[inline]
     pub fn handle(&self, i: usize) -> BlockHandle {
         let offset = self.block_offset(i);
         BlockHandle { offset, bytes: self.block_offset(i + 1) - offset }
     }
 
-    /// Offset of the byte after the last block.
+    /// Returns the offset just past the last block.
     pub fn blocks_end(&self) -> u64 {
         u64::from(self.block_offset(self.count))
     }
 
-    /// The whole separator of entry `i`, for checks.
+    /// Returns the full separator of entry `i`, including the common prefix. Used for verification.
     pub fn separator_key(&self, i: usize) -> Vec<u8> {
         [&self.prefix, self.separator(i)].concat()
     }
@@ -290,7 +299,8 @@ impl Index {
     #[inline]
     fn head(&self, i: usize) -> u64 {
         debug_assert!(i < self.count);
-        // SAFETY: `parse` found 8 * count bytes of heads at `start`; callers keep i < count (asserted in debug builds).
+        // SAFETY: `parse` found `8 * count` bytes of heads at `start`. Callers ensure `i < count`,
+        // which debug builds assert.
         u64::from_le(unsafe {
             self.bytes.as_ptr().add(self.start + i * 8).cast::<u64>().read_unaligned()
         })
@@ -303,7 +313,7 @@ impl Index {
 
     #[inline]
     fn block_offset(&self, i: usize) -> u32 {
-        assert!(i <= self.count, "block {i} of {}", self.count);
+        assert!(i <= self.count, "block {i} is out of range for an index of {} entries", self.count);
         self.word(self.start + self.count * 8 + (self.count + 1) * 4 + i * 4)
     }
 

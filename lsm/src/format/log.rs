@@ -1,8 +1,10 @@
-//! The bytes of the write-ahead log (WAL): frames, fragments, and the headers of segment and ring files.
+//! The encoding of the write-ahead log (WAL): frames, fragments, and the headers of the segment and
+//! ring buffer files.
 //!
-//! The log is one stream of bytes addressed by LSN. It is cut into frames of 32 KiB at the multiples of 32 KiB, and a
-//! record into fragments that never cross a frame, so that damage costs at most what stands in its frame and a reader
-//! finds its feet at the next.
+//! The WAL is one byte stream, addressed by log sequence number (LSN) and divided into aligned 32
+//! KiB *frames*. As in LevelDB's log format, a record is split into *fragments* that never cross a
+//! frame boundary. Corruption therefore affects at most the records in its frame, and a reader can
+//! resynchronize at the next frame.
 //!
 //! ```text
 //! fragment:  crc u32 │ length u16 │ type u8 │ payload (length bytes)
@@ -11,57 +13,63 @@
 //! type       payload
 //! 1 Full     a whole record
 //! 2 First    │ 3 Middle │ 4 Last: parts of a record
-//! 5 SyncMark durable LSN u64: everything below it was on stable storage before this fragment was written
+//! 5 SyncMark durable LSN u64: all bytes below it were durable before this fragment was written
 //! 6 Seal     nothing; the rest of the frame is unused, the next frame opens a new segment
-//! 7 Cancel   nothing; the record before it was refused to its writer and does not count
+//! 7 Cancel   nothing; revokes the preceding record, whose append returned an error
 //!
 //! record:    sequence u64 │ count u32 │ batch (format::batch)
 //! frame:     fragments, then fewer than 7 zero bytes (or zeros to its end after a Seal)
 //! ```
 //!
-//! Why the context: segments and the ring are reused in place. Epoch (raised at each open) and LSN (never reused inside
-//! an epoch) are in every checksum, so bytes of an earlier run, an earlier lap or another file never validate, and one
-//! LSN of one epoch has one content wherever it is found.
+//! Segments and the ring buffer are reused in place, so every checksum covers the *epoch*, which is
+//! incremented at each open, and the LSN, which is never reused within an epoch. Stale bytes from
+//! an earlier epoch, an earlier lap of the ring buffer or another file therefore never validate.
+//! All valid copies of an LSN in one epoch are identical.
 //!
-//! A record that its writer could not finish leaves First and Middle fragments that no Last follows; the next
-//! contiguous Full or First replaces them.
+//! A record whose append failed midway leaves First and Middle fragments without a Last. The next
+//! Full or First fragment discards them.
 //!
 //! ```text
 //! segment file:  header block (4096) │ frames from `base` on:  offset = 4096 + (LSN - base)
-//!   magic "TRWALSEG" │ version u32 │ crc u32 │ epoch u64 │ slot u64 │ ordinal u64 │ base u64 │ capacity u64 │ zeros
-//! ring file:     header block (4096) │ `capacity` bytes:       offset = 4096 + LSN % capacity
-//!   magic "TRWALRNG" │ version u32 │ crc u32 │ epoch u64 │ 0 u64 │ 0 u64 │ 0 u64 │ capacity u64 │ zeros
-//!   at 512: promise = durable LSN u64 │ crc u32 over the context (epoch, LSN) and nothing else
+//!   magic "TRWALSEG" │ version u32 │ crc u32 │ epoch u64 │
+//!   slot u64 │ ordinal u64 │ base u64 │ capacity u64 │ zeros
+//! ring buffer:   header block (4096) │ `capacity` bytes:       offset = 4096 + LSN % capacity
+//!   magic "TRWALRNG" │ version u32 │ crc u32 │ epoch u64 │
+//!   0 u64 │ 0 u64 │ 0 u64 │ capacity u64 │ zeros
+//!   at 512: durable LSN u64 │ crc u32 over the context (epoch, LSN) and nothing else
 //! ```
-//! The crc of a header covers the whole block but the promise, with zeros in its own place, in the context (slot, 0).
-//! All of a header that is not zero stands in its first 512 bytes, so that a torn write of it is old or new.
+//! A header's CRC covers the whole block, with the CRC field and the durable LSN field zeroed, in
+//! the context (slot, 0). All nonzero header bytes are in the first 512-byte sector, so a torn
+//! write leaves either the old or the new header.
 
 use crate::base::checksum::context_checksum;
 use crate::base::coding::{take_u32, take_u64};
 use crate::base::limits::{BATCH_BYTES_MAX, FORMAT_VERSION, IO_ALIGN};
 use crate::base::planted::{Bug, planted};
 
-/// Position in the log, in bytes; only grows over the life of a database.
+/// A log sequence number: a byte position in the WAL. It only increases over the lifetime of a
+/// database.
 pub type Lsn = u64;
 
-/// No log gets this far (a century at a gigabyte a second is 2^62 bytes); larger ones are damage.
+/// Largest valid LSN; a larger one indicates corruption. Reaching it would take over a century at 1
+/// GB/s.
 pub const LSN_MAX: Lsn = 1 << 62;
 
-/// Bytes of a frame; fragments never cross one.
+/// Size of a frame. Fragments never cross a frame boundary.
 pub const FRAME_BYTES: usize = 32 << 10;
-/// Bytes before a fragment's payload.
+/// Size of a fragment header.
 pub const FRAGMENT_HEADER_BYTES: usize = 7;
-/// Bytes of a record before its batch: sequence and count.
+/// Size of a record header: the sequence number and the operation count.
 pub const RECORD_HEADER_BYTES: usize = 12;
-/// Longest record.
+/// Maximum size of a record.
 pub const RECORD_BYTES_MAX: usize = RECORD_HEADER_BYTES + BATCH_BYTES_MAX;
-/// Payload of a [`FragmentKind::SyncMark`].
+/// Payload size of a [`FragmentKind::SyncMark`].
 pub const SYNC_MARK_BYTES: usize = 8;
-/// Bytes of the header block of a segment or ring file.
+/// Size of the header block of a segment or ring buffer file.
 pub const LOG_HEADER_BYTES: usize = IO_ALIGN;
-/// Offset of the promise in the header block of the ring file.
+/// Offset of the durable LSN in the header block of the ring buffer file.
 pub const PROMISE_OFFSET: usize = 512;
-/// Bytes of the promise.
+/// Size of the durable LSN and its checksum.
 pub const PROMISE_BYTES: usize = 12;
 
 const SEGMENT_MAGIC: &[u8; 8] = b"TRWALSEG";
@@ -69,23 +77,24 @@ const RING_MAGIC: &[u8; 8] = b"TRWALRNG";
 
 const _: () = assert!(FRAME_BYTES.is_multiple_of(IO_ALIGN) && FRAME_BYTES <= u16::MAX as usize + 1);
 
-/// What a fragment is. The discriminants are on disk; 0 is nothing, as in zeroed space.
+/// The type of a fragment. The discriminants are stored on disk. 0 is invalid, so that zeroed space
+/// never decodes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub enum FragmentKind {
     /// A whole record.
     Full = 1,
-    /// The beginning of a record.
+    /// The first part of a record.
     First = 2,
     /// A middle part of a record.
     Middle = 3,
-    /// The end of a record.
+    /// The last part of a record.
     Last = 4,
-    /// A durable LSN.
+    /// Records the durable LSN.
     SyncMark = 5,
-    /// The rest of the frame is unused.
+    /// Ends the segment. The rest of the frame is unused.
     Seal = 6,
-    /// The record before does not count.
+    /// Revokes the preceding record.
     Cancel = 7,
 }
 
@@ -96,22 +105,22 @@ impl FragmentKind {
     }
 }
 
-/// A fragment that validated.
+/// A fragment with a valid checksum.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Fragment<'a> {
-    /// What it is.
+    /// The type of the fragment.
     pub kind: FragmentKind,
-    /// Its bytes.
+    /// The bytes after the fragment header.
     pub payload: &'a [u8],
 }
 
 impl Fragment<'_> {
-    /// Bytes with the header.
+    /// Returns the size of the fragment, including its header.
     pub fn total_bytes(&self) -> usize {
         FRAGMENT_HEADER_BYTES + self.payload.len()
     }
 
-    /// The durable LSN of a sync mark.
+    /// Returns the durable LSN if this is a sync mark.
     pub fn promise(&self) -> Option<Lsn> {
         let mut payload = self.payload;
         let is_mark = self.kind == FragmentKind::SyncMark;
@@ -119,27 +128,28 @@ impl Fragment<'_> {
     }
 }
 
-/// The frame boundary at or above `lsn`.
+/// Rounds `lsn` up to a frame boundary.
 #[inline]
 pub fn frame_ceil(lsn: Lsn) -> Lsn {
     lsn.next_multiple_of(FRAME_BYTES as u64)
 }
 
-/// Bytes from `lsn` to the end of its frame: 1 to 32 KiB.
+/// Returns the number of bytes from `lsn` to the end of its frame, from 1 byte to 32 KiB.
 #[inline]
 pub fn frame_left(lsn: Lsn) -> usize {
     FRAME_BYTES - (lsn % FRAME_BYTES as u64) as usize
 }
 
-/// Bytes of log that a record of `length` bytes takes at most, with all that may be put around it: a frame's tail
-/// before it, a sync mark, and a cancel after it.
+/// Returns an upper bound on the WAL space that a record of `length` bytes needs. Includes fragment
+/// headers, frame padding, a sync mark before the record and a Cancel after it.
 #[inline]
 pub fn framed_bytes_max(length: usize) -> usize {
     const AROUND: usize = 5 * FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
     length + AROUND + FRAGMENT_HEADER_BYTES * (1 + length / (FRAME_BYTES - FRAGMENT_HEADER_BYTES))
 }
 
-/// Fills in the header of the fragment in `bytes` (header space and payload), which will stand at `lsn`.
+/// Fills in the header of a fragment that will be stored at `lsn`. `bytes` is the space for the
+/// header, followed by the payload.
 #[inline]
 pub fn seal_fragment(epoch: u64, lsn: Lsn, kind: FragmentKind, bytes: &mut [u8]) {
     debug_assert!(bytes.len() <= frame_left(lsn), "a fragment never crosses a frame");
@@ -150,7 +160,8 @@ pub fn seal_fragment(epoch: u64, lsn: Lsn, kind: FragmentKind, bytes: &mut [u8])
     bytes[..4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The fragment at the start of `bytes`, which stand at `lsn` and end with the frame; `None` if none validates.
+/// Decodes the fragment at the start of `bytes`, which hold the rest of the frame from `lsn`.
+/// Returns `None` if there is no valid fragment.
 #[inline]
 pub fn decode_fragment(epoch: u64, lsn: Lsn, bytes: &[u8]) -> Option<Fragment<'_>> {
     let kind = FragmentKind::from_u8(*bytes.get(6)?)?;
@@ -172,7 +183,7 @@ pub fn decode_fragment(epoch: u64, lsn: Lsn, bytes: &[u8]) -> Option<Fragment<'_
     Some(Fragment { kind, payload: &bytes[FRAGMENT_HEADER_BYTES..end] })
 }
 
-/// Encodes the head of a record.
+/// Encodes a record header.
 #[inline]
 pub fn encode_record_header(sequence: u64, count: u32) -> [u8; RECORD_HEADER_BYTES] {
     let mut header = [0; RECORD_HEADER_BYTES];
@@ -181,10 +192,10 @@ pub fn encode_record_header(sequence: u64, count: u32) -> [u8; RECORD_HEADER_BYT
     header
 }
 
-/// A record: what the WAL gives back.
+/// A decoded WAL record, which holds one write batch.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Record<'a> {
-    /// Sequence number of its first operation.
+    /// Sequence number of the record's first operation.
     pub sequence: u64,
     /// Number of operations.
     pub count: u32,
@@ -192,7 +203,8 @@ pub struct Record<'a> {
     pub batch: &'a [u8],
 }
 
-/// Puts fragments together to records, one behind: a record is final when the fragment after it is no cancel.
+/// Reassembles fragments into records. Output lags by one fragment, because a record is final only
+/// if the next fragment is not a Cancel.
 #[derive(Debug, Default)]
 pub struct Assembler {
     bytes: Vec<u8>,
@@ -208,11 +220,12 @@ enum State {
 }
 
 impl Assembler {
-    /// The record that is final now that a fragment of kind `next` (or the end of the log) follows. Call it before
-    /// [`push`](Assembler::push) of that fragment, and at the end.
+    /// Returns the pending record if it is complete and not revoked by `next`, the kind of the
+    /// following fragment. Call this before each [`push`](Assembler::push), and with `None` at the
+    /// end of the WAL.
     ///
     /// # Errors
-    /// A record that is too short for its header, which no writer makes.
+    /// Fails if the record is too short for its header, which no writer produces.
     pub fn settle(
         &mut self,
         next: Option<FragmentKind>,
@@ -226,20 +239,21 @@ impl Assembler {
         }
         let mut input = &self.bytes[..];
         let head = take_u64(&mut input).zip(take_u32(&mut input));
-        let (sequence, count) = head.ok_or("a record shorter than its header")?;
+        let (sequence, count) = head.ok_or("record is too short for its header")?;
         Ok(Some(Record { sequence, count, batch: input }))
     }
 
     /// Adds a fragment.
     ///
     /// # Errors
-    /// A part that does not follow its beginning, or a record above the limit: valid checksums, impossible content.
+    /// Fails if a Middle or Last fragment has no First, or if the record exceeds the size limit. No
+    /// writer produces either.
     pub fn push(&mut self, fragment: Fragment<'_>) -> Result<(), &'static str> {
         use FragmentKind::{Cancel, First, Full, Last, Middle, Seal, SyncMark};
         match fragment.kind {
             Full | First => self.bytes.clear(),
             Middle | Last if self.state != State::Open => {
-                return Err("a part of a record without its beginning");
+                return Err("Middle or Last fragment without a First fragment");
             }
             Middle | Last => {}
             Cancel => {
@@ -249,7 +263,7 @@ impl Assembler {
             SyncMark | Seal => return Ok(()),
         }
         if self.bytes.len() + fragment.payload.len() > RECORD_BYTES_MAX {
-            return Err("a record above the size limit");
+            return Err("record exceeds the size limit");
         }
         self.bytes.extend_from_slice(fragment.payload);
         self.state =
@@ -257,19 +271,20 @@ impl Assembler {
         Ok(())
     }
 
-    /// True in the middle of a record.
+    /// Returns true if a record has been started but is not complete.
     pub fn is_open(&self) -> bool {
         self.state == State::Open
     }
 }
 
-/// The largest promise of all sync marks in a frame (or its rest), found at any byte: the fragments before a mark may
-/// be damaged, so walking would not reach it. `valid` looks at the checksum of a mark at an offset.
+/// Returns the largest durable LSN among the sync marks in `bytes`, which is all or part of a
+/// frame. Tries every byte offset, because the fragments before a mark may be corrupt. `valid`
+/// verifies the candidate at an offset and returns its durable LSN.
 pub fn find_promise(bytes: &[u8], valid: impl Fn(usize) -> Option<Lsn>) -> Option<Lsn> {
     const MARK_BYTES: usize = FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
     const CHUNK: usize = 64;
     let starts = (bytes.len() + 1).saturating_sub(MARK_BYTES);
-    // The constant part of a mark's header: length and type.
+    // Match the constant part of a sync mark's header: length and type.
     let is_head = |head: &[u8]| {
         (head[0] == SYNC_MARK_BYTES as u8)
             & (head[1] == 0)
@@ -278,7 +293,8 @@ pub fn find_promise(bytes: &[u8], valid: impl Fn(usize) -> Option<Lsn>) -> Optio
     let mut best = None;
     for chunk in (0..starts).step_by(CHUNK) {
         let ends = starts.min(chunk + CHUNK);
-        // Without branches, so that the compiler makes vector instructions of it: a whole old segment is looked through.
+        // Branch-free, so that the compiler vectorizes it. Recovery may scan a whole recycled
+        // segment this way.
         let heads = bytes[chunk + 4..ends + 6].windows(3);
         if heads.fold(false, |any, head| any | is_head(head)) {
             let marks = (chunk..ends).filter(|&at| is_head(&bytes[at + 4..at + 7]));
@@ -291,29 +307,29 @@ pub fn find_promise(bytes: &[u8], valid: impl Fn(usize) -> Option<Lsn>) -> Optio
 /// Header block of a segment file.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct SegmentHeader {
-    /// The run that wrote it.
+    /// The epoch in which the segment was written.
     pub epoch: u64,
-    /// Number in the file's name.
+    /// The number in the file name.
     pub slot: u64,
-    /// Number of the segment in its run.
+    /// Index of the segment within its epoch.
     pub ordinal: u64,
     /// LSN of the first byte after the header block.
     pub base: Lsn,
-    /// Log bytes that the segment holds at most.
+    /// Maximum number of WAL bytes in the segment.
     pub capacity: u64,
 }
 
 impl SegmentHeader {
-    /// The header block.
+    /// Encodes the header block.
     pub fn encode(&self) -> [u8; LOG_HEADER_BYTES] {
         let words = [self.epoch, self.slot, self.ordinal, self.base, self.capacity];
         encode_block(SEGMENT_MAGIC, self.slot, words)
     }
 
-    /// Reads the header block of slot `slot`.
+    /// Decodes the header block of the segment file with number `slot`.
     ///
     /// # Errors
-    /// [`HeaderError`].
+    /// [`HeaderError`] if the block is invalid or has a newer format version.
     pub fn decode(slot: u64, block: &[u8]) -> Result<SegmentHeader, HeaderError> {
         let [epoch, found, ordinal, base, capacity] = decode_block(SEGMENT_MAGIC, slot, block)?;
         let aligned = [base, capacity].iter().all(|n| n.is_multiple_of(FRAME_BYTES as u64));
@@ -324,25 +340,25 @@ impl SegmentHeader {
     }
 }
 
-/// Header block of the ring file.
+/// Header block of the ring buffer file.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct RingHeader {
-    /// The run that wrote it.
+    /// The epoch in which the file was written.
     pub epoch: u64,
-    /// Bytes of the ring after the header block.
+    /// Size of the ring buffer, excluding the header block.
     pub capacity: u64,
 }
 
 impl RingHeader {
-    /// The header block, without a promise.
+    /// Encodes the header block, without a durable LSN.
     pub fn encode(&self) -> [u8; LOG_HEADER_BYTES] {
         encode_block(RING_MAGIC, 0, [self.epoch, 0, 0, 0, self.capacity])
     }
 
-    /// Reads the header block.
+    /// Decodes the header block.
     ///
     /// # Errors
-    /// [`HeaderError`].
+    /// [`HeaderError`] if the block is invalid or has a newer format version.
     pub fn decode(block: &[u8]) -> Result<RingHeader, HeaderError> {
         let [epoch, _, _, _, capacity] = decode_block(RING_MAGIC, 0, block)?;
         if capacity == 0 || !capacity.is_multiple_of(FRAME_BYTES as u64) {
@@ -352,7 +368,7 @@ impl RingHeader {
     }
 }
 
-/// The promise as it stands in the ring's header block.
+/// Encodes the durable LSN for the ring buffer's header block.
 pub fn encode_promise(epoch: u64, durable: Lsn) -> [u8; PROMISE_BYTES] {
     let mut bytes = [0; PROMISE_BYTES];
     bytes[..8].copy_from_slice(&durable.to_le_bytes());
@@ -360,7 +376,8 @@ pub fn encode_promise(epoch: u64, durable: Lsn) -> [u8; PROMISE_BYTES] {
     bytes
 }
 
-/// The promise in the ring's header block; `None` if there is none, or half of one.
+/// Decodes the durable LSN from the ring buffer's header block. Returns `None` if it is absent or
+/// torn.
 pub fn decode_promise(epoch: u64, block: &[u8]) -> Option<Lsn> {
     let mut input = block.get(PROMISE_OFFSET..PROMISE_OFFSET + PROMISE_BYTES)?;
     let durable = take_u64(&mut input)?;
@@ -368,12 +385,12 @@ pub fn decode_promise(epoch: u64, block: &[u8]) -> Option<Lsn> {
         .then_some(durable)
 }
 
-/// Why a header block does not count.
+/// An error from decoding a header block.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum HeaderError {
-    /// Zeros, a torn write, or damage: the file counts as empty.
+    /// The block is zeroed, torn or corrupt. The file is treated as empty.
     Invalid,
-    /// Intact, but of a newer format version.
+    /// The block is intact, but has this newer format version.
     Newer(u32),
 }
 
@@ -443,9 +460,9 @@ mod tests {
             assert_eq!(decode_fragment(3, 4096, &copy), None, "bit {bit}");
         }
         for cut in 0..bytes.len() {
-            assert_eq!(decode_fragment(3, 4096, &bytes[..cut]), None, "cut {cut}");
+            assert_eq!(decode_fragment(3, 4096, &bytes[..cut]), None, "truncated at {cut}");
         }
-        // The length may not reach over the frame even where bytes are there.
+        // A fragment must not cross the frame boundary, even if more bytes are available.
         let lsn = FRAME_BYTES as u64 - 20;
         let mut long = vec![0; 200];
         long[4..7].copy_from_slice(&[14, 0, 1]);

@@ -1,4 +1,5 @@
-//! Floor 2: bytes to values and back, pure. No file is touched here.
+//! Encoders and decoders for the on-disk formats, which `docs/internals/format.md` specifies. This
+//! module performs no I/O.
 
 pub mod batch;
 pub mod block;

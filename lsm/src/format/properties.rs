@@ -1,4 +1,5 @@
-//! What a table says about itself, as a list of fields. A field that this release does not know is skipped.
+//! The properties block of a table: its metadata, as a list of tagged fields. Readers skip unknown
+//! fields.
 //!
 //! ```text
 //! | tag varint | length varint | value |  ...
@@ -10,7 +11,7 @@ use crate::base::options::{Compression, FilterPolicy, PREFIX_BYTES_MAX};
 use crate::format::compression;
 use crate::format::table_info::TableInfo;
 
-/// Tags of the fields. They are on disk.
+/// Field tags. These values are stored on disk.
 mod tag {
     pub(super) const INFO: u64 = 1;
     pub(super) const CREATION_VERSION: u64 = 2;
@@ -28,36 +29,37 @@ mod tag {
     pub(super) const PREFIX_BYTES: u64 = 14;
 }
 
-/// Everything a table knows of itself.
+/// The metadata stored in a table file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Properties {
-    /// What the manifest has too. `file_bytes` is not stored (the table cannot know it yet); readers fill it in.
+    /// The summary that the manifest also stores. `file_bytes` is unknown when the properties are
+    /// written, so readers fill it in.
     pub info: TableInfo,
-    /// Format version of the release that wrote it.
+    /// Format version of the release that wrote the table.
     pub creation_version: u32,
-    /// Compression asked for; single blocks may be raw.
+    /// Configured compression. Individual blocks may be uncompressed.
     pub compression: Compression,
-    /// Filter asked for.
+    /// Configured filter policy.
     pub filter: FilterPolicy,
-    /// Uncompressed block size asked for.
+    /// Configured uncompressed block size.
     pub block_bytes: u32,
-    /// Keyspace that it was written for.
+    /// Id of the keyspace that the table was written for.
     pub keyspace: u32,
-    /// Level that it was written for.
+    /// Level that the table was written for.
     pub level: u8,
-    /// Uncompressed bytes of the largest data block: the bound for every decompression.
+    /// Uncompressed size of the largest data block. Limits the output of every decompression.
     pub largest_block: u32,
-    /// Data blocks.
+    /// Number of data blocks.
     pub block_count: u64,
-    /// Distinct user keys.
+    /// Number of distinct user keys.
     pub key_count: u64,
-    /// Stored bytes of the index, partitions included.
+    /// Stored size of the index, including partitions.
     pub index_bytes: u64,
-    /// Stored bytes of the filter.
+    /// Stored size of the filter.
     pub filter_bytes: u64,
-    /// Uncompressed bytes of all data blocks.
+    /// Total uncompressed size of the data blocks.
     pub data_bytes: u64,
-    /// The filter also holds the first bytes of keys, so many of them.
+    /// Length of the key prefixes that the filter also holds, if any.
     pub prefix_bytes: Option<u16>,
 }
 
@@ -84,7 +86,7 @@ impl Properties {
         self.is_large_block(self.largest_block as usize)
     }
 
-    /// Their bytes.
+    /// Encodes the properties.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let mut value = Vec::new();
@@ -123,10 +125,10 @@ impl Properties {
         out
     }
 
-    /// Reads them.
+    /// Decodes a properties block.
     ///
     /// # Errors
-    /// What was expected and what was found.
+    /// Returns a description of the problem if a field is malformed or a required field is missing.
     pub fn decode(mut input: &[u8]) -> Result<Properties, String> {
         let mut info = None;
         let mut largest_block = None;
@@ -149,7 +151,7 @@ impl Properties {
         while !input.is_empty() {
             let (tag, mut value) = take_varint(&mut input)
                 .zip(take_prefixed(&mut input))
-                .ok_or("a table property runs out of its block")?;
+                .ok_or("table property extends past the end of its block")?;
             if tag == tag::INFO {
                 info = TableInfo::decode(&mut value);
                 continue;
@@ -157,7 +159,7 @@ impl Properties {
             if !(tag::CREATION_VERSION..=tag::PREFIX_BYTES).contains(&tag) {
                 continue;
             }
-            let wrong = || format!("table property {tag} has a wrong value");
+            let wrong = || format!("table property {tag} has an invalid value");
             let number = take_varint(&mut value).ok_or_else(wrong)?;
             let word = u32::try_from(number).map_err(|_| wrong());
             let byte = u8::try_from(number).map_err(|_| wrong());
@@ -190,9 +192,9 @@ impl Properties {
                 _ => properties.data_bytes = number,
             }
         }
-        properties.info = info.ok_or("table properties without a table info")?;
+        properties.info = info.ok_or("table properties have no valid table info")?;
         properties.largest_block =
-            largest_block.ok_or("table properties without the largest block")?;
+            largest_block.ok_or("table properties lack the largest block size")?;
         Ok(properties)
     }
 }

@@ -1,13 +1,14 @@
-//! What the rest of the engine knows of a table without opening it. Stored in the manifest and in the table's properties.
+//! The summary of a table that the engine uses without opening the file, like RocksDB's
+//! `FileMetaData`. It is stored in the manifest and in the table's properties.
 //!
 //! ```text
 //! | body length varint | body:
 //!   table id, file bytes, tail offset, entry count, tombstone count, sequence min, sequence max,
 //!   raw key bytes, raw value bytes: varint each
 //!   smallest, largest: varint length and bytes each
-//!   applied: varint (0 in tables from before it was there)
-//!   of a table that was ingested, in the manifest alone: made as, sequence: varint each
-//!   (later versions append; what follows is skipped) |
+//!   applied: varint (0 if absent)
+//!   original id, global sequence: varint each (ingested tables, in the manifest only)
+//!   (later versions may append fields, which readers skip) |
 //! ```
 
 use crate::base::coding::{put_prefixed, put_varint, take_prefixed, take_varint};
@@ -15,54 +16,59 @@ use crate::base::key::{SEQUENCE_MAX, SequenceNumber};
 use crate::base::limits::NUMBER_MAX;
 use crate::format::footer::TABLE_BYTES_MAX;
 
-/// Identity, size, range and counts of a table.
+/// The id, size, key range and entry counts of a table.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct TableInfo {
-    /// File number of the table; the context of every checksum in it, unless it was ingested.
+    /// File number of the table. Seeds every checksum in the file, unless the table was ingested.
     pub table_id: u64,
     /// Size of the file.
     pub file_bytes: u64,
-    /// Where filter, index, properties and footer begin: opening reads from here to the end.
+    /// Start offset of the filter, index, properties and footer. Opening the table reads from here
+    /// to the end.
     pub tail_offset: u64,
     /// Smallest user key.
     pub smallest: Vec<u8>,
     /// Largest user key.
     pub largest: Vec<u8>,
-    /// Entries, tombstones included.
+    /// Number of entries, including tombstones.
     pub entry_count: u64,
-    /// Tombstones.
+    /// Number of tombstones.
     pub tombstone_count: u64,
     /// Smallest sequence number.
     pub sequence_min: u64,
     /// Largest sequence number.
     pub sequence_max: u64,
-    /// Bytes of all user keys, one per entry, uncompressed.
+    /// Total uncompressed size of the user keys, counted once per entry.
     pub raw_key_bytes: u64,
-    /// Bytes of all values, uncompressed.
+    /// Total uncompressed size of the values.
     pub raw_value_bytes: u64,
-    /// Every range delete of the keyspace up to this sequence number has been applied: no entry here is older and covered.
+    /// Every range delete of the keyspace up to this sequence number has been applied, so none of
+    /// them hides an entry of this table.
     pub applied: u64,
-    /// Set for a table that came in from outside: its file says nothing of this database.
+    /// Set if the table was ingested, in which case its file holds no information about this
+    /// database.
     pub ingested: Option<Ingested>,
 }
 
-/// How a table that was made outside of the database is read. Only the manifest knows it: the file is as it was made.
+/// The information needed to read an ingested table. Only the manifest stores it, because ingestion
+/// does not modify the file.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Ingested {
-    /// The number that it was made under: the context of every checksum in it.
+    /// The table id that the file was written with. Seeds every checksum in the file.
     pub made_as: u64,
-    /// The sequence number of all its entries, which have 0 in the file.
+    /// The global sequence number of all entries, which are stored with sequence number 0.
     pub sequence: SequenceNumber,
 }
 
 impl TableInfo {
-    /// What every checksum in the file was made with.
+    /// Returns the table id that seeds the file's checksums.
     #[inline]
     pub fn checksum_context(&self) -> u64 {
         self.ingested.map_or(self.table_id, |ingested| ingested.made_as)
     }
 
-    /// What a file that says `self` of itself is as table `table_id` of a database, all of it written at `sequence`.
+    /// Converts the info read from an external file into that of the ingested table `table_id`,
+    /// whose entries all have sequence number `sequence`.
     pub fn ingested_as(self, table_id: u64, sequence: SequenceNumber) -> TableInfo {
         TableInfo {
             table_id,
@@ -74,16 +80,16 @@ impl TableInfo {
         }
     }
 
-    /// This table, ingested, with another sequence number for all its entries.
+    /// Replaces the global sequence number of an ingested table.
     pub fn written_at(self, sequence: SequenceNumber) -> TableInfo {
         let ingested = self.ingested.map(|ingested| Ingested { sequence, ..ingested });
-        // Not the number itself: expiry would take a table that says so for done.
+        // Stay below `sequence`, or TTL expiry would treat the table as already processed.
         let applied = sequence.saturating_sub(1);
         let (sequence_min, sequence_max) = (sequence, sequence);
         TableInfo { sequence_min, sequence_max, applied, ingested, ..self }
     }
 
-    /// Appends its encoding, which knows its own length.
+    /// Appends the length-prefixed encoding to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut body = Vec::with_capacity(64 + self.smallest.len() + self.largest.len());
         for number in [
@@ -109,7 +115,7 @@ impl TableInfo {
         put_prefixed(out, &body);
     }
 
-    /// Takes one from the front of `input`; `None` where the bytes are not one.
+    /// Decodes a `TableInfo` from the front of `input`. Returns `None` if it is malformed.
     pub fn decode(input: &mut &[u8]) -> Option<TableInfo> {
         let body = &mut take_prefixed(input)?;
         let mut info = TableInfo {

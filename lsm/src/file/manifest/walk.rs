@@ -1,9 +1,11 @@
-//! Reads a manifest for a person: every record that can be read, where it stands, and why there are no more.
+//! Reads a possibly corrupt manifest for inspection and repair.
 //!
-//! [`read`](super::read) answers whether a database may be opened, and says no at the first doubt. This one goes as far as the
-//! chain of records goes, so that a tool can show a damaged manifest and repair can take from it what it still says.
+//! [`read`](super::read) decides whether a database can be opened, and fails on any corruption.
+//! [`walk`] instead returns every record up to the first invalid one, with its offset, and the
+//! reason for stopping. Tools use it to display a corrupt manifest and to salvage its edits.
 //!
-//! Promise: what is shown was covered by a checksum that knows this manifest and this offset.
+//! Every returned record has passed a checksum that covers the manifest number and the record's
+//! offset.
 
 use super::{
     Current, HEADER_BYTES, MANIFEST_BYTES_MAX, RECORD_HEADER_BYTES, Record, TYPE_EDIT, TYPE_MARK,
@@ -17,34 +19,36 @@ use crate::io::Disk;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A record that can be read.
+/// A valid manifest record.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WalkedRecord {
-    /// Where it begins in the file.
+    /// File offset of the record.
     pub offset: u64,
     /// The manifest was durable below this offset when the record was written.
     pub durable: u64,
-    /// Its edit; `None` for a mark.
+    /// The version edit, or `None` for a mark record.
     pub edit: Option<VersionEdit>,
 }
 
-/// What a manifest holds.
+/// The readable contents of a manifest.
 #[derive(Clone, Debug)]
 pub struct Walked {
-    /// Its records, oldest first.
+    /// The records, oldest first.
     pub records: Vec<WalkedRecord>,
-    /// Where the last of them ends.
+    /// End offset of the last record.
     pub end: u64,
-    /// Bytes of the file.
+    /// Size of the file.
     pub file_bytes: u64,
-    /// Why it must not be relied on; `None` if it ends as a manifest may.
+    /// The corruption that was found. `None` if the manifest is intact or only has a torn tail.
     pub damage: Option<Error>,
 }
 
-/// Walks through manifest `number` of `directory`. `durable` is what CURRENT says of it, 0 if unknown.
+/// Reads the valid records of manifest `number` in `directory`. `durable` is the durable length
+/// recorded in `CURRENT`, or 0 if unknown.
 ///
 /// # Errors
-/// [`Error::Corruption`] if the file is not there or its header is not that of this manifest, [`Error::NewerFormat`], [`Error::Io`].
+/// [`Error::Corruption`] if the file is missing or has an invalid header, [`Error::NewerFormat`],
+/// [`Error::Io`].
 pub fn walk(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -53,7 +57,7 @@ pub fn walk(
 ) -> Result<Walked> {
     let path = name::manifest(directory, number);
     let bytes = read_file(disk, &path, MANIFEST_BYTES_MAX)?
-        .ok_or_else(|| Error::corruption(&path, 0, "this manifest is not there"))?;
+        .ok_or_else(|| Error::corruption(&path, 0, "the manifest does not exist"))?;
     check_header(&path, number, &bytes)?;
     let mut records = Vec::new();
     let mut offset = HEADER_BYTES;
@@ -62,7 +66,7 @@ pub fn walk(
         let edit = match kind {
             TYPE_EDIT => VersionEdit::decode(payload).map(Some),
             TYPE_MARK => Ok(None),
-            other => Err(format!("record type {other}, this release knows 1 and 2")),
+            other => Err(format!("unknown manifest record type {other}, expected 1 or 2")),
         };
         match edit {
             Ok(edit) => records.push(WalkedRecord { offset: offset as u64, durable, edit }),
@@ -77,19 +81,20 @@ pub fn walk(
     let behind = (offset + 1..bytes.len()).filter_map(|at| decode_record(number, at, &bytes));
     let promised = behind.map(|record| record.durable).max().unwrap_or(0).max(durable);
     if damage.is_none() && promised > end {
-        let detail = format!("the records end here, but they were durable up to {promised}");
+        let detail = format!("the records end here, but the manifest was durable up to offset {promised}");
         damage = Some(Error::corruption(&path, end, detail));
     }
     if damage.is_none() && records.iter().all(|record| record.edit.is_none()) {
-        damage = Some(Error::corruption(&path, end, "no edit of it can be read"));
+        damage = Some(Error::corruption(&path, end, "the manifest has no readable edit"));
     }
     Ok(Walked { records, end, file_bytes: bytes.len() as u64, damage })
 }
 
-/// The manifest that CURRENT names, and how far it was durable then; `None` if there is no CURRENT.
+/// Returns the manifest number and durable length stored in `CURRENT`, or `None` if `CURRENT` does
+/// not exist.
 ///
 /// # Errors
-/// [`Error::Corruption`] if CURRENT is damaged, [`Error::Io`].
+/// [`Error::Corruption`] if `CURRENT` is corrupt, [`Error::Io`].
 pub fn named(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<(FileNumber, u64)>> {
     let found = current(disk, directory)?;
     Ok(found.map(|Current { number, durable }| (number, durable)))

@@ -1,8 +1,8 @@
 //! Lets a table cursor keep its position without holding a large block.
 //!
 //! A merge needs only the key and tag of each source, and the value of one. A released cursor
-//! therefore stands on a placeholder block with one empty entry, which leaves `key` and `tag`
-//! without an extra branch. The real block is read again when the source wins the merge.
+//! therefore points at a placeholder block with one empty entry, so `key` and `tag` need no extra
+//! branch. The real block is read again when the source wins the merge.
 //!
 //! A seek to either end of a table reads nothing at first, because the table's properties give the
 //! key. A table that holds a single large value is thus read once, and only if it is reached.
@@ -15,14 +15,14 @@ use crate::format::block::{Block, BlockBuilder};
 use crate::format::index::BlockHandle;
 use std::sync::Arc;
 
-/// A block that was released this often stays loaded: its entries interleave with other sources,
-/// and each of them would cost another read.
+/// A block that has been released this many times stays loaded: its entries interleave with other
+/// sources, and each of them would cost another read.
 const RELEASES_MAX: u8 = 3;
 
-/// Neither equals nor adjoins the handle of a real block.
+/// Handle of a placeholder block. It is neither equal nor adjacent to the handle of a real block.
 const PLACEHOLDER: BlockHandle = BlockHandle { offset: u32::MAX, bytes: 0 };
 
-/// The entry of the block at the cursor's position that a placeholder stands for.
+/// The entry of the selected block that a placeholder represents.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Released {
     At(u32),
@@ -30,8 +30,8 @@ pub(super) enum Released {
 }
 
 impl TableCursor {
-    /// Replaces [`land`](Self::land) if the target is an end of a table with large blocks. Returns
-    /// true if it did; the cursor is then valid and released.
+    /// Replaces [`finish_seek`](Self::finish_seek) if the target is at either end of a table with
+    /// large blocks. Returns true if it did; the cursor is then valid and released.
     #[inline]
     pub(crate) fn land_released(&mut self, target: Target<'_>) -> bool {
         self.has_large_blocks && self.aimed && self.land_on_bound(target)
@@ -62,7 +62,8 @@ impl TableCursor {
         !self.aimed
     }
 
-    /// Returns false, and changes nothing, if corrupt properties have supplied an invalid key.
+    /// Replaces the current block with a placeholder. Returns false, and changes nothing, if
+    /// corrupt properties have supplied an invalid key.
     fn stand_on_placeholder(&mut self, key: &[u8], tag: Tag, entry: Released) -> bool {
         let mut builder = BlockBuilder::new();
         builder.add(key, 0, tag, &[]);

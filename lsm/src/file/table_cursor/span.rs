@@ -1,4 +1,4 @@
-//! Read-ahead of a user's scan: one plain read that covers several blocks.
+//! Read-ahead for user scans: one synchronous read that covers several blocks.
 
 use crate::base::error::Result;
 use crate::file::table_reader::TableReader;
@@ -6,23 +6,23 @@ use crate::format::index::BlockHandle;
 use crate::io::{AlignedBuffer, read_full};
 use std::ops::Range;
 
-/// Moves to a neighbouring block before the read-ahead starts.
+/// Number of consecutive moves to an adjacent block after which read-ahead starts.
 const WARM_AFTER: u32 = 1;
 const BYTES_MIN: u64 = 32 << 10;
 const BYTES_MAX: u64 = 256 << 10;
 
-/// The bytes read ahead, and how much to read next.
+/// The bytes that were read ahead, and the state that sizes the next read.
 #[derive(Debug, Default)]
 pub(super) struct Span {
     buffer: Option<AlignedBuffer>,
-    /// File offset of the first byte.
+    /// File offset of the start of `buffer`.
     start: u64,
     sequential: u32,
     next_bytes: u64,
 }
 
 impl Span {
-    /// Takes note of a move to another block.
+    /// Records a move to another block. A non-adjacent move resets read-ahead.
     #[inline]
     pub(super) fn note(&mut self, neighbour: bool) {
         if neighbour {
@@ -37,12 +37,12 @@ impl Span {
         self.sequential >= WARM_AFTER
     }
 
-    /// True if the whole block has been read ahead.
+    /// Returns true if the whole block is in the buffer.
     pub(super) fn holds(&self, handle: BlockHandle) -> bool {
         self.place(handle).is_some()
     }
 
-    /// The stored bytes of a block that was read ahead.
+    /// Returns the stored bytes of a block that is in the buffer.
     pub(super) fn stored(&self, table: &TableReader, handle: BlockHandle) -> Result<&[u8]> {
         match (&self.buffer, self.place(handle)) {
             (Some(buffer), Some(at)) => Ok(&buffer[at..at + handle.bytes as usize]),
@@ -50,20 +50,22 @@ impl Span {
         }
     }
 
-    /// Index of the block's first byte in the buffer, if the whole block is there.
+    /// Returns the block's offset in the buffer, if the whole block is there.
     fn place(&self, handle: BlockHandle) -> Option<usize> {
         let buffer = self.buffer.as_ref()?;
         let at = u64::from(handle.offset).checked_sub(self.start)?;
         (handle.end() <= self.start + buffer.len() as u64).then_some(at as usize)
     }
 
-    /// True if the block touches what was read ahead: the scan has used that up.
+    /// Returns true if the block overlaps or is adjacent to the buffer, meaning that the scan has
+    /// consumed the buffer.
     fn adjoins(&self, handle: BlockHandle) -> bool {
         let end = self.start + self.buffer.as_ref().map_or(0, |buffer| buffer.len() as u64);
         u64::from(handle.offset) <= end && handle.end() >= self.start
     }
 
-    /// Reads the block and what follows it (or comes before it), inside `reach`.
+    /// Reads the block and the bytes after it (or before it, if `backward`). Does not read ahead
+    /// outside `limits`.
     pub(super) fn fill(
         &mut self,
         table: &TableReader,
@@ -71,7 +73,8 @@ impl Span {
         backward: bool,
         reach: Range<u64>,
     ) -> Result<()> {
-        // Where cached blocks were in between, little of a longer read would be used.
+        // If the scan got here through cached blocks, a longer read would mostly be wasted, so
+        // restart at the minimum size.
         let before = if self.adjoins(handle) { self.next_bytes } else { 0 };
         self.next_bytes = (before * 2).clamp(BYTES_MIN, BYTES_MAX);
         let (mut start, mut end) = (u64::from(handle.offset), handle.end());

@@ -1,8 +1,12 @@
-//! The reading side of a compaction, and of a check: large requests, two in flight, in file order.
+//! Sequential table reads for compaction and verification: large requests in file order, two in
+//! flight.
 //!
-//! A chunk is handed out while later ones are on their way. No more than [`DEPTH`] of those are held: requests end in any order, and while one
-//! waits for the device the page cache would give the whole rest of the table. A block that crosses chunks is joined in a buffer of its
-//! own. A jump (a seek elsewhere) waits for what is in flight and starts anew there.
+//! The caller consumes one chunk while later ones are being read. At most [`DEPTH`] later chunks
+//! are held. Requests complete in any order, so without this limit the page cache could deliver the
+//! whole rest of the table while one request waits for the disk.
+//!
+//! A block that spans chunks is copied into a separate buffer. A non-sequential read waits for the
+//! requests in flight and restarts the stream at the new offset.
 
 use crate::base::error::Result;
 use crate::base::limits::IO_ALIGN;
@@ -12,15 +16,15 @@ use crate::io::{AlignedBuffer, File, Operation, Queue, Request};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Chunks that are read ahead of the one that is used, and requests in flight at most.
+/// Maximum number of chunks read ahead of the current one, and of requests in flight.
 const DEPTH: usize = 2;
 
 #[derive(Debug)]
 struct Chunk {
     offset: u64,
-    /// Bytes asked for, then bytes read.
+    /// Bytes requested while in flight; bytes read afterwards.
     length: u64,
-    /// Absent while in flight.
+    /// `None` while in flight.
     buffer: Option<AlignedBuffer>,
 }
 
@@ -30,7 +34,7 @@ impl Chunk {
     }
 }
 
-/// Chunks of a table in order, from the one that holds the block last read.
+/// Consecutive chunks of a table, starting with the one that holds the last block read.
 #[derive(Debug)]
 pub(in crate::file) struct Stream {
     file: Arc<dyn File>,
@@ -38,15 +42,15 @@ pub(in crate::file) struct Stream {
     chunks: VecDeque<Chunk>,
     spare: Vec<AlignedBuffer>,
     chunk_bytes: u64,
-    /// Where the next request begins.
+    /// File offset of the next request.
     next: u64,
-    /// Where the last one ends.
+    /// File offset at which the stream ends.
     end: u64,
     joined: Vec<u8>,
 }
 
 impl Stream {
-    /// A stream over the data blocks of `table`.
+    /// Creates a stream over the data blocks of `table`.
     pub(in crate::file) fn open(table: &TableReader, chunk_bytes: u64) -> Result<Stream> {
         debug_assert!(chunk_bytes > 0 && chunk_bytes.is_multiple_of(IO_ALIGN as u64));
         let file = Arc::clone(table.file());
@@ -63,7 +67,7 @@ impl Stream {
         })
     }
 
-    /// The stored bytes of a block.
+    /// Returns the stored bytes of a block.
     pub(in crate::file) fn read(
         &mut self,
         table: &TableReader,
@@ -75,7 +79,7 @@ impl Stream {
             match self.chunks.pop_front() {
                 Some(Chunk { buffer: Some(buffer), .. }) => self.spare.push(buffer),
                 Some(chunk) => {
-                    // Still in flight: put it back and take what arrives.
+                    // Still in flight: put it back and wait for a completion.
                     self.chunks.push_front(chunk);
                     self.wait(table)?;
                 }
@@ -95,7 +99,7 @@ impl Stream {
             self.next = start / IO_ALIGN as u64 * IO_ALIGN as u64;
         }
         self.request_more(handle.end());
-        // Wait until all chunks that the block touches are here.
+        // Wait for all chunks that overlap the block.
         loop {
             let missing = self
                 .chunks
@@ -106,7 +110,8 @@ impl Stream {
                 break;
             }
             if self.queue.in_flight() == 0 {
-                // Nothing more would come of asking: the file is shorter than it was.
+                // The whole range was requested and is still not covered, so the file was
+                // truncated.
                 if self.next >= self.end.min(handle.end()) {
                     return Err(table.ends_early(handle));
                 }
@@ -143,7 +148,7 @@ impl Stream {
         buffer.get(at..at + handle.bytes as usize).ok_or_else(|| table.ends_early(handle))
     }
 
-    /// Puts requests in flight, for what is needed now and some of what comes after it.
+    /// Submits requests up to offset `needed`, plus read-ahead.
     fn request_more(&mut self, needed: u64) {
         let mut pushed = false;
         while self.queue.in_flight() < DEPTH
@@ -172,7 +177,7 @@ impl Stream {
         }
     }
 
-    /// Waits for one chunk and files it.
+    /// Waits for one request to complete and stores its buffer in its chunk.
     fn wait(&mut self, table: &TableReader) -> Result<()> {
         let Some(completion) = self.queue.wait() else { return Ok(()) };
         let mut buffer = completion.buffer;
@@ -186,7 +191,8 @@ impl Stream {
                 Ok(())
             }
             Err(error) => {
-                // The chunks can no longer be trusted to be whole: start anew at the next read.
+                // The chunks may now have a gap. Discard them, so that the next read restarts the
+                // stream.
                 while self.queue.wait().is_some() {}
                 self.chunks.clear();
                 self.next = self.end;
@@ -205,7 +211,7 @@ mod tests {
     use crate::file::table_reader::tests::{Fixture, random_model, spec};
     use crate::io::{Completion, OpenMode, carry_out};
 
-    /// Answers the newest request first, as where an old one waits for the device.
+    /// Completes the newest request first, as if the older ones were waiting for the disk.
     #[derive(Debug, Default)]
     struct NewestFirst(Vec<Request>);
 
@@ -260,7 +266,7 @@ mod tests {
         for cut in [4 << 10, 50_000, 150_000] {
             file.set_size(last.end() - cut).expect("cut");
             let mut stream = Stream::open(&table, 4 << 10).expect("opens");
-            assert!(stream.read(&table, last).is_err(), "{cut} bytes are missing");
+            assert!(stream.read(&table, last).is_err(), "the read should fail with {cut} bytes missing");
         }
     }
 }

@@ -34,7 +34,7 @@ fn fixtures() -> Vec<(Model, Fixture, bool)> {
 const READ_AHEADS: [ReadAhead; 4] = [
     ReadAhead::Auto,
     ReadAhead::Full { chunk_bytes: 256 << 10 },
-    // Shorter than some blocks.
+    // A chunk size smaller than some blocks.
     ReadAhead::Full { chunk_bytes: 4 << 10 },
     ReadAhead::Off,
 ];
@@ -98,7 +98,7 @@ fn seeks_agree_with_a_map() {
                     cursor.seek_before(&key).expect("intact");
                     expected.iter().rposition(|entry| entry.0 < key)
                 };
-                // Then some steps in both directions.
+                // Follow the seek with random steps in both directions.
                 for _ in 0..random.below(30) {
                     assert_eq!(here(&cursor).as_ref(), at.map(|at| &expected[at]), "seed {seed}");
                     let Some(now) = at else { break };

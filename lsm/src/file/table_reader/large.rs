@@ -1,7 +1,8 @@
 //! Reads large blocks with as few copies as possible.
 //!
 //! An uncompressed block is parsed in the buffer that it was read into. A block that is too large
-//! to cache is charged to the memory budget while it lives, so that the cache yields to it.
+//! to cache is charged to the memory budget until it is dropped, so that the cache shrinks to make
+//! room for it.
 
 use super::{BlockHandle, TableReader};
 use crate::base::error::Result;

@@ -1,4 +1,4 @@
-//! The tail of a table as it is read: filter, index, properties and footer in one buffer.
+//! Reads the tail of a table (filter, index, properties and footer) into one buffer.
 
 use crate::base::error::{Error, Result};
 use crate::base::limits::FORMAT_VERSION;
@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The end of a table's file, from `start` on.
+/// The contents of a table file from some offset to its end.
 pub(super) struct Tail {
     pub(super) bytes: Arc<AlignedBuffer>,
     /// File offset of `bytes[0]`.
@@ -27,7 +27,7 @@ impl Tail {
         let read = read_full(file, origin, &mut bytes)
             .map_err(|error| Error::io("read", file.path(), error))?;
         if read < wanted {
-            let detail = format!("the file ends at {}, not at {size}", origin + read as u64);
+            let detail = format!("the file ends at offset {}, expected {size}", origin + read as u64);
             return Err(Error::corruption(file.path(), origin + read as u64, detail));
         }
         bytes.set_length(wanted);
@@ -45,7 +45,8 @@ impl Tail {
         })
     }
 
-    /// Checks the frame of a part of the tail and returns where its payload lies in `bytes`.
+    /// Verifies the frame of the filter, index or properties block, and returns the range of its
+    /// payload in `bytes`.
     pub(super) fn part(
         &self,
         footer: &Footer,
@@ -57,11 +58,11 @@ impl Tail {
         let range = start.map(|start| start..start + (part.end - part.start) as usize);
         let stored = range.clone().and_then(|range| self.bytes.get(range));
         let (Some(range), Some(stored)) = (range, stored) else {
-            return Err(wrong("a part of the tail lies outside of it".into()));
+            return Err(wrong("a metadata block is outside the table's tail".into()));
         };
         match frame::open(footer.table_id, part.start, stored).map_err(wrong)? {
             (Compression::None, payload) => Ok(range.start..range.start + payload.len()),
-            (kind, _) => Err(wrong(format!("a part of the tail is compressed as {kind:?}"))),
+            (kind, _) => Err(wrong(format!("a metadata block is unexpectedly compressed with {kind:?}"))),
         }
     }
 }

@@ -62,7 +62,7 @@ impl Fixture {
         TableReader::open(&self.disk, path(), &self.info, direct, cache, &self.budget)
     }
 
-    /// The same table with other bytes.
+    /// Returns a fixture with the same `info` whose file contains `bytes`.
     fn with_bytes(&self, bytes: &[u8]) -> Fixture {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
         disk.create_directory(Path::new("db")).expect("fresh disk");
@@ -106,7 +106,7 @@ fn model_get(model: &Model, key: &[u8], sequence: u64) -> Option<(Tag, Vec<u8>)>
     (found == key).then(|| (tag.0, value.clone()))
 }
 
-/// The densest compression of this build.
+/// The strongest compression codec in this build.
 pub(crate) const DENSE: Compression =
     if cfg!(feature = "zstd") { Compression::Zstd } else { Compression::Lz4 };
 
@@ -151,12 +151,12 @@ fn every_point_read_agrees_with_a_map() {
                     found += 1;
                 }
 
-                // The same in two phases, as multi_get does it.
+                // Repeat the read in two phases, as `multi_get` does.
                 let answer = table.locate(&key).expect("intact").and_then(|handle| {
                     let block = table.cached(handle).unwrap_or_else(|| {
                         let mut queue = fixture.disk.queue(1);
                         queue.push(table.request(handle, 3));
-                        let completion = queue.wait().expect("one in flight");
+                        let completion = queue.wait().expect("one request is in flight");
                         table.admit(handle, completion, random.one_in(2)).expect("intact")
                     });
                     TableReader::find(&block, &key, hash, sequence).expect("intact")
@@ -171,7 +171,8 @@ fn every_point_read_agrees_with_a_map() {
     }
 }
 
-/// Reads everything in every way; an error is fine, a wrong answer is not.
+/// Reads the table by point reads, a scan and `verify`. Returns any error, and panics on a wrong
+/// result.
 fn read_all(fixture: &Fixture, model: &Model, sample: usize) -> Result<()> {
     let table = fixture.open(false)?;
     let mut wrong = Ok(());
@@ -191,7 +192,7 @@ fn read_all(fixture: &Fixture, model: &Model, sample: usize) -> Result<()> {
     let mut expected = model.iter();
     cursor.seek_to_first()?;
     while cursor.valid() {
-        let ((key, tag), value) = expected.next().expect("no entry is invented");
+        let ((key, tag), value) = expected.next().expect("the scan returns no extra entries");
         assert_eq!((cursor.key(), cursor.tag(), cursor.value()), (&key[..], tag.0, &value[..]));
         cursor.next()?;
     }
@@ -221,11 +222,11 @@ fn every_flipped_bit_is_an_error_or_changes_nothing() {
                     detected += 1;
                 }
                 Err(error) => panic!("byte {byte}: {error}"),
-                // Only the zeros before the tail are covered by nothing.
+                // Only the padding before the tail has no checksum.
                 Ok(()) => harmless += 1,
             }
         }
-        assert!(harmless < 64, "{harmless} flips went unseen");
+        assert!(harmless < 64, "{harmless} bit flips were not detected");
     }
     assert!(detected > 5000, "only {detected} flips were detected");
 }
@@ -238,19 +239,20 @@ fn a_table_cut_at_any_byte_is_refused() {
     let good = fixture.bytes();
     for cut in 0..good.len() {
         let short = fixture.with_bytes(&good[..cut]);
-        assert!(matches!(short.open(false), Err(Error::Corruption { .. })), "cut at {cut}");
+        assert!(matches!(short.open(false), Err(Error::Corruption { .. })), "truncated at {cut}");
         assert!(TableReader::info_from_file(&short.disk, path()).is_err());
-        // Also where the manifest agrees with the short file.
+        // Opening must also fail if the manifest has the truncated size.
         let mut agreed = fixture.with_bytes(&good[..cut]);
         agreed.info.file_bytes = cut as u64;
         agreed.info.tail_offset = agreed.info.tail_offset.min(cut as u64);
-        assert!(agreed.open(true).is_err(), "cut at {cut}");
+        assert!(agreed.open(true).is_err(), "truncated at {cut}");
     }
 }
 
 #[test]
 fn a_block_in_another_place_or_file_is_refused() {
-    // Promise: an intact block of the same table at another offset, or of another table at the same one, does not pass.
+    // An intact block must be rejected at another offset of its table, and at the same offset of
+    // another table.
     let model: Model = (0..64u32)
         .map(|i| {
             let key = format!("key{i:05}").into_bytes();
@@ -269,7 +271,7 @@ fn a_block_in_another_place_or_file_is_refused() {
     let table = swapped.open(false).expect("the tail is intact");
     let error = table.get(b"key00000", key_hash(b"key00000"), 9, true);
     assert!(matches!(error, Err(Error::Corruption { offset: 0, .. })));
-    assert_eq!(swapped.cache.used_bytes(), 0, "a damaged block was cached");
+    assert_eq!(swapped.cache.used_bytes(), 0, "a corrupt block was cached");
 
     let other = Fixture::new(&model, TableSpec { table_id: 8, ..spec }, usize::MAX);
     let mut swapped = fixture.with_bytes(&other.bytes());
@@ -294,10 +296,10 @@ fn versions_of_one_key_are_never_split_and_huge_entries_come_back() {
         let fixture = Fixture::new(&model, spec(compression, blocked), usize::MAX);
         for direct in [false, true] {
             let table = fixture.open(direct).expect("opens");
-            table.verify().expect("intact, and no key in two blocks");
+            table.verify().expect("the table is intact and no key spans two blocks");
             for ((key, tag), value) in &model {
                 let answer = table.get(key, key_hash(key), tag.0.sequence(), true);
-                let (found, pinned) = answer.expect("intact").expect("is there");
+                let (found, pinned) = answer.expect("intact").expect("the key exists");
                 assert_eq!((found, &pinned[..]), (tag.0, &value[..]));
             }
             for read_ahead in [ReadAhead::Full { chunk_bytes: 256 << 10 }, ReadAhead::Auto] {
@@ -343,7 +345,8 @@ fn an_empty_table_is_refused_and_a_failed_write_is_an_error() {
 
 #[test]
 fn entries_out_of_order_are_damage_and_no_panic() {
-    // Guards: a compaction that meets two blocks in the wrong order, and takes the process with it.
+    // A compaction whose input has two blocks in the wrong order must fail without crashing the
+    // process.
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     disk.create_directory(Path::new("db")).expect("fresh disk");
     let spec = spec(Compression::Lz4, FilterPolicy::None);
@@ -353,7 +356,7 @@ fn entries_out_of_order_are_damage_and_no_panic() {
         let result = writer.add(key, Tag::new(sequence, Kind::Put), b"");
         assert!(matches!(result, Err(Error::Corruption { .. })), "{result:?}");
     }
-    writer.add(b"k", Tag::new(4, Kind::Put), b"").expect("what is in order goes on");
+    writer.add(b"k", Tag::new(4, Kind::Put), b"").expect("an in-order entry is still accepted");
 }
 
 #[test]
@@ -375,7 +378,7 @@ fn a_finished_table_survives_the_loss_of_power() {
     {
         let after = sim.after_power_cut(seed as u64, loss);
         let fixture = Fixture::over(Arc::new(after), info.clone());
-        read_all(&fixture, &model, 50).expect("all of it is durable");
+        read_all(&fixture, &model, 50).expect("the whole table is durable");
     }
 }
 
@@ -395,8 +398,8 @@ fn blocks_out_of_order_under_right_checksums_send_no_cursor_back() {
     let table = fixture.with_bytes(&bytes).open(false).expect("opens");
     let mut cursor =
         table.cursor(TableCursorOptions { fill_cache: true, read_ahead: ReadAhead::Off });
-    cursor.seek_to_first().expect("the block is sound");
+    cursor.seek_to_first().expect("the block is intact");
     assert!(matches!(cursor.next(), Err(Error::Corruption { .. })));
-    cursor.seek_to_last().expect("the block is sound");
+    cursor.seek_to_last().expect("the block is intact");
     assert!(matches!(cursor.prev(), Err(Error::Corruption { .. })));
 }

@@ -1,4 +1,5 @@
-//! The full check of a table: every byte of it is looked at.
+//! Full verification of a table. Reads every block and cross-checks it against the index, filter
+//! and properties.
 
 use super::{BlockHandle, TableReader};
 use crate::base::error::Result;
@@ -8,39 +9,39 @@ use crate::file::table_cursor::stream::Stream;
 use crate::format::block::{Walk, fingerprint};
 use crate::format::index::Index;
 
-/// Bytes of one read.
+/// Size of each read.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// What a full check went through.
+/// Totals counted by [`TableReader::verify`].
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct TableCheck {
-    /// Data blocks.
+    /// Number of data blocks.
     pub blocks: u64,
-    /// Entries.
+    /// Number of entries, including tombstones.
     pub entries: u64,
-    /// Tombstones among them.
+    /// Number of tombstones.
     pub tombstones: u64,
-    /// Stored bytes of the data blocks.
+    /// Stored size of the data blocks.
     pub bytes: u64,
 }
 
-/// What the check carries from block to block.
+/// Verification state that is carried from one block to the next.
 struct Progress<'a> {
     table: &'a TableReader,
     stream: Stream,
-    /// What the memory of the block before is used for.
+    /// The previous block's buffer, kept for reuse.
     spare: Vec<u8>,
-    /// Hashes of the keys of the block at hand.
+    /// Key hashes of the current block.
     hashes: Vec<u64>,
     check: TableCheck,
     last_key: Vec<u8>,
     last_tag: Tag,
-    /// Smallest and largest sequence number.
+    /// Smallest and largest sequence number so far.
     sequences: (SequenceNumber, SequenceNumber),
-    /// Bytes of all keys and values.
+    /// Total size of the keys so far.
     key_bytes: u64,
     value_bytes: u64,
-    /// Separator of the block before.
+    /// Separator of the previous block.
     above: Option<Vec<u8>>,
     end: u64,
 }
@@ -65,7 +66,7 @@ pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
             let partition = table.partition(number)?;
             progress.index(&partition)?;
             if progress.above.as_ref() != Some(&table.top.separator_key(number)) {
-                let detail = format!("partition {number} ends at another key than its index says");
+                let detail = format!("the last separator of index partition {number} does not match the top-level index");
                 return Err(table.damaged(table.top.handle(number), detail));
             }
         }
@@ -83,18 +84,19 @@ pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
         || progress.value_bytes != info.raw_value_bytes
         || progress.end != table.data_end
     {
-        let detail = format!("the blocks hold {found:?}, the properties say {info:?}");
+        let detail = format!("the blocks contain {found:?}, but the properties record {info:?}");
         return Err(table.damaged(BlockHandle { offset: 0, bytes: 0 }, detail));
     }
-    padding(table)?;
+    verify_padding(table)?;
     Ok(progress.check)
 }
 
-/// Zeros up to the tail, which no checksum covers: other bytes do no harm, but somebody wrote them.
-fn padding(table: &TableReader) -> Result<()> {
+/// Checks that the padding before the tail is all zeros. No checksum covers it. Other bytes there
+/// are harmless, but show that the file was modified.
+fn verify_padding(table: &TableReader) -> Result<()> {
     let last = table.top.handle(table.top.count() - 1);
     let Some(bytes) = table.properties.info.tail_offset.checked_sub(last.end()) else {
-        return Err(table.damaged(last, "it reaches into the tail".to_owned()));
+        return Err(table.damaged(last, "the last block overlaps the table's tail".to_owned()));
     };
     let padding = BlockHandle { offset: last.end() as u32, bytes: bytes as u32 };
     if bytes == 0 {
@@ -102,7 +104,7 @@ fn padding(table: &TableReader) -> Result<()> {
     }
     table.with_stored(padding, |stored| match stored.iter().all(|&byte| byte == 0) {
         true => Ok(()),
-        false => Err(table.damaged(padding, "the padding before the tail is not zeros".to_owned())),
+        false => Err(table.damaged(padding, "the padding before the tail contains nonzero bytes".to_owned())),
     })
 }
 
@@ -111,7 +113,7 @@ impl Progress<'_> {
         for i in 0..index.count() {
             let handle = index.handle(i);
             if u64::from(handle.offset) != self.end {
-                let detail = format!("the block before ends at {}", self.end);
+                let detail = format!("block is not contiguous with the previous block, which ends at offset {}", self.end);
                 return Err(self.table.damaged(handle, detail));
             }
             let separator = index.separator_key(i);
@@ -138,23 +140,23 @@ impl Progress<'_> {
             let first = self.check.entries == 0;
             let same = !first && key == self.last_key;
             if first && key != table.properties.info.smallest {
-                return wrong("not the smallest key that the properties name");
+                return wrong("first key differs from the smallest key in the properties");
             }
             if !first && (key < &self.last_key[..] || same && tag >= self.last_tag) {
                 return wrong("out of order");
             }
             if same && walk.index() == 0 {
-                return wrong("a key with versions in two blocks");
+                return wrong("versions of the key span two blocks");
             }
             if key > separator || self.above.as_ref().is_some_and(|above| key <= above) {
-                return wrong("outside of what the index says of its block");
+                return wrong("key is outside the block's range in the index");
             }
             let prefix = table.properties.prefix_bytes.and_then(|n| key.get(..usize::from(n)));
             if let Some(prefix) = prefix
                 && !self.last_key.starts_with(prefix)
                 && !table.may_contain(prefix_hash(prefix))
             {
-                return wrong("its prefix is denied by the filter");
+                return wrong("key prefix is missing from the filter");
             }
             let hash = key_hash(key);
             table.prefetch_filter(hash);
@@ -173,15 +175,16 @@ impl Progress<'_> {
             }
         }
         self.check.blocks += 1;
-        // By now their lines of the filter have come.
+        // Query the filter last, so that the prefetches above have had time to complete.
         for (index, hash) in self.hashes.drain(..).enumerate() {
             let wrong = |what: &str| Err(table.damaged(handle, format!("entry {index}: {what}")));
             if !table.may_contain(hash) {
-                return wrong("denied by the filter");
+                return wrong("key is missing from the filter");
             }
-            // In a block in order this is all that a point read can go wrong by.
+            // The block is known to be sorted, so only a wrong fingerprint could still make a point
+            // read miss the key.
             if block.fingerprint_of(index) != fingerprint(hash) {
-                return wrong("not found by its fingerprint");
+                return wrong("fingerprint does not match the key");
             }
         }
         self.check.bytes += u64::from(handle.bytes);

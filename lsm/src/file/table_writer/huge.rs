@@ -1,8 +1,9 @@
 //! Writes blocks that contain a huge value.
 //!
-//! Compression needs the whole block in memory, beside its source and its output. So a value whose
-//! samples do not compress goes straight from its source to the file, and its block is stored raw.
-//! A block that is buffered for compression is charged to the budget and freed once it is written.
+//! Compression needs the whole block in memory, in addition to the source value and the compressed
+//! output. So a value whose samples do not compress is written straight from its source to the
+//! file, and its block is stored uncompressed. A block that is buffered for compression is charged
+//! to the memory budget and freed once it is written.
 
 use super::TableWriter;
 use super::output::Output;
@@ -17,10 +18,10 @@ use crate::mem::large;
 /// Further huge versions of a key are streamed once its block has buffered this much.
 const BUFFERED_BYTES_MAX: usize = 8 << 20;
 
-/// Room for the key, columns and footer that a block needs beside a value.
+/// Room for a block's key, columns and footer, in addition to the value.
 const SLACK_BYTES: usize = 128 << 10;
 
-/// The open block, when its first bytes are already in the file.
+/// State of an open block whose first bytes are already in the file.
 #[derive(Debug)]
 pub(super) struct StreamedBlock {
     offset: u64,
@@ -34,7 +35,7 @@ impl StreamedBlock {
     fn write(&mut self, output: &mut Output, buffer: &[u8], value: &[u8]) -> Result<()> {
         for bytes in [&buffer[self.written_bytes..], value] {
             let end = output.offset() + (bytes.len() + frame::TRAILER_BYTES) as u64;
-            assert!(end < TABLE_BYTES_MAX, "a table is cut below {TABLE_BYTES_MAX} bytes");
+            assert!(end < TABLE_BYTES_MAX, "a table must be smaller than {TABLE_BYTES_MAX} bytes");
             self.crc = extend(self.crc, bytes);
             output.append(bytes)?;
         }

@@ -1,9 +1,10 @@
-//! A file written once from front to back: large aligned buffers, several in flight through the disk's queue.
+//! A sequential file writer that submits large aligned buffers to the disk's I/O queue.
 //!
-//! What lies in the page cache is sent on to the device as it comes: the sync at the end would otherwise fill the device's queue with a whole table, and
-//! the log and the flushes of small memtables wait behind it.
+//! With buffered I/O, writeback is started after each write. Otherwise the final sync would fill
+//! the device queue with a whole table and delay WAL writes and small flushes.
 //!
-//! Buffers are recycled: at most [`DEPTH`] plus the one being filled exist. The first error sticks; later calls repeat it.
+//! Buffers are reused: at most [`DEPTH`] are in flight, plus the one being filled. After the first
+//! error, every later write returns that error.
 
 use crate::base::error::{Error, Result};
 use crate::base::limits::IO_ALIGN;
@@ -13,9 +14,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Bytes of one write request.
+/// Size of each write request.
 const BUFFER_BYTES: usize = 512 << 10;
-/// Writes in flight.
+/// Maximum number of writes in flight.
 const DEPTH: usize = 4;
 
 const _: () = assert!(BUFFER_BYTES.is_multiple_of(IO_ALIGN));
@@ -24,7 +25,8 @@ const _: () = assert!(BUFFER_BYTES.is_multiple_of(IO_ALIGN));
 pub(in crate::file) struct Output {
     disk: Arc<dyn Disk>,
     file: Arc<dyn File>,
-    /// Made by the thread that fills the first buffer, because a queue stays with its thread.
+    /// Created lazily by the thread that fills the first buffer, because a queue is bound to its
+    /// thread.
     queue: Option<Box<dyn Queue>>,
     current: AlignedBuffer,
     current_offset: u64,
@@ -50,23 +52,23 @@ impl Output {
         })
     }
 
-    /// Most bytes that its buffers take.
+    /// Returns the maximum total size of the buffers.
     pub(in crate::file) const fn memory_bytes() -> usize {
         (DEPTH + 1) * BUFFER_BYTES
     }
 
-    /// Its file.
+    /// Returns the path of the file.
     pub(in crate::file) fn path(&self) -> &Path {
         self.file.path()
     }
 
-    /// Bytes appended so far.
+    /// Returns the number of bytes appended so far.
     #[inline]
     pub(in crate::file) fn offset(&self) -> u64 {
         self.current_offset + self.current.len() as u64
     }
 
-    /// Appends bytes.
+    /// Appends `bytes`, submitting each buffer as it fills.
     pub(in crate::file) fn append(&mut self, mut bytes: &[u8]) -> Result<()> {
         loop {
             let room = BUFFER_BYTES - self.current.len();
@@ -90,12 +92,13 @@ impl Output {
         self.append(&[0; IO_ALIGN][..align - past])
     }
 
-    /// Puts the current buffer in flight and takes a fresh one.
+    /// Submits the current buffer and replaces it with an empty one.
     fn send(&mut self) -> Result<()> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
-        // A buffer is made only while fewer than DEPTH are in flight; then they go round. The page cache takes each at once, so there two do.
+        // Allocate only while fewer than `depth` writes are in flight; otherwise reuse a buffer.
+        // Buffered writes complete immediately, so two buffers are enough for them.
         let depth = if self.file.direct() { DEPTH } else { 1 };
         let returned = if self.in_flight() < depth { None } else { self.wait()? };
         let next = returned.unwrap_or_else(|| AlignedBuffer::with_capacity(BUFFER_BYTES));
@@ -113,7 +116,8 @@ impl Output {
         self.queue.as_ref().map_or(0, |queue| queue.in_flight())
     }
 
-    /// Waits for one write and gives its buffer back, emptied. `None` when nothing was in flight.
+    /// Waits for one write and returns its buffer, emptied. Returns `None` if no write is in
+    /// flight.
     fn wait(&mut self) -> Result<Option<AlignedBuffer>> {
         let Some(Completion { token, mut buffer, result }) =
             self.queue.as_mut().and_then(|queue| queue.wait())
@@ -127,7 +131,7 @@ impl Output {
             Ok(bytes) if bytes == buffer.len() => Ok(()),
             Ok(bytes) => Err(io::Error::new(
                 io::ErrorKind::WriteZero,
-                format!("{bytes} of {} bytes written", buffer.len()),
+                format!("short write: {bytes} of {} bytes written", buffer.len()),
             )),
             Err(error) => Err(error),
         };
@@ -142,10 +146,11 @@ impl Output {
         Ok(Some(buffer))
     }
 
-    /// Writes what is left, cuts the padding and makes the bytes durable.
+    /// Writes the remaining bytes, truncates the padding and syncs the file.
     pub(in crate::file) fn finish(mut self) -> Result<()> {
         let size = self.offset();
-        // Also a body that fell back to a buffered file takes a padded write.
+        // Pad in every mode: direct I/O requires it, and a backend that fell back to buffered I/O
+        // accepts it.
         self.pad(IO_ALIGN)?;
         if !self.current.is_empty() {
             self.send()?;

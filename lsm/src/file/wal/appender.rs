@@ -1,4 +1,4 @@
-//! The appending side: cuts records into fragments and copies them into the ring.
+//! The append path of the WAL: splits records into fragments and copies them into the ring buffer.
 
 use super::log::{
     FRAGMENT_HEADER_BYTES, FragmentKind, Lsn, RECORD_BYTES_MAX, SYNC_MARK_BYTES,
@@ -9,22 +9,23 @@ use crate::base::error::{Error, Result};
 use crate::base::limits::IO_ALIGN;
 use crate::base::sync::atomic::Ordering;
 
-/// The state of the one appender.
+/// State of the append path, protected by the appender lock.
 #[derive(Debug)]
 pub(super) struct Appender {
-    /// Where the next byte goes.
+    /// LSN of the next byte to append.
     lsn: Lsn,
-    /// The ring has room up to here; at least, for `drained` moves on.
+    /// The ring buffer is known to have room up to this LSN. A cached lower bound, since `drained`
+    /// keeps advancing.
     limit: Lsn,
-    /// Where the newest span ends.
+    /// End LSN of the newest segment.
     segment_end: Lsn,
-    /// The durable LSN of the last sync mark.
+    /// The durable LSN recorded by the last sync mark.
     marked: Lsn,
-    /// Without a mapped ring: everything below is in a file.
+    /// If the ring buffer is not mapped: everything below this LSN has been written to a file.
     written: Lsn,
 }
 
-/// The parts of a record as one run of bytes.
+/// Reads the slices of a record as one contiguous byte sequence.
 struct Gather<'a> {
     part: &'a [u8],
     rest: std::slice::Iter<'a, &'a [u8]>,
@@ -62,14 +63,16 @@ impl Appender {
 }
 
 impl Wal {
-    /// Appends a record of `count` operations whose first has sequence number `sequence`; `parts` together are the batch.
-    /// Returns the LSN of its end, for [`sync`](Wal::sync). The caller holds the commit lock.
+    /// Appends a record of `count` operations, the first of which has sequence number `sequence`.
+    /// The encoded batch is the concatenation of `parts`. Returns the record's end LSN, to pass to
+    /// [`sync`](Wal::sync). The caller must hold the commit lock.
     ///
     /// # Errors
-    /// [`Error::BatchTooLarge`]; [`Error::NoSpace`]: the record will not be seen by anybody; the error that poisoned the log.
+    /// [`Error::BatchTooLarge`], [`Error::NoSpace`] (the record is discarded), or the error that
+    /// poisoned the WAL.
     ///
     /// # Durability
-    /// The record survives the death of the process, not yet the loss of power.
+    /// The record survives a process crash. It survives power loss only after a sync.
     pub fn append(&self, sequence: u64, count: u32, parts: &[&[u8]]) -> Result<Lsn> {
         let head = encode_record_header(sequence, count);
         let length = head.len() + parts.iter().map(|part| part.len()).sum::<usize>();
@@ -102,10 +105,11 @@ impl Wal {
         Ok(appender.lsn)
     }
 
-    /// Makes everything appended survive the death of the process when the ring is not mapped.
+    /// Writes the appended bytes to a file, so that they survive a process crash although the ring
+    /// buffer is not mapped.
     fn write_unmapped(&self, appender: &mut Appender) -> Result<()> {
         let from = appender.written.max(self.drained.0.load(Ordering::Acquire));
-        // SAFETY: we hold the appender's lock, and never append beyond `drained + capacity`.
+        // SAFETY: we hold the appender lock, and never append beyond `drained + capacity`.
         let mirrored = unsafe { self.ring.write_mirror(from..appender.lsn) };
         if !mirrored.map_err(|error| self.judge(error))? {
             self.write_through(appender.lsn)?;
@@ -114,10 +118,12 @@ impl Wal {
         Ok(())
     }
 
-    /// Ends the segment. Records after this begin at the returned LSN, in a new segment. The caller holds the commit lock.
+    /// Ends the current segment. Later records start at the returned LSN, in a new segment. The
+    /// caller must hold the commit lock.
     ///
     /// # Errors
-    /// [`Error::NoSpace`] if the ring is full and cannot be drained; the error that poisoned the log.
+    /// [`Error::NoSpace`] if the ring buffer is full and cannot be drained, or the error that
+    /// poisoned the WAL.
     pub fn rotate(&self) -> Result<Lsn> {
         let mut appender = self.appender.lock();
         let appender = &mut *appender;
@@ -136,7 +142,8 @@ impl Wal {
         Ok(appender.lsn)
     }
 
-    /// Writes a sync mark if there is something new to promise and the frame has room; else the next append does.
+    /// Appends a sync mark if the durable LSN has advanced. If the frame has no room for it, the
+    /// next append tries again.
     fn mark(&self, appender: &mut Appender, has_room: bool) -> Result<()> {
         const BYTES: usize = FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
         let durable = self.durable.load(Ordering::Relaxed);
@@ -159,8 +166,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Copies a record into the ring. With `fits` there is room for all of it; else room is made for each fragment, and an
-    /// error leaves an unfinished record behind.
+    /// Copies a record into the ring buffer. If `fits`, room for the whole record is already
+    /// reserved. Otherwise room is made for each fragment, and an error leaves an incomplete record
+    /// in the WAL.
     #[inline]
     fn put_record(
         &self,
@@ -172,7 +180,8 @@ impl Wal {
         let mut left = length;
         loop {
             if !fits {
-                // Twice a frame's tail and a header: for this fragment and for a cancel after it.
+                // Allow for frame padding and a header twice: for this fragment, and for a Cancel
+                // after it.
                 let room = left.min(super::FRAME_BYTES) + 4 * FRAGMENT_HEADER_BYTES;
                 self.make_room(appender, room as u64)?;
             }
@@ -194,7 +203,8 @@ impl Wal {
         }
     }
 
-    /// Puts a fragment at the appender's position. There is room in the ring and in the frame.
+    /// Writes a fragment at the append position. The ring buffer and the frame must have room for
+    /// it.
     #[inline]
     fn put_fragment(
         &self,
@@ -208,28 +218,28 @@ impl Wal {
         }
         let total = FRAGMENT_HEADER_BYTES + length;
         self.enter_segment(appender);
-        assert!(appender.lsn + total as u64 <= appender.limit, "room was made");
-        // SAFETY: we hold the appender's lock and stay below `limit`, which is at most `drained + capacity`.
-        // Test: random_worlds_survive_power_cuts.
+        assert!(appender.lsn + total as u64 <= appender.limit, "the caller reserved room in the ring buffer");
+        // SAFETY: we hold the appender lock and stay below `limit`, which is at most
+        // `drained + capacity`. Test: `random_workloads_survive_power_loss_and_kills`.
         let bytes = unsafe { self.ring.bytes_mut(appender.lsn, total) };
         fill(&mut bytes[FRAGMENT_HEADER_BYTES..]);
         seal_fragment(self.start.epoch, appender.lsn, kind, bytes);
         appender.lsn += total as u64;
     }
 
-    /// Fills the rest of the frame with zeros; nothing if a frame begins here.
+    /// Fills the rest of the frame with zeros. Does nothing at a frame boundary.
     #[cold]
     fn pad_frame(&self, appender: &mut Appender) {
         let left = frame_left(appender.lsn);
         if left < super::FRAME_BYTES {
-            assert!(appender.lsn + left as u64 <= appender.limit, "room was made");
+            assert!(appender.lsn + left as u64 <= appender.limit, "the caller reserved room in the ring buffer");
             // SAFETY: as in `put_fragment`.
             unsafe { self.ring.bytes_mut(appender.lsn, left) }.fill(0);
             appender.lsn += left as u64;
         }
     }
 
-    /// Opens the next segment where the newest is full.
+    /// Starts the next segment if the current one is full.
     #[inline]
     fn enter_segment(&self, appender: &mut Appender) {
         if appender.lsn == appender.segment_end {
@@ -237,13 +247,14 @@ impl Wal {
         }
     }
 
-    /// Lets everybody see what was copied.
+    /// Makes the appended bytes visible to other threads.
     #[inline]
     fn publish(&self, appender: &Appender) {
         self.appended.0.store(appender.lsn, Ordering::Release);
     }
 
-    /// Returns with room for `bytes`, at most half the ring, after the appender's position; drains if there is none.
+    /// Ensures that the ring buffer has room for `bytes` at the append position, draining it if
+    /// necessary. `bytes` is at most half the capacity.
     #[inline]
     fn make_room(&self, appender: &mut Appender, bytes: u64) -> Result<()> {
         if appender.lsn + bytes <= appender.limit {

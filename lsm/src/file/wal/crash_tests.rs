@@ -1,5 +1,5 @@
-//! The log against power cuts, kills, damage and failing calls, on the simulated disk. Everything is seeded; a failure
-//! prints what to replay.
+//! Tests the WAL against power loss, process kills, corruption and I/O errors on the simulated
+//! disk. All tests are seeded, so failures can be replayed.
 
 use super::log::LOG_HEADER_BYTES;
 use super::*;
@@ -11,20 +11,20 @@ use crate::io::sim::{Call, Fault, LossModel, SimDisk};
 const RING_BYTES: u64 = 128 << 10;
 const SEGMENT_BYTES: u64 = 160 << 10;
 
-/// What a correct log must know: the oracle beside the log.
+/// The oracle: tracks which records a correct WAL must recover, and which it may.
 #[derive(Clone, Debug)]
 struct World {
     start: LogStart,
     /// Sequence number of the first record at or after `start`.
     first: u64,
-    /// Records that `append` acknowledged: below.
+    /// `append` has acknowledged all records below this sequence number.
     appended: u64,
-    /// Records that were begun: below.
+    /// An append was attempted for all records below this sequence number.
     attempted: u64,
-    /// Records that `sync` acknowledged: below.
+    /// `sync` has acknowledged all records below this sequence number.
     synced: u64,
     slots: Vec<u64>,
-    /// Sequence numbers whose append was refused; the next record has the same number.
+    /// Number of rejected appends. The next record reuses the rejected sequence number.
     refused: u64,
 }
 
@@ -58,7 +58,7 @@ fn door(disk: &SimDisk) -> Arc<dyn Disk> {
     Arc::new(disk.clone())
 }
 
-/// The batch of a record: its length is random, its bytes follow from sequence number and length.
+/// Returns the batch of a record, derived deterministically from its sequence number and length.
 fn content(sequence: u64, length: usize) -> Vec<u8> {
     let mut word = Random::new(sequence ^ (length as u64) << 32).next_u64();
     let mut bytes = vec![0; length];
@@ -79,7 +79,7 @@ fn length(random: &mut Random) -> usize {
     }
 }
 
-/// Up to `steps` random calls; ends at the first error that is not a full disk.
+/// Runs up to `steps` random WAL operations. Stops at the first error other than a full disk.
 fn run(disk: &SimDisk, world: &mut World, random: &mut Random, steps: u32) -> Result<()> {
     let mut rotated = (world.start.lsn, world.first);
     let wal = Wal::create(&door(disk), directory(), options(), world.start, &world.slots)?;
@@ -118,7 +118,8 @@ fn run(disk: &SimDisk, world: &mut World, random: &mut Random, steps: u32) -> Re
                 Err(error) => pass(Err(error))?,
             },
             _ => {
-                // The manifest says durably that everything before is in tables.
+                // Simulate a durable manifest edit: everything before the last rotation is now in
+                // tables.
                 (world.start.lsn, world.first) = rotated;
                 world.synced = world.synced.max(rotated.1);
                 wal.release(rotated.0);
@@ -128,25 +129,26 @@ fn run(disk: &SimDisk, world: &mut World, random: &mut Random, steps: u32) -> Re
     Ok(())
 }
 
-/// Recovers and compares with the oracle: the records are a run from `first` on, with the right bytes, up to at least
-/// `least`.
+/// Recovers the WAL and compares it with the oracle. The records must have the expected contents
+/// and be consecutive from `first`, including all those below `least`.
 fn check(disk: &SimDisk, world: &World, least: u64) -> Result<(u64, Recovered)> {
     let mut next = world.first;
     let found =
         recover(&door(disk), directory(), world.start, 0, &mut |sequence, count, batch| {
-            assert_eq!(sequence, next, "a record is missing or twice");
+            assert_eq!(sequence, next, "a record is missing or duplicated");
             assert_eq!(count as usize, batch.len());
-            assert!(batch == content(sequence, batch.len()), "bytes of record {sequence}");
+            assert!(batch == content(sequence, batch.len()), "wrong contents in record {sequence}");
             next += 1;
             Ok(())
         })?;
-    assert!(next >= least, "records {next}.. of {least} promised are lost: {world:?}");
+    assert!(next >= least, "acknowledged records {next}..{least} were lost: {world:?}");
     assert!(next <= world.attempted.max(world.first), "record {next} was never written");
     assert!(found.end_lsn <= found.max_lsn);
     Ok((next, found))
 }
 
-/// The world after a recovery: what was found is in tables, the log begins anew.
+/// Returns the oracle after a recovery: the recovered records are in tables, and a new epoch
+/// starts.
 fn reborn(world: &World, next: u64, found: &Recovered) -> World {
     World {
         start: LogStart { epoch: world.start.epoch + 1, lsn: found.max_lsn },
@@ -161,7 +163,8 @@ fn reborn(world: &World, next: u64, found: &Recovered) -> World {
 
 #[test]
 fn random_worlds_survive_power_cuts_and_kills() {
-    // Guards: Ok of a sync survives power loss, Ok of an append survives kill -9, and what is left is a prefix.
+    // A synced record survives power loss, an appended record survives kill -9, and the survivors
+    // are a prefix of the appends.
     let (mut images, mut lost, mut torn, mut cuts) = (0, 0, 0, 0);
     for seed in 0..140 {
         let mut random = Random::new(seed);
@@ -177,7 +180,8 @@ fn random_worlds_survive_power_cuts_and_kills() {
             }
             let steps = 20 + random.below(60) as u32;
             let result = run(&disk, &mut world, &mut random, steps);
-            // A cut at a call whose outcome does not matter (an unlink) may be the last call of all.
+            // `run` can succeed despite power loss, if that hits a final call whose result is
+            // ignored (an unlink).
             assert!(result.is_ok() || disk.power_is_cut(), "seed {seed}: {result:?}");
             cuts += u32::from(disk.power_is_cut());
             let mut survivor = None;
@@ -189,7 +193,7 @@ fn random_worlds_survive_power_cuts_and_kills() {
                         panic!("seed {seed} generation {generation} {model:?}: {error}")
                     });
                     let again = check(&image, &world, next).unwrap();
-                    assert_eq!(again, (next, found.clone()), "recovering changed something");
+                    assert_eq!(again, (next, found.clone()), "a second recovery gave a different result");
                     images += 1;
                     lost += u32::from(next < world.appended);
                     torn += u32::from(found.torn_tail);
@@ -211,13 +215,14 @@ fn random_worlds_survive_power_cuts_and_kills() {
             disk = image;
         }
     }
-    println!("{images} images, {lost} lost a tail, {torn} torn, {cuts} cuts");
-    assert!(images > 5000 && lost > 500 && torn > 100 && cuts > 50, "too little happened");
+    println!("{images} images, {lost} lost unsynced records, {torn} torn tails, {cuts} power losses");
+    assert!(images > 5000 && lost > 500 && torn > 100 && cuts > 50, "too few faults were exercised");
 }
 
 #[test]
 fn a_full_disk_loses_nothing_and_passes() {
-    // Guards: NoSpace never poisons, never loses an acknowledged record, and leaves nothing of a refused one.
+    // `NoSpace` never poisons the WAL, never loses an acknowledged record, and leaves no trace of a
+    // rejected one.
     let (mut refused, mut fired) = (0, 0);
     for seed in 0..150 {
         let mut random = Random::new(seed);
@@ -237,7 +242,7 @@ fn a_full_disk_loses_nothing_and_passes() {
             check(&image, &world, world.synced).unwrap();
         }
     }
-    assert!(refused > 100 && fired > 100, "{refused} refused, {fired} fired");
+    assert!(refused > 100 && fired > 100, "{refused} appends rejected, {fired} faults fired");
 }
 
 #[test]
@@ -254,7 +259,7 @@ fn writing_resumes_when_space_returns() {
         Ok::<Lsn, Error>(end)
     };
     while put(&mut world, 5000).is_ok() {}
-    assert!(world.appended > 20, "the ring holds what the disk does not");
+    assert!(world.appended > 20, "the ring buffer should accept appends while the disk is full");
     assert!(matches!(put(&mut world, 300_000), Err(Error::NoSpace { .. })));
     assert!(matches!(wal.sync(wal.appended_lsn()), Err(Error::NoSpace { .. })));
     assert!(matches!(wal.drain(), Err(Error::NoSpace { .. })));
@@ -267,7 +272,7 @@ fn writing_resumes_when_space_returns() {
 
 #[test]
 fn every_failing_call_is_reported_and_nothing_acknowledged_is_lost() {
-    // Guards: the first failure poisons, no second sync of that file, and Ok keeps its meaning.
+    // Injects errors at calls throughout a run. Every acknowledged record must still be recovered.
     let faults = [
         Fault::Error(libc::EIO),
         Fault::Error(libc::ENOSPC),
@@ -310,7 +315,7 @@ fn a_poisoned_log_repeats_its_error_and_never_syncs_again() {
     let disk = new_disk(9);
     let start = LogStart { epoch: 1, lsn: 0 };
     let wal = Wal::create(&door(&disk), directory(), options(), start, &[]).unwrap();
-    // ENOSPC of a sync is no full disk that passes: the kernel may have dropped the pages.
+    // ENOSPC from a sync is not retryable, because the kernel may have dropped the dirty pages.
     disk.fail_matching(|call, _| call == Call::Sync, libc::ENOSPC, true);
     let end = wal.append(1, 1, &[b"x"]).unwrap();
     let first = wal.sync(end).unwrap_err();
@@ -326,11 +331,12 @@ fn a_poisoned_log_repeats_its_error_and_never_syncs_again() {
     for error in later {
         assert_eq!(error.to_string(), first.to_string());
     }
-    assert_eq!(disk.io_count(), calls, "nothing is written after a failure");
+    assert_eq!(disk.io_count(), calls, "no I/O should follow a failure");
     assert_eq!(disk.fired(), 1);
 }
 
-/// A disk with records of about 3 KB, all synced up to `synced`, more of them only drained, and no ring.
+/// Builds a disk with records of about 2 KB and no ring buffer file. Records below `synced` are
+/// durable, and a few more are only drained. Also returns the durable LSN and the end LSN.
 fn at_rest(seed: u64) -> (SimDisk, World, Lsn, Lsn) {
     let disk = new_disk(seed);
     let mut world = World::new();
@@ -360,7 +366,7 @@ fn at_rest(seed: u64) -> (SimDisk, World, Lsn, Lsn) {
     (disk.after_kill(), world, durable, end)
 }
 
-/// File and offset of an LSN, where every segment is full.
+/// Returns the file and offset of an LSN, assuming that all earlier segments are full.
 fn at(lsn: Lsn) -> (PathBuf, u64) {
     let slot = 1 + lsn / SEGMENT_BYTES;
     (name::wal(directory(), slot), LOG_HEADER_BYTES as u64 + lsn % SEGMENT_BYTES)
@@ -382,15 +388,15 @@ fn damage_before_the_promised_point_is_an_error_and_after_it_a_tail() {
         image.flip_bit(&path, offset * 8 + random.below(8)).unwrap();
         match check(&image, &world, world.synced) {
             Ok(_) if lsn >= durable => tails += 1,
-            // The zeros at the end of a frame.
+            // The flipped bit was in the padding at the end of a frame.
             Ok((next, _)) => {
-                assert!(next >= world.appended - 2, "damage at {lsn} was taken for a tail");
+                assert!(next >= world.appended - 2, "corruption at {lsn} was treated as a torn tail");
                 padding += 1;
             }
             Err(Error::Corruption { path: named, offset: place, .. }) => {
-                assert!(lsn < durable, "a torn tail at {lsn} of {durable} was taken for damage");
+                assert!(lsn < durable, "a torn tail at {lsn} (durable LSN {durable}) was reported as corruption");
                 assert_eq!(named, path);
-                assert!(place <= offset && offset - place < 8192, "{place} names {offset}");
+                assert!(place <= offset && offset - place < 8192, "reported offset {place}, actual offset {offset}");
                 errors += 1;
             }
             Err(error) => panic!("{error}"),
@@ -449,7 +455,8 @@ fn the_ring_repairs_a_segment_and_the_segment_a_ring() {
     }
 }
 
-/// Makes the next log use plain memory, mirrored to the ring file or written through to segments.
+/// Makes the next WAL use an unmapped ring buffer, which is mirrored to the ring buffer file or
+/// written through to the segments.
 fn forbid_maps(disk: &SimDisk, has_mirror: bool) {
     let is_forbidden = move |call: Call, path: &Path| {
         call == Call::Map || !has_mirror && call == Call::Write && path.ends_with("RING")

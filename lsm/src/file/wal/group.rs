@@ -1,48 +1,54 @@
-//! Group sync: many callers, one write to the device at a time.
+//! Group commit for WAL syncs: concurrent callers share one write and sync, and only one is in
+//! flight at a time.
 //!
 //! ```text
-//! callers ─► open group ─(closed by its leader)─► one write + sync ─► everybody woken at once
+//! callers ─► open group ─(closed by its leader)─► one write + sync ─► all members woken
 //!                ▲                                      │
-//!                └── callers that come meanwhile ◄──────┘ the first of them, the heir, leads next
+//!                └── callers arriving meanwhile ◄───────┘ the first of them leads next
 //! ```
 //!
-//! The heir is woken before the members of the finished group, so that the device is idle as short as possible. But it
-//! must not start alone while the members that are just waking are about to come back: if the last group had more than
-//! one member it first waits, yielding, until its group is as large as the last one, [`REGROUP_WAIT`] at most. Without
-//! this wait groups halve, and two syncs in flight at once make them smaller still: both were measured slower.
+//! The first caller to join a group while another is being written becomes the *next leader*. It is
+//! woken before the followers of the finished group, to minimize the time that the disk is idle.
+//! Those followers are likely to commit again soon. So if the last group had more than one member,
+//! the new leader first yields until its group is as large, for at most [`REGROUP_WAIT`]. Without
+//! this wait groups halve in size, and allowing two syncs in flight shrinks them further. Both
+//! alternatives were measured to be slower.
 //!
-//! Promises: 1. A call returns after the end of a `write` that began after the call. 2. At most one `write` runs at a
-//! time. 3. A lone caller neither waits nor makes a system call of its own.
+//! Guarantees:
+//! 1. A call returns only after the end of a `write` that started after the call.
+//! 2. At most one `write` runs at a time.
+//! 3. An uncontended caller neither waits nor makes any extra system call.
 
 use crate::base::clock::Clock;
 use crate::base::sync::atomic::{AtomicU32, Ordering};
 use crate::base::sync::{Mutex, Word, thread};
 use std::time::Duration;
 
-/// Longest wait of a leader for its group to fill.
+/// Maximum time that a leader waits for its group to fill.
 const REGROUP_WAIT: Duration = Duration::from_micros(30);
 
 #[derive(Debug)]
 struct Queue {
-    /// Id of the group that callers join now.
+    /// Id of the group that new callers join.
     open: u32,
-    /// Members of the open group.
+    /// Size of the open group.
     members: u32,
-    /// A leader is at work, or its heir is woken.
+    /// A leader is active, or the next leader has been woken.
     led: bool,
-    /// Members of the last group.
+    /// Size of the last finished group.
     last: u32,
 }
 
 #[derive(Debug)]
 pub(super) struct SyncGroup {
     queue: Mutex<Queue>,
-    /// Copy of `queue.members` for the regroup wait.
+    /// Copy of `queue.members` that a waiting leader polls without the lock.
     members: AtomicU32,
-    /// Futex words by parity of the id: the last finished group of that parity. At most two groups are alive (one
-    /// written, one open), so a wake reaches one group only.
+    /// Futex words, indexed by the parity of the group id. Each holds the last finished group of
+    /// that parity. At most two groups exist (one being written, one open), so a wakeup reaches
+    /// only one group.
     finished: [Word; 2],
-    /// Futex word: the group whose heir may lead.
+    /// Futex word: id of the group whose leader may start.
     turn: Word,
 }
 
@@ -62,8 +68,8 @@ impl SyncGroup {
         }
     }
 
-    /// Returns after a whole `write`, by this thread or another, that began after this call. The caller looks up how it
-    /// ended.
+    /// Returns once a `write` that started after this call has finished, on this thread or another.
+    /// The caller must check the outcome itself.
     pub(super) fn run(&self, clock: &dyn Clock, write: impl FnOnce()) {
         let (group, role) = self.join();
         match role {
@@ -153,7 +159,7 @@ mod tests {
                     for _ in 0..ROUNDS {
                         let mine = appended.fetch_add(1, Ordering::SeqCst) + 1;
                         group.run(&clock, || {
-                            assert!(!busy.swap(true, Ordering::SeqCst), "two writes at once");
+                            assert!(!busy.swap(true, Ordering::SeqCst), "two writes ran concurrently");
                             let target = appended.load(Ordering::SeqCst);
                             std::thread::yield_now();
                             durable.store(target, Ordering::SeqCst);
@@ -166,6 +172,6 @@ mod tests {
             }
         });
         let writes = writes.load(Ordering::SeqCst);
-        assert!(writes < THREADS * ROUNDS, "{writes} writes: nothing was grouped");
+        assert!(writes < THREADS * ROUNDS, "{writes} writes: no calls were grouped");
     }
 }

@@ -1,50 +1,64 @@
-//! The write-ahead log: every commit goes here before it is acknowledged.
+//! The write-ahead log (WAL). Commits are appended here before they are acknowledged.
+//!
+//! The WAL is one byte stream, addressed by log sequence number (LSN). New bytes go into a *ring
+//! buffer*, which is a memory-mapped file, and are later *drained* to *segment* files. The byte
+//! layout is in [`format::log`](crate::format::log).
 //!
 //! ```text
-//! append ──► ring (mapped file, survives kill -9) ──drain, 256 KiB──► segment files (survive power loss once synced)
-//!   LSN:  │ segment 4, released │ segment 5 │ segment 6 ··written··│··only in the ring··│
+//! append ──► ring buffer ──────────drain──────────► segment files
+//!            (survives kill -9)                     (survive power loss once synced)
+//!
+//!   LSN:  │ segment 4, released │ segment 5 │ segment 6 ··written··│··ring buffer only··│
 //!                                                 durable ▲  drained ▲          appended ▲
 //! ```
 //!
-//! An append is a copy into the ring: no system call, no heap allocation. Whole 4 KiB blocks leave the ring later, in the
-//! background (`drain`), by the appender itself when the ring is full, or by a sync. A write per append would cost ten times as much,
-//! and a mapped segment file pays a page fault for each page.
+//! An append is a copy into the ring buffer, with no system call or heap allocation. A write per
+//! append would cost 10 times as much, and mapping the segment files would cost a page fault per
+//! page. Whole 4 KiB blocks are drained later: in the background (`drain`), by the appender when
+//! the ring buffer is full, or by a sync.
 //!
-//! They go past the page cache once somebody has asked for a sync. Until then they go through it: whoever is content with surviving the process
-//! need not wait while the device is busy with a flush of its own cache, and a segment that is released soon never reaches the device at all. Overwriting at full speed
-//! for 30 s, that took the longest put from 61 and 101 ms to 26 and 30, and brought a quarter more of them (2 cores of an EPYC).
-//! The bytes are drawn in [`format::log`](crate::format::log).
+//! Segments use buffered I/O until the first sync is requested, and direct I/O from then on. A
+//! workload that never syncs therefore does not stall while the device flushes its cache, and a
+//! segment that is released early never reaches the disk at all.
 //!
-//! Promises:
-//! 1. After `append` returned, its record survives the death of the process. Without a
-//!    mapped ring, every append writes to the ring file, or else to its segment, before it returns.
-//! 2. After `sync(upto)` returned, everything below `upto` survives the loss of power. What survives is always a prefix
-//!    of the appends: recovery stops at the first gap.
-//! 3. A sync writes into space that was written before where it can (recycled segments, or zeros that `drain` puts ahead
-//!    once somebody has asked for a sync): growing a file costs a journal commit.
-//! 4. Damage below a promised point is an error, damage above is a torn tail. Promises stand in the log itself (a sync
-//!    mark before the next append), in the ring's header, and in the manifest (`promised` of [`recover`]).
-//! 5. The position of a segment is fixed when it is opened, and needs no I/O then. Its header block is written with its
-//!    first bytes and synced with the first sync, together with the directory if the file is new.
+//! # Guarantees
+//! 1. Once `append` returns, the record survives a process crash. If the ring buffer is not mapped,
+//!    each append writes to the ring buffer file, or failing that to its segment, before it
+//!    returns.
+//! 2. Once `sync(upto)` returns, everything below `upto` survives power loss. The surviving records
+//!    are always a prefix of the appends, because recovery stops at the first gap.
+//! 3. Where possible, a sync overwrites existing file blocks, because growing a file costs a file
+//!    system journal commit. Segments are recycled, and once a sync has been requested `drain`
+//!    preallocates space by writing zeros.
+//! 4. Invalid data below the *durable LSN* is reported as corruption. Above it, it is a torn tail.
+//!    The durable LSN is recorded in the WAL itself (a *sync mark* before the next append), in the
+//!    ring buffer's header, and in the manifest (the `durable_lsn` argument of [`recover()`]).
+//! 5. Starting a segment fixes its LSN range and needs no I/O. Its header block is written with its
+//!    first bytes and synced by the first sync, along with the directory if the file is new.
 //!
-//! When writing fails:
-//! - An error of the device (EIO and all but a full disk) poisons the log: this call and all later appends and syncs
-//!   return the same error, every member of the sync group included, and nothing is written or synced any more. What
-//!   is in the ring can still be recovered by opening the database again.
-//! - A failed `sync_data` or `sync_directory` poisons whatever its error is, a full disk too: the kernel may have
-//!   dropped the pages, and a second sync would lie. So does a page that the device refuses after the write has returned; each later piece asks for
-//!   that.
-//! - A full disk met by a write or by making a file poisons nothing: the bytes stay in the ring, so what was acknowledged as
-//!   Buffered is as safe as before, and the next drain writes all of them again. Appends go on until the ring is full; then
-//!   they return `NoSpace` and leave nothing behind: a record that fits half the ring is refused before its first byte,
-//!   and a longer one stays unfinished in the log, which recovery skips. In plain memory the record may already be
-//!   partly written: a Cancel behind it takes it back. A sync that meets a full disk returns
-//!   `NoSpace`: its records are in the log, not durable, and a later sync may succeed.
+//! # Write failures
+//! - Any write error other than a full disk, such as EIO, *poisons* the WAL. That call, every
+//!   member of its sync group and all later appends and syncs return the same error, and nothing
+//!   more is written or synced. Reopening the database can still recover the contents of the ring
+//!   buffer.
+//! - A failed `sync_data` or `sync_directory` always poisons, even on a full disk. The kernel may
+//!   have dropped the dirty pages, so a retry could falsely succeed. A writeback error after a
+//!   buffered write also poisons; each later write checks for one first.
+//! - A full disk during a write or file creation does not poison. The bytes stay in the ring
+//!   buffer, so acknowledged `Buffered` writes remain safe, and the next drain writes them again. A
+//!   sync returns `NoSpace`: its records are in the WAL but not durable, and a later sync may
+//!   succeed.
+//! - On a full disk, appends continue until the ring buffer is full. They then return `NoSpace` and
+//!   have no effect. A record of up to half the ring buffer is rejected before its first byte is
+//!   copied. A longer one is left incomplete, and recovery skips it. With an unmapped ring buffer
+//!   the record may be partly written already, so a Cancel fragment is appended to revoke it.
 //!
-//! Locks, in the order in which they are taken: appender, writer, layout. The caller serialises appends anyway (its commit
-//! lock decides the order of commits); the appender's lock is there so that a mistake is slow and not undefined.
+//! # Locking
+//! The lock order is appender, writer, layout. The caller's commit lock already serializes appends.
+//! The appender lock ensures that a violation of this rule is merely slow, rather than undefined
+//! behaviour.
 //!
-//! Left out: compression of records, and several logs per database: one log is one order.
+//! Records are not compressed. A database has a single WAL, which gives commits a total order.
 
 mod appender;
 #[cfg(test)]
@@ -81,29 +95,31 @@ pub use log::Lsn;
 pub use order::RecordOrder;
 pub use recover::{Apply, Recovered, recover, walk};
 
-/// Smallest ring: a drain of one piece must leave room to go on.
+/// Minimum ring buffer size. Draining one chunk must free enough room for appends to continue.
 const RING_BYTES_MIN: u64 = if cfg!(loom) { 32 << 10 } else { 128 << 10 };
-/// Largest ring: what a writer at full speed logs while the device stands still for a quarter of a second. Over 15 s of
-/// overwriting, the longest put took 159 to 196 ms with 4 MiB and 26 to 88 with 32 MiB (2 cores, a shared device).
+/// Maximum ring buffer size: enough to absorb full-speed writes during a 250 ms device stall. In an
+/// overwrite benchmark, the worst put latency was 159 to 196 ms with 4 MiB and 26 to 88 ms with 32
+/// MiB.
 const RING_BYTES_MAX: u64 = 32 << 20;
-/// Undrained bytes at which a drain is worth a write.
+/// Number of undrained bytes at which a background drain is worthwhile.
 const DRAIN_BYTES: u64 = 2 << 20;
 
-/// Sizes and clock of a log.
+/// Options of a [`Wal`].
 #[derive(Clone, Debug)]
 pub struct WalOptions {
-    /// Bytes of the resident ring, a multiple of 32 KiB, at least 128 KiB.
+    /// Size of the ring buffer. A multiple of 32 KiB, at least 128 KiB.
     pub ring_bytes: u64,
-    /// Log bytes of a segment file, a multiple of 32 KiB.
+    /// Capacity of a segment file, excluding its header. A multiple of 32 KiB.
     pub segment_bytes: u64,
-    /// Free segment files that are kept for reuse, once somebody has asked for a sync.
+    /// Number of free segment files to keep for reuse, once a sync has been requested.
     pub spare_slots: usize,
-    /// For the bounded wait of group sync.
+    /// Clock that bounds the wait for a sync group to fill, and times syncs.
     pub clock: Arc<dyn Clock>,
 }
 
 impl WalOptions {
-    /// Sizes that suit memtables of `bytes`: one segment per memtable, and a ring of half of it up to 32 MiB.
+    /// Returns options for memtables of `bytes`: one segment per memtable, and a ring buffer of
+    /// half that size, up to 32 MiB.
     pub fn for_write_buffer(bytes: u64, clock: Arc<dyn Clock>) -> WalOptions {
         WalOptions {
             ring_bytes: frame_ceil((bytes / 2).clamp(RING_BYTES_MIN, RING_BYTES_MAX)),
@@ -114,36 +130,37 @@ impl WalOptions {
     }
 }
 
-/// Which part of the stream of log bytes counts: the manifest keeps it.
+/// The position at which the live part of the WAL starts. Stored in the manifest.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct LogStart {
-    /// Number of the run; raised, durably, before a log is created with it, and never used twice.
+    /// Identifies one open of the database. It is durably incremented before a WAL is created with
+    /// it, and never reused.
     pub epoch: u64,
-    /// First byte that counts; rounded up to a multiple of 32 KiB by everybody.
+    /// LSN of the first live byte. Readers and writers round it up to a multiple of 32 KiB.
     pub lsn: Lsn,
 }
 
-/// Counters of a log since it was created.
+/// Statistics of a WAL since it was created.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct WalStats {
-    /// Log bytes appended, framing included.
+    /// Bytes appended, including framing.
     pub appended_bytes: u64,
-    /// Log bytes that are durable.
+    /// Appended bytes that are durable.
     pub durable_bytes: u64,
-    /// Syncs of the device; one may serve many callers.
+    /// Number of syncs to disk. One sync can serve many callers.
     pub syncs: u64,
-    /// Segments in use.
+    /// Number of segments in use.
     pub segments: u64,
-    /// True where the ring is mapped.
+    /// Whether the ring buffer is memory-mapped.
     pub shared_ring: bool,
 }
 
-/// Keeps counters of different threads on lines of their own.
+/// Gives a value its own cache lines, to avoid false sharing.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Padded<T>(T);
 
-/// The open log of a database.
+/// The write-ahead log of an open database.
 #[derive(Debug)]
 pub struct Wal {
     disk: Arc<dyn Disk>,
@@ -155,29 +172,31 @@ pub struct Wal {
     appender: Mutex<Appender>,
     writer: Mutex<Writer>,
     group: SyncGroup,
-    /// End of what is in the ring.
+    /// End LSN of the appended data.
     appended: Padded<AtomicU64>,
-    /// Start of what must stay in the ring: whole blocks below are in segments.
+    /// Everything below this block-aligned LSN has been written to segments, so its ring buffer
+    /// space can be reused.
     drained: Padded<AtomicU64>,
-    /// Everything below is on stable storage.
+    /// Everything below this LSN is on stable storage.
     durable: AtomicU64,
-    /// The first failure of the device, or `Closed`.
+    /// The error that poisoned the WAL, or `Closed`.
     failure: OnceLock<Error>,
     sync_seen: AtomicBool,
-    /// There is space to be written ahead of the syncs.
+    /// Set when `drain` should preallocate space for future syncs.
     chores: AtomicBool,
     syncs: AtomicU64,
-    /// How long they take, if somebody wants to know.
+    /// Histogram of sync latencies, if enabled.
     sync_times: OnceLock<Arc<Histogram>>,
 }
 
 impl Wal {
-    /// Begins an empty log at `start`. `reusable` are the numbers of segment files that nobody needs any more (those that
-    /// [`recover`] found); they are reused in place, and so is the ring. So call it only once the manifest says durably that
-    /// the log starts here, with this epoch.
+    /// Creates an empty WAL at `start`. `reusable` lists the obsolete segment files, as returned by
+    /// [`recover()`]. They and the ring buffer file are overwritten in place, so call this only
+    /// after the manifest has durably recorded `start`, including its epoch.
     ///
     /// # Errors
-    /// [`Error::Io`] or [`Error::NoSpace`] if a file cannot be opened.
+    /// [`Error::InvalidOption`] for an invalid size. [`Error::Io`] or [`Error::NoSpace`] if a file
+    /// cannot be opened.
     pub fn create(
         disk: &Arc<dyn Disk>,
         directory: &Path,
@@ -187,7 +206,7 @@ impl Wal {
     ) -> Result<Wal> {
         let check = |bytes: u64, min: u64, name: &'static str| {
             if bytes < min || !bytes.is_multiple_of(FRAME_BYTES as u64) || bytes > 1 << 31 {
-                let detail = format!("{bytes} bytes given; a multiple of {FRAME_BYTES} needed");
+                let detail = format!("{bytes} bytes is out of range or not a multiple of {FRAME_BYTES}");
                 return Err(Error::invalid_option(name, detail));
             }
             Ok(())
@@ -218,11 +237,12 @@ impl Wal {
         })
     }
 
-    /// Makes everything below `upto` (what `append` returned) survive the loss of power. Call it without the commit lock,
-    /// from any thread: callers that come together share one write.
+    /// Makes everything below `upto`, an LSN returned by `append`, survive power loss. Call it from
+    /// any thread, without the commit lock. Concurrent callers share one write.
     ///
     /// # Errors
-    /// The error that poisoned the log, or [`Error::NoSpace`]; see the opening of this file.
+    /// [`Error::NoSpace`], or the error that poisoned the WAL. See "Write failures" in the module
+    /// documentation.
     pub fn sync(&self, upto: Lsn) -> Result<()> {
         let upto = upto.min(self.appended_lsn());
         if self.durable_lsn() >= upto {
@@ -236,11 +256,11 @@ impl Wal {
         }
         self.check()?;
         outcome?;
-        // A follower of a group whose leader met a full disk.
+        // This thread was a follower, and its leader hit a full disk.
         Err(Error::NoSpace { path: self.directory.clone() })
     }
 
-    /// Has the time of every sync counted from now on.
+    /// Records the latency of every later sync in `times`.
     pub fn time_syncs(&self, times: &Arc<Histogram>) {
         self.sync_times.get_or_init(|| Arc::clone(times));
     }
@@ -253,7 +273,8 @@ impl Wal {
         result
     }
 
-    /// True when [`drain`](Wal::drain) has work that is worth a background thread's while. Costs two loads.
+    /// Returns true if [`drain`](Wal::drain) has enough work to justify waking a background thread.
+    /// Costs only a few atomic loads.
     #[inline]
     pub fn wants_drain(&self) -> bool {
         let undrained = self.appended_lsn().saturating_sub(self.drained.0.load(Ordering::Relaxed));
@@ -261,22 +282,23 @@ impl Wal {
             || self.chores.load(Ordering::Relaxed)
     }
 
-    /// Everything below is in the log.
+    /// Returns the end LSN of the appended records.
     #[inline]
     pub fn appended_lsn(&self) -> Lsn {
         self.appended.0.load(Ordering::Acquire)
     }
 
-    /// Everything below survives the loss of power. Good for the manifest's `promised`.
+    /// Returns the LSN below which everything survives power loss. It is safe to record in the
+    /// manifest.
     #[inline]
     pub fn durable_lsn(&self) -> Lsn {
         self.durable.load(Ordering::Acquire)
     }
 
-    /// Makes everything durable and takes no more. The second call does nothing.
+    /// Syncs everything and closes the WAL. A second call does nothing.
     ///
     /// # Errors
-    /// As [`sync`](Wal::sync); the log is closed all the same.
+    /// Same as [`sync`](Wal::sync). The WAL is closed even on error.
     pub fn close(&self) -> Result<()> {
         if matches!(self.failure.get(), Some(Error::Closed)) {
             return Ok(());
@@ -289,15 +311,16 @@ impl Wal {
         result
     }
 
-    /// Takes no more, and leaves the device alone: whoever still waits for a sync gets an error. Afterwards nothing of this log
-    /// touches a file, so the next opening may have them.
+    /// Closes the WAL without any I/O. Callers still waiting for a sync get an error. Afterwards
+    /// this WAL touches no file, so the database can be reopened.
     pub fn abandon(&self) {
-        // Under the lock: somebody else's sync may have been the last, and still have its promise to write into the ring.
+        // Take the writer lock: another thread may have finished the last sync but not yet stored
+        // the durable LSN in the ring buffer's header.
         let _nobody_writes = self.writer.lock();
         let _an_earlier_failure_stays = self.failure.set(Error::Closed);
     }
 
-    /// Counters.
+    /// Returns the current statistics.
     pub fn stats(&self) -> WalStats {
         WalStats {
             appended_bytes: self.appended_lsn() - self.start.lsn,
@@ -308,18 +331,18 @@ impl Wal {
         }
     }
 
-    /// The error of the first failure, if there was one.
+    /// Fails if the WAL is poisoned or closed.
     #[inline]
     fn check(&self) -> Result<()> {
         self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    /// Poisons the log with `error`, or with the one that came before it.
+    /// Poisons the WAL with `error`, unless it has already failed. Returns the first error.
     fn poison(&self, error: Error) -> Error {
         self.failure.get_or_init(|| error).clone()
     }
 
-    /// What a failed write means: a full disk passes, everything else poisons.
+    /// Poisons the WAL after a failed write, unless the error is a full disk, which is retryable.
     fn judge(&self, error: Error) -> Error {
         let passes = error.is_retry_safe() || planted(Bug::WalErrorForgotten);
         if passes { error } else { self.poison(error) }

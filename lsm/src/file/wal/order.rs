@@ -1,26 +1,27 @@
-//! What must hold of the numbers of records, one after the other, in every log that this engine has written.
+//! Validates the sequence numbers of consecutive WAL records during replay.
 
 use crate::base::key::{SEQUENCE_MAX, SequenceNumber};
 use crate::base::limits::NUMBER_SHARE_MAX;
 
-/// The order of the records of a log, which are told to it one by one.
+/// Checks that the sequence numbers of WAL records are in range and strictly increasing. Gaps are
+/// allowed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RecordOrder {
     last: SequenceNumber,
 }
 
 impl RecordOrder {
-    /// The next record has `count` operations from `sequence` on.
+    /// Checks the next record, which has `count` operations starting at `sequence`.
     ///
     /// # Errors
-    /// Why no log has it there, in words.
+    /// Returns a description of the problem if the record is empty, out of range or out of order.
     pub fn next(&mut self, sequence: SequenceNumber, count: u32) -> Result<(), String> {
         let max = SEQUENCE_MAX / NUMBER_SHARE_MAX;
         if count == 0 || sequence == 0 || sequence - 1 > max - u64::from(count) {
-            return Err(format!("it cannot have {count} operations"));
+            return Err(format!("invalid sequence number range for {count} operations"));
         }
         if sequence <= self.last {
-            return Err(format!("the one before it ends with {}", self.last));
+            return Err(format!("out of order: the previous record ends at sequence number {}", self.last));
         }
         self.last = sequence + u64::from(count) - 1;
         Ok(())

@@ -1,20 +1,25 @@
-//! Reading a log back after the process or the power went.
+//! Replays the WAL after a process crash or power loss.
 //!
-//! Each fragment is looked for in the segment that covers its LSN, in the ring, and across both: the blocks that had
-//! left the ring when the process died may end in the middle of a fragment. After a power cut each page of the ring
-//! may be new, old or gone. Epoch and LSN are in the checksum, so whatever validates is right, wherever it stands. The
-//! chain of fragments from the start to the first place where nothing validates is the log.
+//! Recovery looks for each fragment in the segment that covers its LSN, in the ring buffer, and in
+//! a combination of both, because the blocks drained before a crash can end in the middle of a
+//! fragment. After power loss, each page of the ring buffer can be current, stale or missing.
+//! Checksums cover the epoch and LSN, so a fragment that validates is correct wherever it is found.
+//! The WAL is the chain of fragments from the start up to the first LSN at which nothing validates.
 //!
-//! Whether that place is a torn tail or damage, the promises say: each sync mark and the ring's header name an LSN below
-//! which everything was durable, and so may the caller, from the manifest. All marks count, also those behind the end
-//! of the chain; they are looked for at every byte, for the fragments before them may be gone.
+//! That LSN is a torn tail if it is at or above the *durable LSN*, and corruption otherwise. The
+//! durable LSN is the largest one recorded in any sync mark, in the ring buffer's header, or in the
+//! manifest. Sync marks past the end of the chain count too. They are searched for at every byte
+//! offset, because the fragments before them may be lost.
 //!
-//! What is not found is lost for good, for the next log begins where this one ends. So all files are read once more
-//! before a place counts as the end: a bit that was read wrong is not the end of a log that nobody had synced yet.
+//! Records that recovery misses are lost permanently, because the next epoch supersedes this one.
+//! So all files are reread before an LSN is accepted as the end. This keeps a transient read error
+//! from truncating an unsynced WAL.
 //!
-//! Promises: 1. Nothing on disk is changed, so recovering again gives the same. 2. Memory is bounded by the ring, a window
-//! of [`WINDOW_BYTES`] and the longest record whose fragments validated. 3. Damaged bytes give an error or an end,
-//! never a panic.
+//! Guarantees:
+//! 1. Recovery changes nothing on disk, so it is repeatable.
+//! 2. Memory use is bounded by the ring buffer, a window of [`WINDOW_BYTES`], and the longest
+//!    record whose fragments validated.
+//! 3. Corrupt bytes cause an error or end the WAL. They never cause a panic.
 
 pub mod walk;
 
@@ -33,44 +38,48 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Bytes of a segment that are read at once.
+/// Size of each segment read.
 const WINDOW_BYTES: usize = 1 << 20;
-/// A ring file that claims more is not believed.
+/// A ring buffer file whose header claims a larger capacity is ignored.
 const RING_BYTES_MAX: u64 = 1 << 31;
-/// Laps of the ring that are tried for a mark behind the end of the chain.
+/// Maximum number of ring buffer laps to try when searching for sync marks past the end of the
+/// chain.
 const LAPS_MAX: u64 = 1 << 12;
 
 const FRAME: u64 = FRAME_BYTES as u64;
 
-/// Takes a recovered record: sequence number, count of operations, batch.
+/// Callback that receives each recovered record: sequence number, operation count and encoded
+/// batch.
 pub type Apply<'a> = dyn FnMut(u64, u32, &[u8]) -> Result<()> + 'a;
 
-/// What [`recover`] found.
+/// The result of [`recover`].
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Recovered {
-    /// End of the last complete record.
+    /// End LSN of the last complete record.
     pub end_lsn: Lsn,
-    /// No byte of the log stands at or above this; the next log begins here or later.
+    /// Upper bound on the LSNs of this WAL. The next WAL must start here or later.
     pub max_lsn: Lsn,
-    /// Numbers of all segment files, for reuse once the manifest no longer needs them.
+    /// Slot numbers of all segment files. They can be reused once the manifest no longer needs
+    /// them.
     pub slots: Vec<u64>,
-    /// Records given to `apply`.
+    /// Number of records passed to `apply`.
     pub records: u64,
-    /// Their batch bytes.
+    /// Total size of their batches.
     pub bytes: u64,
-    /// Something that nobody was promised is lost: an unfinished record, or valid bytes behind the end.
+    /// Whether data that was not known to be durable was discarded: an incomplete record, or valid
+    /// fragments past the end.
     pub torn_tail: bool,
 }
 
-/// Reads the log that begins at `start` and gives each record, in order, to `apply` (sequence, count, batch).
+/// Reads the WAL from `start` and passes each record, in order, to `apply`.
 ///
-/// `promised` is an LSN that is known to have been durable, from outside the log (0 if none): a log that ends before it is
-/// damaged. Without it a log whose files are all gone cannot be told from an empty one.
+/// `durable_lsn` is the durable LSN recorded outside the WAL, or 0 if there is none. A WAL that
+/// ends before it is corrupt. Without it, a WAL whose files are all missing would look empty.
 ///
 /// # Errors
-/// [`Error::Corruption`] if something promised is missing or damaged, records may have been applied by then; or if a file of the
-/// log is of a later run than `start`.
-/// [`Error::NewerFormat`]. [`Error::Io`]. Whatever `apply` returns.
+/// - [`Error::Corruption`] if durable data is missing or corrupt, in which case some records may
+///   already have been applied, or if a WAL file has a later epoch than `start`.
+/// - [`Error::NewerFormat`], [`Error::Io`], or any error from `apply`.
 pub fn recover(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -83,7 +92,7 @@ pub fn recover(
     let mut found = Recovered { end_lsn: lsn, slots: source.slots.clone(), ..Default::default() };
     let mut promised = promised.max(source.promise);
     let mut assembler = Assembler::default();
-    // Behind a seal, and at the start, a segment begins.
+    // A segment starts at the start of the WAL and after each Seal.
     let mut begins = true;
     let mut read_again_at = None;
     loop {
@@ -96,7 +105,7 @@ pub fn recover(
             None => {
                 read_again_at = Some(lsn);
                 drop(source);
-                // Pages that the device has refused may still be in the cache.
+                // Reread through the page cache, which may still hold pages whose writeback failed.
                 source = Source::open(&**disk, directory, start.epoch, OpenMode::READ)?;
                 promised = promised.max(source.promise);
                 continue;
@@ -126,7 +135,7 @@ pub fn recover(
     promised = promised.max(behind.promise);
     if promised > lsn && !planted(Bug::PromiseIgnored) {
         let detail = format!(
-            "the log ends at LSN {lsn}, but everything below LSN {promised} was acknowledged as durable"
+            "the WAL ends at LSN {lsn}, but everything below LSN {promised} was acknowledged as durable"
         );
         return Err(place.damaged(detail));
     }
@@ -143,7 +152,7 @@ fn settle(record: Option<Record<'_>>, found: &mut Recovered, apply: &mut Apply<'
     Ok(())
 }
 
-/// A place in a file, for errors.
+/// A file and offset, for error reports.
 struct Place {
     path: PathBuf,
     offset: u64,
@@ -155,27 +164,28 @@ impl Place {
     }
 }
 
-/// What stands behind the end of the chain.
+/// The result of searching past the end of the chain: the largest durable LSN, and whether any
+/// valid fragment exists.
 struct Behind {
     promise: Lsn,
     fragments: bool,
 }
 
-/// Which copy of a frame.
+/// Identifies one copy of a frame.
 #[derive(Clone, Copy, Debug)]
 enum Held {
     Segment,
     Ring,
-    /// The beginning from the segment, the rest from the ring.
+    /// The first blocks come from the segment, and the rest from the ring buffer.
     Mixed,
 }
 
-/// A fragment that validated, and where.
+/// The location of a valid fragment.
 struct Hit {
     held: Held,
     frame: Lsn,
     kind: FragmentKind,
-    /// In the frame.
+    /// Range of the payload within the frame.
     payload: Range<usize>,
 }
 
@@ -190,23 +200,24 @@ impl Segment {
     }
 }
 
-/// All places where bytes of the log may stand.
+/// Reads fragments from all files that can hold WAL data: the segments and the ring buffer.
 struct Source {
     epoch: u64,
     directory: PathBuf,
     slots: Vec<u64>,
-    /// Those of our epoch, by base.
+    /// Segments of this epoch, sorted by base LSN.
     segments: Vec<Segment>,
-    /// A segment file that is not empty and whose header does not validate.
+    /// A non-empty segment file with an invalid header.
     unreadable: Option<PathBuf>,
-    /// The ring's bytes; empty if it is not of our epoch.
+    /// Contents of the ring buffer. Empty if it is missing or belongs to another epoch.
     ring: Vec<u8>,
-    /// Promise of the ring's header, or 0.
+    /// Durable LSN from the ring buffer's header, or 0.
     promise: Lsn,
-    /// Bytes of one segment: its index, the LSN of the first byte.
+    /// Read buffer for segments. `window_at` holds the segment's index and the LSN of the first
+    /// byte.
     window: AlignedBuffer,
     window_at: Option<(usize, Lsn)>,
-    /// A frame put together from segment and ring.
+    /// A frame assembled from the segment and the ring buffer.
     mixed: Vec<u8>,
 }
 
@@ -264,7 +275,7 @@ impl Source {
     fn open_ring(&mut self, disk: &dyn Disk) -> Result<()> {
         let path = self.directory.join(name::RING);
         let failed = |error| Error::io("read", &path, error);
-        // Through the page cache: that is where the stores of a killed process are.
+        // Read through the page cache, which holds the mapped writes of a killed process.
         let file = disk.open(&path, OpenMode::READ).map_err(failed)?;
         let mut block = vec![0; LOG_HEADER_BYTES];
         let count = read_full(&*file, 0, &mut block).map_err(failed)?;
@@ -289,23 +300,26 @@ impl Source {
         Ok(())
     }
 
-    /// A run's epoch is in a durable manifest before anything is written under it.
+    /// Builds the error for a file from a later epoch. An epoch is durable in the manifest before
+    /// any file uses it, so the manifest must be stale.
     fn too_new(&self, path: &Path, epoch: u64) -> Error {
         let detail = format!(
-            "{} is of run {epoch}, but the manifest that is named here knows only of run {}",
+            "{} belongs to WAL epoch {epoch}, but the current manifest only reaches epoch {}",
             path.display(),
             self.epoch
         );
         Error::corruption(&self.directory.join(name::CURRENT), 0, detail)
     }
 
-    /// Index of the segment that covers `lsn`: the newest that begins at or below it.
+    /// Returns the index of the segment that covers `lsn`. Only the last segment that starts at or
+    /// below `lsn` can.
     fn covering(&self, lsn: Lsn) -> Option<usize> {
         let index = self.segments.partition_point(|segment| segment.header.base <= lsn);
         index.checked_sub(1).filter(|&index| lsn < self.segments[index].end())
     }
 
-    /// Where the byte at `lsn` stands, or should; if a segment `begins` there, it is in no earlier one.
+    /// Returns the file and offset at which `lsn` is expected. If `starts_segment`, only a segment
+    /// whose base is `lsn` qualifies.
     fn place(&self, lsn: Lsn, begins: bool) -> Place {
         let covering = self.covering(lsn);
         let right = |index: &usize| !begins || self.segments[*index].header.base == lsn;
@@ -314,7 +328,7 @@ impl Source {
             let offset = LOG_HEADER_BYTES as u64 + (lsn - header.base);
             Place { path: file.path().to_owned(), offset }
         } else if let Some(path) = &self.unreadable {
-            // Nothing says that it is this one, but nothing else is known to be wrong.
+            // A guess: this is the only file that is known to be corrupt.
             Place { path: path.clone(), offset: 0 }
         } else if let Some(lap) = lsn.checked_rem(self.ring.len() as u64) {
             let offset = LOG_HEADER_BYTES as u64 + lap;
@@ -324,13 +338,14 @@ impl Source {
         }
     }
 
-    /// No log byte of this run stands at or above the result, if none stands unseen above `seen`.
+    /// Returns an upper bound on the LSNs of this epoch. The WAL can extend at most one ring buffer
+    /// lap past `seen` and the last segment.
     fn bound(&self, seen: Lsn) -> Lsn {
         let end = self.segments.iter().map(Segment::end).fold(seen, Lsn::max);
         frame_ceil(end + self.ring.len() as u64)
     }
 
-    /// Looks for the fragment at `lsn`.
+    /// Returns the valid fragment at `lsn`, if any copy has one.
     fn find(&mut self, lsn: Lsn) -> Result<Option<Hit>> {
         let frame = lsn - lsn % FRAME;
         self.load(frame)?;
@@ -338,7 +353,7 @@ impl Source {
         if whole.is_some() || self.ring.is_empty() {
             return Ok(whole);
         }
-        // Block after block from the segment, the rest from the ring.
+        // Try every split point: leading blocks from the segment, the rest from the ring buffer.
         self.mixed = self.ring_frame(frame).to_vec();
         for block in (0..FRAME_BYTES).step_by(IO_ALIGN) {
             let mut mixed = std::mem::take(&mut self.mixed);
@@ -363,7 +378,7 @@ impl Source {
         Some(Hit { held, frame, kind: fragment.kind, payload })
     }
 
-    /// The bytes of a frame, as far as they are there.
+    /// Returns the available bytes of one copy of a frame.
     fn bytes(&self, held: Held, frame: Lsn) -> &[u8] {
         match held {
             Held::Segment => self.loaded(frame),
@@ -372,13 +387,14 @@ impl Source {
         }
     }
 
-    /// What [`find`](Source::find) found, until it is called again.
+    /// Returns the fragment that [`find`](FragmentReader::find) located. `hit` is valid until the
+    /// next `find`.
     fn fragment(&self, hit: &Hit) -> Fragment<'_> {
         let bytes = self.bytes(hit.held, hit.frame);
         Fragment { kind: hit.kind, payload: &bytes[hit.payload.clone()] }
     }
 
-    /// Brings the segment bytes of the frame at `frame` into the window, if there are any.
+    /// Loads the frame at LSN `frame` into the window, if a segment covers it.
     fn load(&mut self, frame: Lsn) -> Result<()> {
         let Some(index) = self.covering(frame) else {
             self.window_at = None;
@@ -400,7 +416,8 @@ impl Source {
         Ok(())
     }
 
-    /// The segment bytes of a loaded frame: fewer than a frame where the file ends.
+    /// Returns the segment's copy of a loaded frame. It is shorter than a frame at the end of the
+    /// file.
     fn loaded(&self, frame: Lsn) -> &[u8] {
         let Some((_, from)) = self.window_at else { return &[] };
         let start = ((frame - from) as usize).min(self.window.len());
@@ -414,13 +431,13 @@ impl Source {
         }
     }
 
-    /// Looks for sync marks, and for any sign that the log went on, from `end` up to `bound`.
+    /// Searches from `end` up to `bound` for sync marks and other valid fragments.
     fn search_behind(&mut self, end: Lsn, bound: Lsn) -> Result<Behind> {
         let mut behind = Behind { promise: 0, fragments: false };
         let first = end - end % FRAME;
         for index in 0..self.segments.len() {
             let mut frame = first.max(self.segments[index].header.base);
-            // A later segment takes over where it begins.
+            // Stop at the base of the next segment.
             while self.covering(frame) == Some(index) {
                 self.load(frame)?;
                 if self.loaded(frame).is_empty() {
@@ -440,7 +457,7 @@ impl Source {
         Ok(behind)
     }
 
-    /// Looks through the bytes of one frame, which may stand at any of the LSNs in `frames`.
+    /// Searches the bytes of one frame, whose LSN may be any of those in `frames`.
     fn search_frame(&self, bytes: &[u8], frames: &[Lsn], end: Lsn, behind: &mut Behind) {
         if is_zero(bytes) {
             return;
@@ -459,7 +476,7 @@ impl Source {
 }
 
 fn is_zero(bytes: &[u8]) -> bool {
-    // In lines, so that the compiler makes vector instructions of it.
+    // Branch-free within each 64-byte chunk, so that the compiler vectorizes it.
     bytes.chunks(64).all(|line| line.iter().fold(0, |any, byte| any | byte) == 0)
 }
 

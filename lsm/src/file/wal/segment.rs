@@ -1,7 +1,11 @@
-//! Where the log lives: spans of LSNs, and the files that hold them.
+//! WAL segments: their LSN ranges, and the files that store them.
 //!
-//! The appender decides where a segment begins (a [`Span`]); it needs no file for that. The writer gives a span its file
-//! when its first bytes leave the ring. So opening a segment costs the commit path no I/O.
+//! The appender decides where a segment starts and records a [`SegmentSpan`], which needs no file.
+//! The writer assigns a file when it drains the segment's first bytes. Starting a segment therefore
+//! adds no I/O to the commit path.
+//!
+//! Segment files are recycled, so a file is named by a *slot* number rather than by its position in
+//! the WAL.
 
 use super::log::{LOG_HEADER_BYTES, Lsn, SegmentHeader};
 use crate::base::error::{Error, Result};
@@ -14,21 +18,21 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Numbers tried when a new slot's name turns out to be taken.
+/// Maximum number of slot numbers to try when file names are already taken.
 const SLOT_TRIES_MAX: u64 = 1000;
 
-/// A segment's place in the log.
+/// The LSN range of a segment.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Span {
-    /// Number of the segment in this run.
+    /// Index of the segment within this epoch.
     pub(super) ordinal: u64,
-    /// Its first LSN.
+    /// First LSN.
     pub(super) base: Lsn,
-    /// The LSN after its last; for the newest segment, the latest possible one.
+    /// Exclusive end LSN. For the newest segment this is an upper bound.
     pub(super) end: Lsn,
 }
 
-/// All spans that are not released, in order. Spans follow each other without gaps.
+/// The spans of all unreleased segments, in order and without gaps.
 #[derive(Debug)]
 pub(super) struct Layout {
     spans: Mutex<VecDeque<Span>>,
@@ -41,7 +45,7 @@ impl Layout {
         Layout { spans: Mutex::new(VecDeque::from([first])), capacity }
     }
 
-    /// Ends the newest span at `base` and begins the next; returns the end of the new one.
+    /// Ends the newest span at `base` and starts a new one there. Returns the end of the new span.
     pub(super) fn open(&self, base: Lsn) -> Lsn {
         let mut spans = self.spans.lock();
         let ordinal = spans.back_mut().map_or(0, |newest| {
@@ -52,18 +56,19 @@ impl Layout {
         base + self.capacity
     }
 
-    /// First LSN of the newest span.
+    /// Returns the first LSN of the newest span.
     pub(super) fn newest_base(&self) -> Lsn {
         self.spans.lock().back().map_or(0, |newest| newest.base)
     }
 
-    /// The span that holds `lsn`.
+    /// Returns the span that contains `lsn`.
     pub(super) fn find(&self, lsn: Lsn) -> Option<Span> {
         let spans = self.spans.lock();
         spans.iter().rev().find(|span| (span.base..span.end).contains(&lsn)).copied()
     }
 
-    /// Forgets the spans that end at or before `before`, but never the newest; returns the first ordinal left.
+    /// Removes the spans that end at or before `before`, except the newest. Returns the ordinal of
+    /// the oldest remaining span.
     pub(super) fn release(&self, before: Lsn) -> u64 {
         let mut spans = self.spans.lock();
         while spans.len() > 1 && spans[0].end <= before {
@@ -82,14 +87,15 @@ impl Layout {
 pub(super) struct Slot {
     pub(super) number: u64,
     pub(super) file: Arc<dyn File>,
-    /// Bytes that the file has; all of them were written, so rewriting them changes no metadata.
+    /// File size. All of these bytes have been written, so overwriting them changes no file system
+    /// metadata.
     pub(super) size: u64,
-    /// Opened to be written past the page cache. Both ways may follow each other in one file, from one use to the next.
+    /// Whether the file is open for direct I/O. A file can be reopened in the other mode.
     pub(super) direct: bool,
 }
 
 impl Slot {
-    /// Makes a new file, numbered from `next` on.
+    /// Creates a file with the first free slot number from `next` upwards, and advances `next`.
     pub(super) fn create(
         disk: &dyn Disk,
         directory: &Path,
@@ -114,7 +120,7 @@ impl Slot {
         }
     }
 
-    /// Opens a free file.
+    /// Opens an existing segment file for writing.
     pub(super) fn reuse(
         disk: &dyn Disk,
         directory: &Path,
@@ -125,7 +131,7 @@ impl Slot {
         let mode = OpenMode { write: true, direct, ..OpenMode::READ };
         let opened = disk.open(&path, mode).and_then(|file| Ok((file.size()?, file)));
         let (size, file) = opened.map_err(|error| Error::io("open", &path, error))?;
-        // A power cut may have left a size inside a block; that block does not count as written.
+        // Power loss can leave a partial last block, which does not count as written.
         Ok(Slot { number, file, size: size - size % IO_ALIGN as u64, direct })
     }
 
@@ -137,7 +143,8 @@ impl Slot {
         Ok(())
     }
 
-    /// Grows the file by written zeros up to `size`, at most one `buffer` in this call; true when it is there.
+    /// Extends the file with zeros towards `size`, by at most one `buffer` per call. Returns true
+    /// once it has reached `size`.
     pub(super) fn fill(&mut self, size: u64, buffer: &mut AlignedBuffer) -> Result<bool> {
         if self.size < size {
             let length = (size - self.size).min(buffer.capacity() as u64) as usize;
@@ -149,18 +156,19 @@ impl Slot {
     }
 }
 
-/// A span with its file.
+/// A segment that has been assigned a file.
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) ordinal: u64,
     pub(super) base: Lsn,
     pub(super) slot: Slot,
-    /// Something was written that no sync has covered yet.
+    /// The file has writes that have not been synced.
     pub(super) unsynced: bool,
 }
 
 impl Segment {
-    /// Makes `slot` the file of `span` by writing its header block. On an error the slot comes back.
+    /// Assigns `slot` to `span` by writing the segment header. On error, returns the file to the
+    /// caller.
     pub(super) fn begin(
         span: Span,
         mut slot: Slot,
@@ -178,7 +186,7 @@ impl Segment {
         }
     }
 
-    /// Offset in the file of the byte at `lsn`.
+    /// Returns the file offset of `lsn`.
     pub(super) fn offset(&self, lsn: Lsn) -> u64 {
         LOG_HEADER_BYTES as u64 + (lsn - self.base)
     }

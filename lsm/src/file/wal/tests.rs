@@ -1,4 +1,4 @@
-//! The log on real files, with real threads, and its edges.
+//! WAL tests: concurrency on real files, segment reuse, preallocation and edge cases.
 
 use super::log::{LOG_HEADER_BYTES, SegmentHeader};
 use super::*;
@@ -19,7 +19,7 @@ fn options(segment_bytes: u64) -> WalOptions {
 fn records(disk: &Arc<dyn Disk>, directory: &Path) -> (BTreeMap<u64, Vec<u8>>, Recovered) {
     let mut records = BTreeMap::new();
     let found = recover(disk, directory, START, 0, &mut |sequence, _, batch| {
-        assert!(records.insert(sequence, batch.to_vec()).is_none(), "{sequence} comes twice");
+        assert!(records.insert(sequence, batch.to_vec()).is_none(), "record {sequence} was recovered twice");
         Ok(())
     });
     (records, found.unwrap())
@@ -27,7 +27,8 @@ fn records(disk: &Arc<dyn Disk>, directory: &Path) -> (BTreeMap<u64, Vec<u8>>, R
 
 #[test]
 fn every_thread_finds_its_records_after_recovery() {
-    // Guards: appends under a commit lock, with syncs and drains from all sides, lose and mix up nothing.
+    // Appends under a commit lock, with concurrent syncs and drains, must not lose, reorder or
+    // corrupt any record.
     const THREADS: u64 = 8;
     const RECORDS: u64 = 300;
     let directory = tempfile::tempdir().unwrap();
@@ -79,7 +80,7 @@ fn every_thread_finds_its_records_after_recovery() {
             next[usize::from(thread)] = number + 1;
         }
     }
-    assert!(wal.stats().syncs < THREADS * RECORDS, "nothing was grouped");
+    assert!(wal.stats().syncs < THREADS * RECORDS, "no syncs were grouped");
     wal.close().unwrap();
     assert!(matches!(wal.append(1, 1, &[]), Err(Error::Closed)));
     wal.close().unwrap();
@@ -129,13 +130,13 @@ fn released_segments_are_reused_by_syncs_only_and_few_are_kept() {
     }
     assert_eq!(wal.rotate().unwrap(), wal.rotate().unwrap(), "an empty segment is not rotated");
     assert_eq!(wal.stats().segments, 1);
-    // A later run takes over what it finds and removes the rest.
+    // The next epoch reuses some of the existing files and removes the rest.
     for round in 0..100 {
         wal.append(round, 1, &[&[7; 10_000]]).unwrap();
     }
     wal.close().unwrap();
     let found = recover(&disk, directory, START, 0, &mut |_, _, _| Ok(()));
-    // The log's start is released, so nothing is found there; the slots are all that counts here.
+    // The start of the WAL was released, so recovery may fail. Only the slot numbers matter here.
     let slots = found.map(|found| found.slots).unwrap_or_else(|_| (1..100).collect());
     let slots: Vec<u64> = slots
         .into_iter()
@@ -178,7 +179,7 @@ fn syncs_find_space_that_was_written_before() {
     let wal = Wal::create(&disk, directory, options(256 << 10), START, &[]).unwrap();
     wal.append(1, 1, &[&[7; 100_000]]).unwrap();
     wal.drain().unwrap();
-    assert!(size(1) < full, "nobody asked for a sync yet");
+    assert!(size(1) < full, "no preallocation before the first sync");
     wal.sync(wal.appended_lsn()).unwrap();
     assert!(wal.wants_drain());
     wal.drain().unwrap();
@@ -188,7 +189,7 @@ fn syncs_find_space_that_was_written_before() {
     assert_eq!((size(1), size(2)), (full, full), "a spare is ready before the segment is full");
     assert!(!wal.wants_drain());
 
-    // Closed, it keeps what it has to say: whole blocks of it, and nothing for writes to come.
+    // Closing keeps only the blocks that hold records, and frees the preallocated space.
     wal.close().unwrap();
     let used = LOG_HEADER_BYTES as u64 + wal.appended_lsn().next_multiple_of(4096);
     assert_eq!((size(1), size(2)), (used, 0));
@@ -208,7 +209,7 @@ fn a_log_that_nobody_syncs_goes_through_the_page_cache_and_hears_of_its_losses()
             wal.sync(end).unwrap();
         }
         wal.drain().unwrap();
-        // The device refuses what it was sent after the write had returned.
+        // Writeback fails after the buffered write has returned.
         sim.fail_matching(|call, _| call == Call::CheckWriteback, libc::EIO, true);
         wal.append(2, 1, &[&[7; 100_000]]).unwrap();
         let drained = wal.drain();
@@ -237,7 +238,7 @@ fn options_that_cannot_work_are_refused() {
 
 #[test]
 fn a_log_that_was_given_up_touches_no_file_again() {
-    // Guards: a caller who still waits to sync when the database is closed must not write into files that the next opening has.
+    // A sync that is still pending at close must not write to files that the next open owns.
     let disk = SimDisk::new(1);
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let directory = Path::new("/db");

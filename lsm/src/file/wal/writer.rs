@@ -1,4 +1,5 @@
-//! The writing side: from the ring to segment files, durably when asked, and the life of those files.
+//! The write path of the WAL: drains the ring buffer to segment files and syncs them. Also creates,
+//! preallocates, recycles and deletes those files.
 
 use super::log::{FRAME_BYTES, Lsn};
 use super::segment::{Segment, Slot, Span};
@@ -16,25 +17,25 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Largest write, and what a sync may have to wait for. The same runs as for `RING_BYTES_MAX`: 21 to 32 ms, and with 256 KiB
-/// 26 to 88.
+/// Maximum size of one write, which bounds how long a sync waits behind a drain. In an overwrite
+/// benchmark, the worst put latency was 21 to 32 ms with 1 MiB and 26 to 88 ms with 256 KiB.
 const PIECE_BYTES: u64 = 1 << 20;
-/// Zeros that are kept written ahead of the syncs.
+/// Bytes of zeros to keep preallocated ahead of the write position.
 const AHEAD_BYTES: u64 = 4 << 20;
-/// Zeros written in one hold of the writer's lock: about half a millisecond.
+/// Bytes of zeros written per acquisition of the writer lock. Takes about 0.5 ms.
 const FILL_BYTES: u64 = 1 << 20;
 
-/// The state of whoever writes: one at a time, under its lock.
+/// State of the write path, protected by the writer lock.
 #[derive(Debug)]
 pub(super) struct Writer {
-    /// Segments that have a file, in the order of the log; the last is being written.
+    /// Segments that have a file, in LSN order. The last one is being written.
     segments: VecDeque<Segment>,
-    /// Free files.
+    /// Free segment files, ready for reuse.
     spares: Vec<Slot>,
     next_slot: u64,
-    /// A file was made and its name is not synced.
+    /// A file was created since the last directory sync.
     directory_dirty: bool,
-    /// Segments below may be reused, once they are drained.
+    /// Segments below this LSN can be freed once they are drained.
     release_before: Lsn,
     buffer: AlignedBuffer,
 }
@@ -64,7 +65,7 @@ impl Writer {
             next_slot,
             directory_dirty: false,
             release_before: 0,
-            // No piece is larger than the ring that it comes from.
+            // A write is never larger than the ring buffer.
             buffer: AlignedBuffer::with_capacity(PIECE_BYTES.min(options.ring_bytes) as usize),
         })
     }
@@ -74,8 +75,8 @@ impl Writer {
     }
 }
 
-/// Removes surplus segment files. One that stays behind costs its space only: the next open finds it and offers it for
-/// reuse, so an error needs no answer.
+/// Removes surplus segment files. Errors are ignored: a leftover file only wastes space until the
+/// next open finds it and reuses or removes it.
 fn unlink(disk: &dyn Disk, paths: impl Iterator<Item = PathBuf>) {
     for path in paths {
         let _stays_behind = disk.remove(&path);
@@ -83,11 +84,13 @@ fn unlink(disk: &dyn Disk, paths: impl Iterator<Item = PathBuf>) {
 }
 
 impl Wal {
-    /// Writes what has gathered in the ring to the segments, in whole blocks, and prepares space ahead of the syncs. From
-    /// any thread; meant for a background thread whenever [`wants_drain`](Wal::wants_drain) says so.
+    /// Writes the ring buffer's complete blocks to the segments, and preallocates space for syncs.
+    /// Any thread can call this. It is meant for a background thread, when
+    /// [`needs_drain`](Wal::needs_drain) returns true.
     ///
     /// # Errors
-    /// [`Error::NoSpace`]: nothing is lost, call again later; the error that poisoned the log.
+    /// [`Error::NoSpace`], which loses nothing and can be retried, or the error that poisoned the
+    /// WAL.
     pub fn drain(&self) -> Result<()> {
         let target = block_floor(self.appended_lsn());
         while self.drained.0.load(Ordering::Acquire) < target {
@@ -97,20 +100,21 @@ impl Wal {
         self.reclaim(0);
         if self.sync_seen.load(Ordering::Relaxed) {
             self.chores.store(false, Ordering::Relaxed);
-            // Space ahead is a matter of speed: a full disk is met again, and reported, by who needs the space.
+            // Preallocation is only an optimization. The write that needs the space will report a
+            // full disk.
             self.prepare()
                 .or_else(|error| if error.is_retry_safe() { Ok(()) } else { Err(error) })?;
         }
         Ok(())
     }
 
-    /// Frees the segments that lie wholly below `before`. Call it when the manifest says durably that the log starts at
-    /// `before`. From any thread.
+    /// Frees the segments that are entirely below `before`. Call it, from any thread, once the
+    /// manifest has durably recorded that the WAL starts at `before`.
     pub fn release(&self, before: Lsn) {
         self.reclaim(before);
     }
 
-    /// Writes one piece, unless `drained` has reached `target` already.
+    /// Drains one chunk, unless `drained` has already reached `target`.
     pub(super) fn drain_piece(&self, target: Lsn) -> Result<()> {
         let mut writer = self.writer.lock();
         self.check()?;
@@ -120,19 +124,20 @@ impl Wal {
             let result = self.write_out(&mut writer, available.min(drained + PIECE_BYTES), false);
             result.map_err(|error| self.judge(error))?;
         }
-        // Fair, so that a drain of many pieces lets syncs and the appender in between.
+        // Unlock fairly, so that a long drain does not starve syncs or the appender.
         MutexGuard::unlock_fair(writer);
         Ok(())
     }
 
-    /// Writes everything up to `upto`, the last block padded with zeros, so that it survives the process without the ring.
+    /// Writes everything below `upto` to the segments, padding the last block with zeros, so that
+    /// it survives a process crash without the ring buffer file.
     pub(super) fn write_through(&self, upto: Lsn) -> Result<()> {
         let mut writer = self.writer.lock();
         self.check()?;
         self.write_out(&mut writer, upto, false).map_err(|error| self.judge(error))
     }
 
-    /// Makes everything that is appended now durable. One caller at a time (the leader of a sync group).
+    /// Makes everything appended so far durable. Called only by the leader of a sync group.
     pub(super) fn make_durable(&self) -> Result<()> {
         let mut writer = self.writer.lock();
         let writer = &mut *writer;
@@ -164,13 +169,13 @@ impl Wal {
             writer.directory_dirty = false;
         }
         self.durable.store(target, Ordering::Release);
-        // SAFETY: we hold the writer's lock.
+        // SAFETY: we hold the writer lock.
         unsafe { self.ring.promise(target) };
         self.syncs.fetch_add(1, Ordering::Relaxed);
         if writer.segments.back().is_some_and(|segment| !segment.slot.direct)
             && let Some(Segment { ordinal, base, slot, unsynced }) = writer.segments.pop_back()
         {
-            // Nothing of it is left in the page cache.
+            // The segment has no dirty pages now, so it can switch to direct I/O.
             let slot = self.fit(slot, true);
             writer.segments.push_back(Segment { ordinal, base, slot, unsynced });
         }
@@ -180,11 +185,12 @@ impl Wal {
         Ok(())
     }
 
-    /// Writes `[drained, upto)` to the segments and moves `drained` up to the last whole block. With `durable` a single
-    /// piece is written durably if nothing else waits for a sync; whatever is not, leaves its segment marked unsynced.
+    /// Writes `[drained, upto)` to the segments and advances `drained` to the last block boundary.
+    /// If `durable` is set and nothing else is unsynced, the final chunk is written synchronously.
+    /// Any other write marks its segment unsynced.
     ///
-    /// The block that `upto` cuts is padded with zeros here and written again next time, with the same bytes in front: a
-    /// torn rewrite harms nothing that was acknowledged.
+    /// A partial last block is padded with zeros and rewritten next time. The rewrite has the same
+    /// leading bytes, so a torn write cannot harm acknowledged data.
     fn write_out(&self, writer: &mut Writer, upto: Lsn, durable: bool) -> Result<()> {
         loop {
             let from = self.drained.0.load(Ordering::Relaxed);
@@ -192,16 +198,17 @@ impl Wal {
                 return Ok(());
             }
             self.check_pages(writer)?;
-            let span = self.layout.find(from).expect("what is not drained is not released");
+            let span = self.layout.find(from).expect("undrained segments are never released");
             self.give_file(writer, span)?;
             let end = upto.min(span.end).min(from + PIECE_BYTES);
             let length = (end - from) as usize;
             writer.buffer.set_length(length.next_multiple_of(IO_ALIGN));
-            // SAFETY: `upto <= appended`, and only we, under the writer's lock, move `drained`.
+            // SAFETY: `upto <= appended`, and `drained` advances only under the writer lock, which
+            // we hold.
             unsafe { self.ring.copy_out(from, &mut writer.buffer[..length]) };
             writer.buffer[length..].fill(0);
             let at_once = durable && end == upto && !writer.has_unsynced();
-            let segment = writer.segments.back_mut().expect("give_file left one");
+            let segment = writer.segments.back_mut().expect("the span was just assigned a file");
             let offset = segment.offset(from);
             segment.unsynced |= !at_once;
             if planted(Bug::DrainedBeforeWritten) {
@@ -216,7 +223,8 @@ impl Wal {
         }
     }
 
-    /// Asks whether the device has refused pages of the log since they were written. Before the next write, which might be told in its place.
+    /// Checks unsynced buffered segments for writeback errors. Must run before the next write,
+    /// which could otherwise receive the error instead.
     fn check_pages(&self, writer: &Writer) -> Result<()> {
         let written = writer.segments.iter().filter(|segment| segment.unsynced);
         for file in written.map(|segment| &segment.slot.file).filter(|file| !file.direct()) {
@@ -225,7 +233,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Makes sure that `span` has a file: a free one, or a new one.
+    /// Ensures that `span` has a file, reusing a spare or creating a new one.
     fn give_file(&self, writer: &mut Writer, span: Span) -> Result<()> {
         if writer.segments.back().is_some_and(|segment| segment.ordinal == span.ordinal) {
             return Ok(());
@@ -251,7 +259,8 @@ impl Wal {
         }
     }
 
-    /// The file, opened to be written in this way; as it is if that fails, for both ways are right.
+    /// Reopens the file for direct or buffered I/O. If that fails, keeps the current mode, since
+    /// both are correct.
     fn fit(&self, slot: Slot, direct: bool) -> Slot {
         if slot.direct == direct {
             return slot;
@@ -259,8 +268,11 @@ impl Wal {
         Slot::reuse(&*self.disk, &self.directory, slot.number, direct).unwrap_or(slot)
     }
 
-    /// Frees the segments below `before` and all earlier such points, as far as they are drained. Only syncs gain by a file that is used again. Without them it is
-    /// removed, and its dirty pages with it: the next writeback of the system would send them to the device in one burst, for nothing.
+    /// Frees the drained segments below the largest `before` passed so far.
+    ///
+    /// Recycling a file only benefits syncs. If no sync has been requested, the file is deleted
+    /// instead. That discards its dirty pages, which the kernel would otherwise write back in one
+    /// useless burst.
     fn reclaim(&self, before: Lsn) {
         let mut surplus = Vec::new();
         {
@@ -281,8 +293,8 @@ impl Wal {
         unlink(&*self.disk, surplus.iter().map(|slot| slot.file.path().to_owned()));
     }
 
-    /// A database at rest takes no space for writes to come: removes the spares, and cuts every segment behind its last block. Where
-    /// that fails, the space stays taken.
+    /// Frees preallocated space at close: deletes the spares, and truncates each segment after its
+    /// last used block. Errors are ignored, since they only waste space.
     pub(super) fn give_back_space(&self) {
         let mut writer = self.writer.lock();
         let mut end = self.appended_lsn();
@@ -298,7 +310,8 @@ impl Wal {
         unlink(&*self.disk, spares.iter().map(|slot| slot.file.path().to_owned()));
     }
 
-    /// Size that the newest segment's file has when `ahead` bytes behind the written ones are zeros.
+    /// Returns the file size at which the newest segment has `ahead` bytes preallocated, capped at
+    /// the segment's capacity.
     fn size_ahead(&self, segment: &Segment, ahead: u64) -> u64 {
         let used = self.drained.0.load(Ordering::Relaxed).saturating_sub(segment.base);
         LOG_HEADER_BYTES as u64 + self.options.segment_bytes.min(used + ahead)
@@ -312,12 +325,13 @@ impl Wal {
     }
 
     fn wants_space_ahead(&self, writer: &Writer) -> bool {
-        // Half of what is kept ahead may go before it is worth a chore.
+        // Preallocate again once half of the preallocated space is used.
         let low = |segment: &Segment| segment.slot.size < self.size_ahead(segment, AHEAD_BYTES / 2);
         writer.segments.back().is_some_and(low) || self.wants_spare(writer)
     }
 
-    /// Writes zeros ahead of the syncs in the newest segment, and prepares a spare when that one is half full.
+    /// Writes zeros ahead of the write position in the newest segment, and prepares a spare once
+    /// that segment is half full.
     fn prepare(&self) -> Result<()> {
         let mut zeros = AlignedBuffer::with_capacity(FILL_BYTES as usize);
         let steps_max = AHEAD_BYTES / FILL_BYTES;
@@ -325,7 +339,8 @@ impl Wal {
             let mut writer = self.writer.lock();
             self.check()?;
             let Some(segment) = writer.segments.back_mut() else { break };
-            // The zeros lie beyond the file's end, where no log byte stands, and we hold the writer's lock.
+            // The zeros cannot overwrite WAL data: they extend the file, and we hold the writer
+            // lock.
             let size = self.size_ahead(segment, AHEAD_BYTES);
             segment.unsynced |= segment.slot.size < size;
             let done = segment.slot.fill(size, &mut zeros).map_err(|error| self.judge(error))?;
@@ -348,8 +363,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Fills the beginning of a spare and syncs it; nobody else knows it yet. A disk that fills up meanwhile leaves a shorter
-    /// spare, which is as good as a new file.
+    /// Zero-fills the start of a new spare and syncs it. No other thread can see the file yet. A
+    /// full disk leaves a shorter spare, which is still usable.
     fn fill_spare(&self, mut slot: Slot, zeros: &mut AlignedBuffer) -> Result<Slot> {
         let size = LOG_HEADER_BYTES as u64 + self.options.segment_bytes.min(AHEAD_BYTES);
         loop {
@@ -365,7 +380,8 @@ impl Wal {
         Ok(slot)
     }
 
-    /// A failed sync is never taken for a full disk that passes.
+    /// Poisons the WAL after a failed sync. Always uses `Error::Io`, because a sync is never
+    /// retryable, even on a full disk.
     fn poison_sync(&self, path: &Path, error: io::Error) -> Error {
         let source = Arc::new(error);
         self.poison(Error::Io { operation: "sync", path: path.to_owned(), source })

@@ -1,4 +1,4 @@
-//! Builds one data block after another in the same buffers.
+//! Builds data blocks, reusing its buffers from one block to the next.
 
 use super::{FOOTER_BYTES, KIND_BITS, RESTART_INTERVAL, RESTART_SHIFT, fingerprint};
 use crate::base::coding::{VARINT32_BYTES_MAX, write_varint};
@@ -6,14 +6,15 @@ use crate::base::key::{Tag, common_prefix, head};
 use crate::format::compression::BLOCK_BYTES_MAX;
 use std::ops::Range;
 
-/// Collects entries (user key ascending, tag descending) into the form that [`super`] draws.
+/// Encodes sorted entries (user key ascending, tag descending) in the layout described in
+/// [`super`].
 #[derive(Debug, Default)]
 pub struct BlockBuilder {
     block: Vec<u8>,
     suffixes: Vec<u32>,
     tags: Vec<u64>,
     fingerprints: Vec<u8>,
-    /// Where the keys of the restarts stand.
+    /// Range of each restart key within `block`.
     restarts: Vec<Range<usize>>,
     tag_min: u64,
     tag_max: u64,
@@ -22,28 +23,29 @@ pub struct BlockBuilder {
 }
 
 impl BlockBuilder {
-    /// An empty builder.
+    /// Creates an empty builder.
     pub fn new() -> BlockBuilder {
         BlockBuilder::default()
     }
 
-    /// Entries so far.
+    /// Returns the number of entries added.
     pub fn count(&self) -> usize {
         self.suffixes.len()
     }
 
-    /// Uncompressed bytes so far, about.
+    /// Returns the approximate uncompressed size so far.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.block.len() + self.count() * 8
     }
 
-    /// True before the first entry.
+    /// Returns true if no entry has been added.
     pub fn is_empty(&self) -> bool {
         self.suffixes.is_empty()
     }
 
-    /// About the block's size, not below it by more than a byte or two per entry, if an entry of these lengths came next.
+    /// Estimates the block size after adding an entry with these lengths. The estimate can be low
+    /// by 1 or 2 bytes per entry.
     #[inline]
     pub fn bytes_with(&self, key_length: usize, value_length: usize) -> usize {
         let entries = self.block.len()
@@ -60,12 +62,13 @@ impl BlockBuilder {
             + FOOTER_BYTES
     }
 
-    /// True if an entry of these lengths still fits the format, whatever the wanted block size.
+    /// Returns true if an entry with these lengths keeps the block within the format's size limit,
+    /// regardless of the target block size.
     pub fn fits(&self, key_length: usize, value_length: usize) -> bool {
         self.bytes_with(key_length, value_length) + 8 * self.count() < BLOCK_BYTES_MAX
     }
 
-    /// Appends an entry. The caller has checked `fits` and keeps the order.
+    /// Appends an entry. The caller must check `fits` and add entries in order.
     #[inline]
     pub fn add(&mut self, key: &[u8], hash: u64, tag: Tag, value: &[u8]) {
         self.block.reserve(3 * VARINT32_BYTES_MAX + key.len() + value.len());
@@ -87,7 +90,7 @@ impl BlockBuilder {
         &self.block
     }
 
-    /// Makes room for `bytes` more, without the doubling that would copy a large buffer.
+    /// Reserves room for `bytes` more, without the doubling that would copy a large buffer.
     pub(crate) fn reserve_exact(&mut self, bytes: usize) {
         self.block.reserve_exact(bytes);
     }
@@ -139,8 +142,8 @@ impl BlockBuilder {
         }
     }
 
-    /// Completes the block and returns its bytes. `first` and `last` are its first and last user keys.
-    /// Call [`reset`](Self::reset) before the next block.
+    /// Completes the block and returns its bytes. `first` and `last` are its first and last user
+    /// keys. Call [`reset`](Self::reset) before the next block.
     pub fn finish(&mut self, first: &[u8], last: &[u8]) -> &[u8] {
         debug_assert!(!self.is_empty());
         let prefix = common_prefix(first, last);
@@ -170,7 +173,7 @@ impl BlockBuilder {
         &self.block
     }
 
-    /// Makes the builder empty again; it keeps its buffers.
+    /// Empties the builder, but keeps its buffers.
     pub fn reset(&mut self) {
         self.block.clear();
         self.suffixes.clear();
@@ -181,7 +184,7 @@ impl BlockBuilder {
     }
 }
 
-/// Bytes that hold every value up to `max`; 0 for 0.
+/// Returns the number of bytes needed to store values up to `max`, which is 0 for 0.
 fn byte_width(max: u64) -> usize {
     (64 - max.leading_zeros() as usize).div_ceil(8)
 }

@@ -1,4 +1,5 @@
-//! The frame of every block of a table: data, filter, index, properties.
+//! The frame around every block of a table (data, filter, index and properties): a trailer with the
+//! compression type and a checksum.
 //!
 //! ```text
 //! | payload ...            |
@@ -7,18 +8,19 @@
 //! | crc          u32       |  CRC-32C of table id, file offset, payload, compression, zeros
 //! ```
 //!
-//! The payload comes first, so that a raw block is used where it was read. The checksum covers the place, so that an intact
-//! block in the wrong file or at the wrong offset does not pass.
+//! The payload comes first, so that an uncompressed block can be used in the buffer that it was
+//! read into. The checksum covers the table id and offset, so an intact block in the wrong file or
+//! at the wrong offset is rejected.
 
 use crate::base::checksum::{context_seed, extend};
 use crate::base::options::Compression;
 use crate::base::planted::{Bug, planted};
 use crate::format::compression;
 
-/// Bytes of a frame beside its payload.
+/// Size of the trailer that follows the payload.
 pub const TRAILER_BYTES: usize = 8;
 
-/// The trailer of `payload`, which is about to be written to `table_id` at `offset`.
+/// Returns the trailer for `payload`, which will be written to table `table_id` at `offset`.
 pub fn trailer(
     table_id: u64,
     offset: u64,
@@ -44,25 +46,25 @@ pub(crate) fn declared_bytes(stored: &[u8]) -> usize {
     compression::from_u8(trailer[0]).map_or(0, |kind| compression::stated_bytes(kind, payload))
 }
 
-/// Checks a stored block and splits off its trailer.
+/// Verifies a stored block, and returns its compression type and payload.
 ///
 /// # Errors
-/// What was expected and what was found.
+/// Returns a description of the problem if the checksum or the trailer is invalid.
 pub fn open(table_id: u64, offset: u64, stored: &[u8]) -> Result<(Compression, &[u8]), String> {
     let Some((covered, crc)) = stored.split_last_chunk::<4>() else {
-        return Err(format!("a block of {} bytes, shorter than its trailer", stored.len()));
+        return Err(format!("block of {} bytes is too short for its trailer", stored.len()));
     };
     let Some((payload, kind)) = covered.split_last_chunk::<4>() else {
-        return Err(format!("a block of {} bytes, shorter than its trailer", stored.len()));
+        return Err(format!("block of {} bytes is too short for its trailer", stored.len()));
     };
     let expected = u32::from_le_bytes(*crc);
     let found = extend(context_seed(table_id, offset), covered);
     if expected != found && !planted(Bug::BlockChecksumSkipped) {
-        return Err(format!("block checksum {found:08x}, trailer says {expected:08x}"));
+        return Err(format!("block checksum mismatch: computed {found:08x}, stored {expected:08x}"));
     }
     match (compression::from_u8(kind[0]), &kind[1..]) {
         (Some(kind), [0, 0, 0]) => Ok((kind, payload)),
-        _ => Err(format!("block type {kind:?} is not known to this release")),
+        _ => Err(format!("unknown block compression type {kind:?}")),
     }
 }
 

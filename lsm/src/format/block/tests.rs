@@ -14,7 +14,7 @@ fn build(entries: &Entries) -> Vec<u8> {
     builder.finish(&entries[0].0, &entries[entries.len() - 1].0).to_vec()
 }
 
-/// Sorted entries with keys of a few shapes and up to `versions` versions each.
+/// Returns sorted entries with varied keys and up to `versions` versions per key.
 fn random_entries(random: &mut Random, count: usize, versions: u64) -> Entries {
     let prefix: Vec<u8> = (0..random.below(12)).map(|_| b'p').collect();
     let mut keys: Vec<Vec<u8>> = (0..count)
@@ -55,7 +55,7 @@ fn model_find<'a>(entries: &'a Entries, key: &[u8], sequence: u64) -> Option<(Ta
 
 #[test]
 fn every_read_of_a_block_agrees_with_a_plain_list() {
-    // Promise: find, seek and both directions answer as a sorted list does.
+    // Point reads, seeks and iteration in both directions must match a sorted list.
     for seed in 0..300 {
         let mut random = Random::new(seed);
         let count = [1, 2, 15, 16, 17, 40, 700][random.below(7) as usize];
@@ -108,7 +108,7 @@ fn every_read_of_a_block_agrees_with_a_plain_list() {
 
 #[test]
 fn a_wrong_block_under_a_right_checksum_is_refused_or_read_in_bounds() {
-    // Promise 2. Debug builds assert every raw read to lie in bounds.
+    // Checks invariant 2. Debug builds assert that every unchecked read is in bounds.
     let mut refused = 0;
     for seed in 0..40 {
         let mut random = Random::new(seed);
@@ -118,7 +118,7 @@ fn a_wrong_block_under_a_right_checksum_is_refused_or_read_in_bounds() {
         for round in 0..400 {
             let mut bytes = good.clone();
             for _ in 0..1 + random.below(3) {
-                // Mostly in the footer and the columns, which hold the lengths.
+                // Mostly corrupt the footer and the columns, which hold the lengths.
                 let span = if round % 2 == 0 { bytes.len().min(64) } else { bytes.len() };
                 let at = bytes.len() - 1 - random.below(span as u64) as usize;
                 bytes[at] = random.next_u64() as u8;
@@ -144,7 +144,7 @@ fn a_wrong_block_under_a_right_checksum_is_refused_or_read_in_bounds() {
             }
         }
     }
-    assert!(refused > 1000, "only {refused} damaged blocks were refused");
+    assert!(refused > 1000, "only {refused} corrupt blocks were rejected");
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn a_truncated_block_is_refused_at_every_length() {
     let entries = random_entries(&mut Random::new(5), 30, 2);
     let good = build(&entries);
     for cut in 0..good.len() {
-        assert!(Block::parse(good[..cut].to_vec()).is_err(), "cut at {cut}");
+        assert!(Block::parse(good[..cut].to_vec()).is_err(), "truncated at {cut}");
     }
 }
 
@@ -185,13 +185,15 @@ fn equal_tags_cost_no_bytes() {
     let entries: Entries =
         (0..32u8).map(|i| (vec![i], Tag::new(0, Kind::Put), Vec::new())).collect();
     let bytes = build(&entries);
-    // Per entry: 3 header, 1 suffix, 2 offset, 1 fingerprint; two heads; footer.
+    // Per entry: 3 bytes of header, 1 of suffix, 2 of offset and 1 of fingerprint. Then 2 heads and
+    // the footer.
     assert_eq!(bytes.len(), 32 * 7 + 2 * 8 + FOOTER_BYTES);
 }
 
 #[test]
 fn entries_out_of_order_are_refused() {
-    // Promise 2: whatever was changed before the checksum was made, a search must come to an end.
+    // Checks invariant 2: searches must terminate even if entries were reordered before the
+    // checksum was computed.
     let (mut refused, mut taken) = (0, 0);
     for seed in 0..4000 {
         let mut random = Random::new(seed);
@@ -217,5 +219,5 @@ fn entries_out_of_order_are_refused() {
         assert_eq!(parsed.is_ok(), ascends, "seed {seed}: {parsed:?}");
         *(if ascends { &mut taken } else { &mut refused }) += 1;
     }
-    assert!(refused > 1000 && taken > 500, "{refused} refused, {taken} taken");
+    assert!(refused > 1000 && taken > 500, "{refused} rejected, {taken} accepted");
 }

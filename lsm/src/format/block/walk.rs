@@ -1,40 +1,42 @@
-//! A position in a block that moves entry by entry.
+//! Iteration over the entries of a data block.
 
 use super::{Block, Entry};
 use crate::base::key::Tag;
 
-/// The place of a cursor in one block. It borrows nothing, so that it can stand beside the `Arc` of its block; every call takes
-/// that same block.
+/// A cursor's position within one block. It does not borrow the block, so it can be stored next to
+/// the block's `Arc`. Every call must pass the same block that was passed to `set`.
 #[derive(Debug, Default)]
 pub struct Walk {
     index: u32,
     entry: Entry,
     tag: u64,
     restart_at: u32,
-    /// The key, where it shares bytes with its restart. Otherwise its first `entry.shared` = 0 bytes: nothing.
+    /// The assembled key. Used only if the entry shares a prefix with its restart point; otherwise
+    /// the key is read from the block.
     key: Vec<u8>,
-    /// Leading bytes of `key` that equal the key of the restart at `restart_at`.
+    /// Number of leading bytes of `key` that equal the restart key at `restart_at`.
     kept: u32,
 }
 
 impl Walk {
-    /// Stands on entry `index`, which is below `block.count()`.
+    /// Moves to entry `index`, which must be less than `block.count()`.
     pub(crate) fn set(&mut self, block: &Block, index: u32) {
-        assert!(index < block.count, "entry {index} of {}", block.count);
+        assert!(index < block.count, "entry {index} is out of range for a block of {} entries", block.count);
         let restart = block.entry(index >> block.restart_shift << block.restart_shift);
         self.restart_at = restart.suffix_at;
         self.kept = 0;
         self.stand(block, index, block.entry(index));
     }
 
-    /// Moves on; false at the end of the block, and then nothing changed.
+    /// Moves to the next entry. At the end of the block, returns false and does not move.
     #[inline]
     pub(crate) fn next(&mut self, block: &Block) -> bool {
         let index = self.index + 1;
         if index >= block.count {
             return false;
         }
-        // By its offset, not from the end of the entry before: loads of several entries then overlap.
+        // Use the offset column rather than the end of the previous entry, so that the CPU can
+        // overlap the loads of several entries.
         let entry = block.entry(index);
         if index & ((1 << block.restart_shift) - 1) == 0 {
             self.restart_at = entry.suffix_at;
@@ -44,7 +46,7 @@ impl Walk {
         true
     }
 
-    /// Moves back; false at the start of the block, and then nothing changed.
+    /// Moves to the previous entry. At the start of the block, returns false and does not move.
     #[inline]
     pub(crate) fn prev(&mut self, block: &Block) -> bool {
         if self.index == 0 {
@@ -65,7 +67,8 @@ impl Walk {
         self.entry = entry;
         self.tag = block.tag(index).0;
         if entry.shared != 0 {
-            // Keys are sorted, so going forward `shared` only shrinks within a group: mostly just the suffix is copied.
+            // Keys are sorted, so `shared` never grows when moving forward within a restart group.
+            // Usually only the suffix is copied.
             let kept = self.kept.min(entry.shared);
             self.key.truncate(kept as usize);
             if kept < entry.shared {
@@ -77,12 +80,12 @@ impl Walk {
         }
     }
 
-    /// Index of the entry in its block.
+    /// Returns the index of the current entry.
     pub(crate) fn index(&self) -> u32 {
         self.index
     }
 
-    /// The user key.
+    /// Returns the user key.
     #[inline]
     pub(crate) fn key<'a>(&'a self, block: &'a Block) -> &'a [u8] {
         if self.entry.shared == 0 {
@@ -92,20 +95,21 @@ impl Walk {
         }
     }
 
-    /// Sequence number and kind.
+    /// Returns the sequence number and kind.
     #[inline]
     pub(crate) fn tag(&self) -> Tag {
         Tag(self.tag)
     }
 
-    /// The value.
+    /// Returns the value.
     #[inline]
     pub(crate) fn value<'a>(&self, block: &'a Block) -> &'a [u8] {
         block.slice(self.entry.value_at, self.entry.value_length)
     }
 }
 
-/// A walk together with its block: for tools and tests, who cannot be trusted to bring the same block each time.
+/// A cursor that borrows its block, so that it cannot be used with the wrong one. For tools and
+/// tests.
 #[derive(Debug)]
 pub struct BlockCursor<'a> {
     block: &'a Block,
@@ -113,32 +117,32 @@ pub struct BlockCursor<'a> {
 }
 
 impl<'a> BlockCursor<'a> {
-    /// A cursor on entry `index`.
+    /// Creates a cursor at entry `index`.
     ///
     /// # Panics
-    /// If `index` is not below `block.count()`.
+    /// If `index` is not less than `block.count()`.
     pub fn new(block: &'a Block, index: u32) -> BlockCursor<'a> {
         let mut walk = Walk::default();
         walk.set(block, index);
         BlockCursor { block, walk }
     }
 
-    /// Moves on; false at the end of the block, and then nothing changed.
+    /// Moves to the next entry. At the end of the block, returns false and does not move.
     pub fn step_on(&mut self) -> bool {
         self.walk.next(self.block)
     }
 
-    /// Moves back; false at the start of the block, and then nothing changed.
+    /// Moves to the previous entry. At the start of the block, returns false and does not move.
     pub fn step_back(&mut self) -> bool {
         self.walk.prev(self.block)
     }
 
-    /// Index of the entry in its block.
+    /// Returns the index of the current entry.
     pub fn index(&self) -> u32 {
         self.walk.index()
     }
 
-    /// The user key, the tag and the value.
+    /// Returns the user key, tag and value of the current entry.
     pub fn entry(&self) -> (&[u8], Tag, &[u8]) {
         (self.walk.key(self.block), self.walk.tag(), self.walk.value(self.block))
     }

@@ -1,9 +1,11 @@
-//! A Bloom filter with all probes of a key in one cache line (Putze, Sanders, Singler 2007), laid out and probed as RocksDB's
-//! FastLocalBloom: one miss per query, and eight probes in a few AVX2 instructions.
+//! A blocked Bloom filter, in which all probes of a key fall in one cache line (Putze, Sanders,
+//! Singler 2007). It uses the layout and probing of RocksDB's FastLocalBloom. A query costs one
+//! cache miss, and 8 probes take a few AVX2 instructions.
 //!
-//! The high half of the hash chooses the line by its leading bits, the low half is multiplied by a golden-ratio constant for each
-//! probe, whose nine leading bits name one of 512 bits. At 10 bits per key and 6 probes theory gives 0.96 % false positives.
-//! The scalar and the AVX2 probe read the same bits; a test compares them.
+//! The leading bits of the hash's high half select the line. For each probe, the low half is
+//! multiplied by a golden-ratio constant, and the top 9 bits of the product select one of the
+//! line's 512 bits. At 10 bits per key and 6 probes, the theoretical false positive rate is 0.96%.
+//! A test checks that the scalar and AVX2 implementations agree.
 
 use super::FILTER_ALIGN;
 use crate::base::prefetch::prefetch;
@@ -15,7 +17,8 @@ const LINE_BYTES: usize = FILTER_ALIGN;
 const MULTIPLIER: u32 = 0x9e37_79b9;
 const PROBES_MAX: u8 = 24;
 
-/// The number of probes that gives the fewest false positives in a 512-bit line (RocksDB's measured table).
+/// Returns the number of probes that minimizes false positives in a 512-bit line, from RocksDB's
+/// measured table.
 pub(super) fn probes(bits_per_key: u8) -> u8 {
     match bits_per_key {
         0..=2 => 1,
@@ -34,13 +37,13 @@ pub(super) fn probes(bits_per_key: u8) -> u8 {
     }
 }
 
-/// Number of the line of `hash`.
+/// Returns the index of the cache line for `hash`.
 #[inline]
 fn line_of(hash: u64, lines: u32) -> usize {
     (((hash >> 32) * u64::from(lines)) >> 32) as usize
 }
 
-/// Sets the bits of all `hashes`, of which there are `count`.
+/// Builds the filter bits for `hashes`, which yields `count` items.
 pub(super) fn build(
     hashes: impl Iterator<Item = u64> + Clone,
     count: usize,
@@ -50,7 +53,7 @@ pub(super) fn build(
     let bits = count as u64 * u64::from(bits_per_key);
     let lines = u32::try_from(bits.div_ceil(LINE_BYTES as u64 * 8)).unwrap_or(u32::MAX).max(1);
     let mut out = vec![0u8; lines as usize * LINE_BYTES];
-    // Lines are random: several keys ahead their lines are asked for.
+    // Lines are accessed at random, so prefetch several keys ahead.
     const AHEAD: usize = 8;
     let mut ahead = hashes.clone().skip(AHEAD);
     for hash in hashes {
@@ -69,7 +72,7 @@ pub(super) fn build(
     out
 }
 
-/// A filter being read.
+/// A parsed blocked Bloom filter.
 #[derive(Debug)]
 pub(super) struct Blocked {
     bytes: Arc<AlignedBuffer>,
@@ -90,9 +93,9 @@ impl Blocked {
             || lines == 0
             || !(1..=PROBES_MAX).contains(&probes)
         {
-            return Err(format!("a blocked filter of {} bytes with {probes} probes", range.len()));
+            return Err(format!("invalid blocked filter: {} bytes with {probes} probes", range.len()));
         }
-        let lines = u32::try_from(lines).map_err(|_| "a filter of more than 2^32 lines")?;
+        let lines = u32::try_from(lines).map_err(|_| "blocked filter has more than 2^32 lines")?;
         #[cfg(target_arch = "x86_64")]
         let avx2 = is_x86_feature_detected!("avx2");
         #[cfg(not(target_arch = "x86_64"))]
@@ -102,7 +105,8 @@ impl Blocked {
 
     #[inline]
     fn line(&self, hash: u64) -> *const u8 {
-        // SAFETY: `parse` was given `lines` whole lines inside of `bytes`, and `line_of` is below `lines`.
+        // SAFETY: `parse` was given `lines` whole lines within `bytes`, and `line_of` returns less
+        // than `lines`.
         unsafe { self.bytes.as_ptr().add(self.start + line_of(hash, self.lines) * LINE_BYTES) }
     }
 
@@ -115,10 +119,12 @@ impl Blocked {
     pub(super) fn may_contain(&self, hash: u64) -> bool {
         #[cfg(target_arch = "x86_64")]
         if self.avx2 {
-            // SAFETY: `avx2` says that the CPU has it; `line` points to LINE_BYTES readable bytes.
+            // SAFETY: `avx2` is set only if the CPU supports AVX2. `line` points to `LINE_BYTES`
+            // readable bytes.
             return unsafe { probe_avx2(self.line(hash), hash as u32, self.probes) };
         }
-        // SAFETY: `line` points to LINE_BYTES readable bytes that live as long as `self.bytes`.
+        // SAFETY: `line` points to `LINE_BYTES` readable bytes, which are valid as long as
+        // `self.bytes`.
         let line = unsafe { &*self.line(hash).cast::<[u8; LINE_BYTES]>() };
         probe_scalar(line, hash as u32, self.probes)
     }
@@ -133,11 +139,11 @@ fn probe_scalar(line: &[u8; LINE_BYTES], mut mixed: u32, probes: u8) -> bool {
     })
 }
 
-/// Eight probes at a time: the hash times eight powers of the multiplier; four bits of each choose one of the line's 16 words, five
-/// a bit in it.
+/// Tests 8 probes at a time by multiplying the hash by 8 powers of the multiplier. In each product,
+/// 4 bits select one of the line's 16 words and 5 bits select a bit in that word.
 ///
 /// # Safety
-/// The CPU has AVX2 and `line` points to [`LINE_BYTES`] readable bytes.
+/// The CPU must support AVX2, and `line` must point to [`LINE_BYTES`] readable bytes.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2")]
 unsafe fn probe_avx2(line: *const u8, mut mixed: u32, probes: u8) -> bool {
@@ -145,7 +151,7 @@ unsafe fn probe_avx2(line: *const u8, mut mixed: u32, probes: u8) -> bool {
     const fn power(n: u32) -> i32 {
         MULTIPLIER.wrapping_pow(n) as i32
     }
-    // SAFETY: the caller says that the line is readable; loads are unaligned ones.
+    // SAFETY: the caller guarantees that the line is readable, and these loads need no alignment.
     let (low, high) =
         unsafe { (_mm256_loadu_si256(line.cast()), _mm256_loadu_si256(line.add(32).cast())) };
     let powers = _mm256_setr_epi32(
@@ -161,7 +167,8 @@ unsafe fn probe_avx2(line: *const u8, mut mixed: u32, probes: u8) -> bool {
     let mut left = i32::from(probes);
     loop {
         let hashes = _mm256_mullo_epi32(_mm256_set1_epi32(mixed as i32), powers);
-        // The top bit of each hash chooses the half of the line, the next three the word in it.
+        // The top bit of each hash selects a half of the line, and the next 3 bits a word in that
+        // half.
         let word = _mm256_srli_epi32(hashes, 28);
         let from_low = _mm256_permutevar8x32_epi32(low, word);
         let from_high = _mm256_permutevar8x32_epi32(high, word);
@@ -173,7 +180,7 @@ unsafe fn probe_avx2(line: *const u8, mut mixed: u32, probes: u8) -> bool {
             let lanes = _mm256_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7);
             wanted = _mm256_and_si256(wanted, _mm256_cmpgt_epi32(_mm256_set1_epi32(left), lanes));
         }
-        // testc is 1 where `wanted` has no bit that `words` lacks.
+        // `testc` returns 1 if every bit of `mask` is set in `words`.
         if _mm256_testc_si256(words, wanted) == 0 {
             return false;
         }

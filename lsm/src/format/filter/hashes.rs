@@ -1,24 +1,25 @@
-//! The hashes that a filter is built from, gathered while a table is written.
+//! Collects the key hashes for a filter while a table is written.
 //!
-//! A table of small entries has a million of them. They lie in pieces that the system gives and takes back, because one vector would be
-//! twice as large as needed after it has grown, and three times while it grows.
+//! A table of small entries can have a million hashes. They are stored in fixed-size chunks, which
+//! are returned to the operating system when dropped. A single `Vec` could take twice the memory
+//! needed after growing, and three times as much while it grows.
 
 use crate::io::AlignedBuffer;
 
-/// Bytes of a piece.
+/// Size of each chunk.
 const PIECE_BYTES: usize = 256 << 10;
 const HASH_BYTES: usize = size_of::<u64>();
 
-/// Hashes in the order in which they came.
+/// A list of hashes, in insertion order.
 #[derive(Debug, Default)]
 pub struct Hashes {
-    /// All but the last are full.
+    /// All chunks except the last are full.
     pieces: Vec<AlignedBuffer>,
     count: usize,
 }
 
 impl Hashes {
-    /// Adds one.
+    /// Appends a hash.
     #[inline]
     pub fn push(&mut self, hash: u64) {
         if self.count.is_multiple_of(PIECE_BYTES / HASH_BYTES) {
@@ -30,17 +31,17 @@ impl Hashes {
         }
     }
 
-    /// Hashes so far.
+    /// Returns the number of hashes.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// True without any.
+    /// Returns true if there are no hashes.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// All of them.
+    /// Iterates over the hashes in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = u64> + Clone {
         let hashes = self.pieces.iter().flat_map(|piece| piece.as_chunks::<HASH_BYTES>().0);
         hashes.map(|bytes| u64::from_ne_bytes(*bytes))

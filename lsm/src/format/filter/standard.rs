@@ -1,30 +1,32 @@
-//! The classic Bloom filter, from the crate `bloomfilter`, over the 64-bit hash of the key.
+//! A classic Bloom filter over the 64-bit key hash, implemented by the `bloomfilter` crate.
 //!
-//! Its bytes are the crate's own (a header with version, probe count and seed, then the bits); our frame around them carries the
-//! checksum. Several cache misses and two SipHashes per query: the blocked policy is the faster one, this one has a few
-//! fewer false positives.
+//! The encoding is the crate's own: a header with the version, probe count and seed, followed by
+//! the bits. The enclosing block frame provides the checksum. A query costs several cache misses
+//! and two SipHash computations, so it is slower than the blocked filter, but has slightly fewer
+//! false positives.
 
 use bloomfilter::Bloom;
 
-/// Fixed, so that the same keys give the same bytes. Keys that an attacker chose could collide in any case, by XXH3.
+/// A fixed seed, so that the same keys produce the same bytes. A secret seed would not stop an
+/// attacker, who could already choose keys that collide in XXH3.
 const SEED: [u8; 32] = *b"treering standard filter seed 01";
-/// Version u8, byte count u64, probe count u32, seed.
+/// Size of the crate's header: version u8, byte count u64, probe count u32 and seed.
 const HEADER_BYTES: usize = 1 + 8 + 4 + 32;
-/// More probes than any number of bits per key calls for.
+/// Sanity limit, higher than any valid number of bits per key requires.
 const PROBES_MAX: u32 = 64;
 
 pub(super) fn build(hashes: impl Iterator<Item = u64>, count: usize, bits_per_key: u8) -> Vec<u8> {
     let items = count.max(1);
     let bytes = (items * usize::from(bits_per_key)).div_ceil(8).max(8);
     let mut bloom = Bloom::<u64>::new_with_seed(bytes, items, &SEED)
-        .expect("sizes are above 0, the crate's only condition");
+        .expect("both sizes are nonzero, which is all that the crate requires");
     for hash in hashes {
         bloom.set(&hash);
     }
     bloom.into_bytes()
 }
 
-/// A filter being read.
+/// A parsed standard Bloom filter.
 #[derive(Debug)]
 pub(super) struct Standard {
     bloom: Bloom<u64>,
@@ -33,13 +35,13 @@ pub(super) struct Standard {
 impl Standard {
     pub(super) fn parse(bytes: &[u8]) -> Result<Standard, String> {
         if bytes.len() <= HEADER_BYTES {
-            return Err(format!("a standard filter of {} bytes", bytes.len()));
+            return Err(format!("standard filter of {} bytes is too short", bytes.len()));
         }
         let bloom =
-            Bloom::from_slice(bytes).map_err(|error| format!("standard filter: {error}"))?;
+            Bloom::from_slice(bytes).map_err(|error| format!("invalid standard filter: {error}"))?;
         if bloom.number_of_hash_functions() > PROBES_MAX {
             let probes = bloom.number_of_hash_functions();
-            return Err(format!("a standard filter with {probes} probes"));
+            return Err(format!("standard filter has too many probes: {probes}"));
         }
         Ok(Standard { bloom })
     }

@@ -3,10 +3,10 @@
 use super::{FOOTER_BYTES, PARTITION_BYTES};
 use crate::base::key::{common_prefix, head};
 
-/// Bytes of an entry beside its separator.
+/// Encoded size of an index entry, excluding its separator.
 const ENTRY_BYTES: usize = 16;
 
-/// The separators of a table being written.
+/// Builds the index of a table.
 #[derive(Debug, Default)]
 pub struct IndexBuilder {
     separators: Vec<u8>,
@@ -17,19 +17,21 @@ pub struct IndexBuilder {
 /// An encoded index.
 #[derive(Debug)]
 pub enum BuiltIndex {
-    /// In one piece.
+    /// An unpartitioned index.
     Flat(Vec<u8>),
-    /// In partitions, each with its largest separator. They are stored one after the other, and an index over them is built.
+    /// The partitions, as (largest separator, encoded bytes). The caller writes them consecutively
+    /// and builds a top-level index over them.
     Partitioned(Vec<(Vec<u8>, Vec<u8>)>),
 }
 
-/// A short key that is not below `last` and below `next`; `last` is below `next`.
+/// Sets `out` to a short key such that `last <= out < next`. Requires `last < next`.
 pub fn separator(last: &[u8], next: &[u8], out: &mut Vec<u8>) {
     debug_assert!(last < next);
     let shared = common_prefix(last, next);
     out.clear();
     if shared + 1 < next.len() {
-        // A prefix of `next` up to the first difference is below `next` and above `last`.
+        // The prefix of `next` through the first differing byte is greater than `last` and less
+        // than `next`.
         out.extend_from_slice(&next[..=shared]);
     } else if last.len() > shared + 1 && last[shared] + 1 < next[shared] {
         out.extend_from_slice(&last[..shared]);
@@ -40,24 +42,25 @@ pub fn separator(last: &[u8], next: &[u8], out: &mut Vec<u8>) {
 }
 
 impl IndexBuilder {
-    /// An empty index.
+    /// Creates an empty builder.
     pub fn new() -> IndexBuilder {
         IndexBuilder::default()
     }
 
-    /// Adds the next block: it begins at `offset`, and no key in it is above `separator`.
+    /// Adds the next block, which starts at `offset` and has no key greater than `separator`.
     pub fn add(&mut self, separator: &[u8], offset: u32) {
         self.separators.extend_from_slice(separator);
         self.ends.push(self.separators.len());
         self.offsets.push(offset);
     }
 
-    /// Encoded size in bytes, about.
+    /// Returns the approximate encoded size in bytes.
     pub fn byte_length(&self) -> usize {
         self.ends.len() * ENTRY_BYTES + self.separators.len() + 2 * FOOTER_BYTES
     }
 
-    /// Encodes it; the last block ends at `blocks_end`. At least one block was added.
+    /// Encodes the index, partitioning it if it exceeds `flat_bytes_max`. The last block ends at
+    /// `blocks_end`. At least one block must have been added.
     pub fn finish(&self, blocks_end: u32, flat_bytes_max: usize) -> BuiltIndex {
         if self.byte_length() <= flat_bytes_max {
             return BuiltIndex::Flat(self.encode(0, self.ends.len(), blocks_end));

@@ -12,7 +12,7 @@ fn flat(separators: &[Vec<u8>]) -> Vec<u8> {
     }
     match builder.finish(separators.len() as u32 * 100, usize::MAX) {
         BuiltIndex::Flat(bytes) => bytes,
-        BuiltIndex::Partitioned(_) => panic!("flat was asked for"),
+        BuiltIndex::Partitioned(_) => panic!("expected a flat index"),
     }
 }
 
@@ -63,7 +63,7 @@ fn a_search_agrees_with_a_plain_list() {
             assert_eq!(index.search(&key), expected, "seed {seed} key {key:?}");
         }
     }
-    assert!(with_line > 50, "the line was used {with_line} times");
+    assert!(with_line > 50, "the linear model was used only {with_line} times");
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn a_wrong_index_is_refused_or_searched_in_bounds() {
             }
         }
     }
-    assert!(refused > 1000, "only {refused} damaged indexes were refused");
+    assert!(refused > 1000, "only {refused} corrupt indexes were rejected");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn partitions_cover_all_blocks_without_a_gap() {
         builder.add(key, i as u32 * 10);
     }
     let BuiltIndex::Partitioned(partitions) = builder.finish(10_000, 500) else {
-        panic!("partitions were asked for");
+        panic!("expected a partitioned index");
     };
     assert!(partitions.len() > 10);
     let mut next = 0;

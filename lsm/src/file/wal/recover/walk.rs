@@ -1,13 +1,15 @@
-//! Reads the log for a person: every record with its place, the holes, and where and why the log ends.
+//! Reads a possibly corrupt WAL for inspection and repair.
 //!
-//! [`recover`](super::recover) gives the records to the next run, and is an error where something promised is missing. This one goes the
-//! same way through the same files and says what it saw, so that a tool can show a damaged log and repair can take from it
-//! what it still holds. It can begin at any segment: a log whose manifest is lost has no known start.
+//! [`recover`](super::recover) fails if durable data is missing. [`walk`] reads the same files in
+//! the same way, but reports every readable record with its LSN, every hole, and where the WAL
+//! ends. It can start at any segment, because the start of the WAL is unknown if the manifest is
+//! lost.
 //!
-//! Where nothing validates, the walk goes on at the next frame, up to the last place where a byte of the run may stand. What
-//! lies between is a hole: damage, or a segment that was released and used again.
+//! When nothing validates at an LSN, the walk resumes at the next frame, up to the last LSN that
+//! the epoch can have reached. The skipped range is a *hole*: either corruption, or a segment that
+//! was released and reused.
 //!
-//! Promise: nothing on disk is changed.
+//! The walk changes nothing on disk.
 
 use super::{
     Assembler, FRAGMENT_HEADER_BYTES, FragmentKind, Lsn, Record, Source, frame_ceil, frame_left,
@@ -19,12 +21,12 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A record, and where it begins.
+/// A WAL record and its position.
 #[derive(Clone, Copy, Debug)]
 pub struct WalkedRecord<'a> {
-    /// LSN of its first fragment.
+    /// LSN of the record's first fragment.
     pub lsn: Lsn,
-    /// Sequence number of its first operation.
+    /// Sequence number of the record's first operation.
     pub sequence: u64,
     /// Number of operations.
     pub count: u32,
@@ -32,37 +34,41 @@ pub struct WalkedRecord<'a> {
     pub batch: &'a [u8],
 }
 
-/// A place in the log where nothing validates.
+/// A range of the WAL that has no valid fragment.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Gap {
-    /// From the first byte that does not validate to the next one that does.
+    /// From the first invalid byte to the next valid fragment.
     pub lsns: Range<Lsn>,
-    /// The file in which it begins, or should.
+    /// The file in which the gap is expected to start.
     pub path: PathBuf,
     /// Offset in that file.
     pub offset: u64,
-    /// What validates but cannot be, if that is why it begins.
+    /// Set if the gap starts at a fragment with a valid checksum but invalid content. Describes the
+    /// problem.
     pub impossible: Option<&'static str>,
 }
 
-/// What a walk has seen.
+/// The summary that [`walk`] returns.
 #[derive(Clone, Debug)]
 pub struct Walked {
-    /// Holes with something valid behind.
+    /// Gaps that are followed by valid fragments.
     pub holes: Vec<Gap>,
-    /// From where on nothing validates.
+    /// The final gap, after which nothing validates.
     pub end: Gap,
-    /// Everything below this was acknowledged as durable; something is lost if the log ends before, or has a hole.
+    /// Everything below this LSN was acknowledged as durable. A hole or an end below it means data
+    /// loss.
     pub promised: Lsn,
-    /// The last record was not finished.
+    /// Whether the last record is incomplete.
     pub unfinished: bool,
 }
 
-/// Walks the log from `start` and gives each record, in order, to `visit`.
+/// Reads the WAL from `start` and passes each readable record, in order, to `visit`.
 ///
 /// # Errors
-/// [`Error::Corruption`](crate::Error::Corruption) only for files of a later run than `start`; other damage is a hole.
-/// [`Error::NewerFormat`](crate::Error::NewerFormat), [`Error::Io`](crate::Error::Io), and what `visit` returns.
+/// - [`Error::Corruption`](crate::Error::Corruption) only if a file has a later epoch than `start`.
+///   Other corruption is reported as a gap.
+/// - [`Error::NewerFormat`](crate::Error::NewerFormat), [`Error::Io`](crate::Error::Io), or any
+///   error from `visit`.
 pub fn walk(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -95,7 +101,7 @@ pub fn walk(
         if let Some(mut over) = gap.take() {
             over.lsns.end = lsn;
             holes.push(over);
-            // The record that was being put together ends in the hole.
+            // Emit the pending record if it is complete. A partial one is lost in the hole.
             hand_on(assembler.settle(None), began_at, visit)?;
             assembler = Assembler::default();
         }
@@ -120,7 +126,7 @@ pub fn walk(
     }
     hand_on(assembler.settle(None), began_at, visit)?;
     let end = gap.unwrap_or_else(|| gap_at(&source, lsn, begins, None));
-    // Marks that stand behind damage in their frame are found at any byte.
+    // Search every byte offset, to find sync marks that follow corruption within their frame.
     let first = holes.first().unwrap_or(&end).lsns.start;
     promised = promised.max(source.search_behind(first, bound)?.promise);
     Ok(Walked { holes, end, promised, unfinished: assembler.is_open() })
@@ -131,7 +137,8 @@ fn gap_at(source: &Source, lsn: Lsn, begins: bool, impossible: Option<&'static s
     Gap { lsns: lsn..lsn, path: place.path, offset: place.offset, impossible }
 }
 
-/// A record that is shorter than its header was written by nobody: there is nothing in it to hand on.
+/// Passes a completed record to `visit`. Skips a record that is shorter than its header, which no
+/// writer produces.
 fn hand_on(
     record: std::result::Result<Option<Record<'_>>, &'static str>,
     lsn: Lsn,
