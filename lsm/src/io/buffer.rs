@@ -1,7 +1,9 @@
-//! A buffer aligned for direct I/O, owned by whoever holds it: the caller, or a request in flight.
+//! An owned buffer that is aligned for direct I/O. Ownership moves from the caller to a queued
+//! request and back.
 //!
-//! Large ones come from the system and go back to it when they are dropped. Compactions take and leave them by the hundred, and an
-//! allocator would keep them: overwriting at full speed, mimalloc held a third more memory than was in use.
+//! Large buffers are mapped with `mmap` and unmapped on drop. Compactions allocate and free
+//! hundreds of them, and a general-purpose allocator would retain that memory (under sustained
+//! overwrites, mimalloc held about 33% more than was in use).
 
 use crate::base::limits::IO_ALIGN;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
@@ -9,7 +11,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 
-/// Bytes at an address that is a multiple of [`IO_ALIGN`], with a capacity that is one too.
+/// A byte buffer whose address and capacity are multiples of [`IO_ALIGN`].
 pub struct AlignedBuffer {
     pointer: NonNull<u8>,
     capacity: usize,
@@ -17,19 +19,21 @@ pub struct AlignedBuffer {
     is_mapped: bool,
 }
 
-/// From this capacity on a buffer is a map of its own. A page fault costs as much as copying a page: little, beside the transfer.
+/// Buffers with at least this capacity get their own anonymous mapping. A page fault costs about as
+/// much as copying a page, which is small compared with the I/O.
 const MAPPED_FROM_BYTES: usize = 64 << 10;
 
-// SAFETY: the buffer owns its memory alone, like a Vec<u8>.
+// SAFETY: the buffer owns its memory exclusively, like a `Vec<u8>`.
 unsafe impl Send for AlignedBuffer {}
-// SAFETY: shared access only reads. Who keeps something else in the memory, by `start`, answers for it.
+// SAFETY: shared references only read the memory. A caller that stores other data through
+// `base_ptr` must synchronize those accesses itself.
 unsafe impl Sync for AlignedBuffer {}
 
 impl AlignedBuffer {
-    /// `length` zero bytes.
+    /// Creates a buffer of `length` zero bytes.
     pub fn zeroed(length: usize) -> AlignedBuffer {
         let capacity = length.max(1).next_multiple_of(IO_ALIGN);
-        // The system allows only so many maps; then the allocator helps out.
+        // The kernel limits the number of mappings. If `mmap` fails, fall back to the allocator.
         if capacity >= MAPPED_FROM_BYTES
             && let Some(pointer) = system::map(capacity)
         {
@@ -42,53 +46,55 @@ impl AlignedBuffer {
         AlignedBuffer { pointer, capacity, length, is_mapped: false }
     }
 
-    /// An empty buffer that can hold `capacity` bytes (rounded up).
+    /// Creates an empty buffer that can hold `capacity` bytes, rounded up to [`IO_ALIGN`].
     pub fn with_capacity(capacity: usize) -> AlignedBuffer {
         let mut buffer = AlignedBuffer::zeroed(capacity);
         buffer.length = 0;
         buffer
     }
 
-    /// A copy of `bytes`.
+    /// Creates a buffer that contains a copy of `bytes`.
     pub fn copy_of(bytes: &[u8]) -> AlignedBuffer {
         let mut buffer = AlignedBuffer::with_capacity(bytes.len());
         buffer.extend(bytes);
         buffer
     }
 
-    /// Takes back a buffer that was forgotten.
+    /// Reconstructs a buffer that was leaked with `mem::forget`.
     ///
     /// # Safety
-    /// `pointer` is that of a buffer made by [`zeroed`](AlignedBuffer::zeroed) with this `length`, below that of a map, which nobody drops.
+    /// `pointer` must come from a buffer that [`zeroed`](AlignedBuffer::zeroed) created with the
+    /// same `length`. Its capacity must be below `MAPPED_BYTES_MIN`, and no other owner may drop
+    /// it.
     pub(in crate::io) unsafe fn reclaim(pointer: *mut u8, length: usize) -> AlignedBuffer {
         let capacity = length.max(1).next_multiple_of(IO_ALIGN);
-        let pointer = NonNull::new(pointer).expect("the pointer of a buffer");
+        let pointer = NonNull::new(pointer).expect("a buffer pointer is never null");
         AlignedBuffer { pointer, capacity, length, is_mapped: false }
     }
 
-    /// Where its memory begins, for who keeps something else than bytes in it.
+    /// Returns the start of the allocation, for callers that use it as raw memory.
     pub(crate) fn start(&self) -> NonNull<u8> {
         self.pointer
     }
 
-    /// Bytes it can hold.
+    /// Returns the number of bytes that the buffer can hold.
     pub fn capacity(&self) -> usize {
         self.capacity
     }
 
-    /// Sets the length; bytes beyond the old one are whatever was last written there (zeros at first).
+    /// Sets the length. Bytes beyond the old length keep their previous contents (initially zeros).
     ///
     /// # Panics
-    /// If `length` is above the capacity.
+    /// If `length` exceeds the capacity.
     pub fn set_length(&mut self, length: usize) {
-        assert!(length <= self.capacity, "length {length} above capacity {}", self.capacity);
+        assert!(length <= self.capacity, "length {length} exceeds capacity {}", self.capacity);
         self.length = length;
     }
 
-    /// Appends bytes.
+    /// Appends `bytes`.
     ///
     /// # Panics
-    /// If they do not fit the capacity.
+    /// If the new length exceeds the capacity.
     pub fn extend(&mut self, bytes: &[u8]) {
         let start = self.length;
         self.set_length(start + bytes.len());
@@ -105,7 +111,7 @@ impl Drop for AlignedBuffer {
         if self.is_mapped {
             return system::unmap(self.pointer, self.capacity);
         }
-        // SAFETY: allocated in `zeroed` with this layout, freed once.
+        // SAFETY: `zeroed` allocated the memory with this layout, and it is freed only here.
         unsafe { dealloc(self.pointer.as_ptr(), Self::layout(self.capacity)) }
     }
 }
@@ -114,17 +120,19 @@ impl Drop for AlignedBuffer {
 mod system {
     use std::ptr::{self, NonNull};
 
-    /// Private memory of its own, all zeros, at a page.
+    /// Maps `bytes` of zeroed, page-aligned, private anonymous memory.
     pub(super) fn map(bytes: usize) -> Option<NonNull<u8>> {
         let (protection, flags) =
             (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-        // SAFETY: an anonymous map at an address that the kernel picks touches no existing memory.
+        // SAFETY: an anonymous mapping at an address chosen by the kernel affects no existing
+        // memory.
         let start = unsafe { libc::mmap(ptr::null_mut(), bytes, protection, flags, -1, 0) };
         if start == libc::MAP_FAILED { None } else { NonNull::new(start.cast()) }
     }
 
     pub(super) fn unmap(start: NonNull<u8>, bytes: usize) {
-        // SAFETY: the whole map that `map` gave to the buffer that is being dropped.
+        // SAFETY: the range is the whole mapping that `map` returned, and the buffer that owns it
+        // is being dropped.
         unsafe { libc::munmap(start.as_ptr().cast(), bytes) };
     }
 }
@@ -144,14 +152,16 @@ impl Deref for AlignedBuffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: `length <= capacity` bytes are allocated and initialised (zeroed at birth).
+        // SAFETY: `length <= capacity`, and all `capacity` bytes are allocated and initialised
+        // (they were zeroed on allocation).
         unsafe { std::slice::from_raw_parts(self.pointer.as_ptr(), self.length) }
     }
 }
 
 impl DerefMut for AlignedBuffer {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `deref`, and `&mut self` is the only access.
+        // SAFETY: `length <= capacity` bytes are allocated and initialised, and `&mut self`
+        // guarantees exclusive access.
         unsafe { std::slice::from_raw_parts_mut(self.pointer.as_ptr(), self.length) }
     }
 }

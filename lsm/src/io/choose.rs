@@ -1,4 +1,4 @@
-//! Picks the body of the I/O door for real files.
+//! Selects the I/O backend for real files: `uring` or `posix`.
 
 use super::Disk;
 use super::posix::PosixDisk;
@@ -10,14 +10,17 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Overrides [`IoChoice::Auto`].
+/// The environment variable that overrides [`IoChoice::Auto`].
 const VARIABLE: &str = "TREERING_IO";
 
-/// The disk for `choice`, and a word for the log and the stats: which one it is, and why if it is not the first choice.
+/// Returns the disk for `choice` and a description for logs and statistics. The description names
+/// the backend and, after a fallback, the reason for it.
 ///
 /// # Errors
-/// [`Error::InvalidOption`] if the environment variable `TREERING_IO` is neither `posix` nor `uring`; [`Error::Io`] if io_uring was
-/// asked for by name and is refused. Without either, `Auto` always gives a disk.
+/// - [`Error::InvalidOption`] if `choice` is `Auto` and the environment variable `TREERING_IO` is
+///   set to anything other than `posix` or `uring`.
+/// - [`Error::Io`] if io_uring was requested explicitly and is unavailable. `Auto` falls back to
+///   `posix` instead.
 pub fn choose(choice: IoChoice) -> Result<(Arc<dyn Disk>, String)> {
     match effective(choice, std::env::var(VARIABLE))? {
         IoChoice::Posix => Ok((Arc::new(PosixDisk::new()), "posix".to_owned())),
@@ -35,7 +38,7 @@ pub fn choose(choice: IoChoice) -> Result<(Arc<dyn Disk>, String)> {
     }
 }
 
-/// The choice after the environment had its say.
+/// Applies the environment override to `choice`.
 fn effective(
     choice: IoChoice,
     variable: std::result::Result<String, VarError>,
@@ -53,12 +56,12 @@ fn effective(
         "uring" => Ok(IoChoice::Uring),
         _ => Err(Error::invalid_option(
             VARIABLE,
-            format!("{value:?} given in the environment, \"posix\" or \"uring\" possible"),
+            format!("the environment variable is set to {value:?}; use \"posix\" or \"uring\""),
         )),
     }
 }
 
-/// The name of the errors that io_uring is refused with.
+/// Returns the symbolic name of a common io_uring setup error, or the message of any other error.
 fn errno_name(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(libc::EPERM) => "EPERM".to_owned(),

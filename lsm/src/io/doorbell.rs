@@ -1,36 +1,39 @@
-//! A doorbell: a file whose read waits until somebody writes to it. In a ring, beside reads of real files, it lets other threads wake
-//! the one that waits for completions.
+//! A wakeup signal for a thread that waits for io_uring completions.
+//!
+//! The waiting thread queues a read of the [`Doorbell`] together with its file reads. That read
+//! completes when another thread rings the doorbell, which ends the wait.
 
 use super::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::path::Path;
 
-/// Bytes of a read and of a write.
+/// The size of every eventfd read and write.
 pub(crate) const DOORBELL_BYTES: usize = 8;
 
-/// See the head of the file. An eventfd: writes before the read are not lost, and several count as one.
+/// An eventfd that implements [`File`]. A read blocks until the doorbell is rung. Signals sent
+/// before the read are not lost, and several of them are coalesced into one.
 #[derive(Debug)]
 pub(crate) struct Doorbell {
     event: OwnedFd,
 }
 
 impl Doorbell {
-    /// A doorbell that nobody has rung.
+    /// Creates a doorbell with no pending signal.
     ///
     /// # Errors
-    /// The system has no descriptor to give.
+    /// Fails if the kernel cannot allocate a file descriptor.
     pub(crate) fn new() -> io::Result<Doorbell> {
-        // SAFETY: a plain system call.
+        // SAFETY: `eventfd` takes no pointers.
         let descriptor = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
         if descriptor < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the descriptor is new and nobody else's.
+        // SAFETY: the descriptor was just created, so it is open and has no other owner.
         Ok(Doorbell { event: unsafe { OwnedFd::from_raw_fd(descriptor) } })
     }
 
-    /// Wakes the reader, now or when it comes.
+    /// Wakes the current reader, or makes the next read return immediately.
     pub(crate) fn ring(&self) {
         let _answered_or_already_rung = self.write_at(0, &1u64.to_ne_bytes(), false);
     }
@@ -46,14 +49,14 @@ impl File for Doorbell {
     }
 
     fn read_at(&self, _offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        // SAFETY: the pointer and length are of the buffer.
+        // SAFETY: the pointer and length describe `buffer`, which is valid for writes.
         count(unsafe {
             libc::read(self.event.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len())
         })
     }
 
     fn write_at(&self, _offset: u64, bytes: &[u8], _durable: bool) -> io::Result<usize> {
-        // SAFETY: the pointer and length are of the bytes.
+        // SAFETY: the pointer and length describe `bytes`, which is valid for reads.
         count(unsafe { libc::write(self.event.as_raw_fd(), bytes.as_ptr().cast(), bytes.len()) })
     }
 

@@ -21,12 +21,12 @@ use std::sync::{Arc, Weak};
 /// The shared cache may use the soft `RLIMIT_NOFILE` divided by this.
 const LIMIT_DIVISOR: usize = 2;
 
-/// The open files of one database, or of all that have no limit of their own.
+/// The open files of one database, or of all databases that set no limit of their own.
 #[derive(Debug, Default)]
 struct FileCache {
-    /// `None` follows `RLIMIT_NOFILE`.
+    /// The maximum number of open files. `None` derives it from `RLIMIT_NOFILE`.
     capacity: Option<usize>,
-    /// Files that have a descriptor, next candidate first, and entries of files that were dropped.
+    /// Open files in eviction order. May also contain stale entries for dropped files.
     clock: Mutex<VecDeque<Weak<CachedFile>>>,
     open_count: AtomicUsize,
     process: Process,
@@ -44,7 +44,7 @@ impl FileCache {
                 return Arc::clone(cache);
             }
             let new = Box::into_raw(Box::default());
-            // The loser of a race leaks an empty cache and uses the winner's.
+            // A thread that loses the race leaks an empty cache and uses the winner's.
             let _ = SHARED.compare_exchange(current, new, Ordering::AcqRel, Ordering::Acquire);
         }
     }
@@ -54,7 +54,7 @@ impl FileCache {
         // Declared first, so that descriptors are closed after the lock is released.
         let mut evicted = Vec::new();
         let mut clock = self.clock.lock();
-        // The first turn may only clear flags.
+        // Make two passes, because the first may only clear `is_used` flags.
         for _ in 0..2 * clock.len() {
             if self.open_count.load(Ordering::Relaxed) <= target {
                 break;
@@ -85,7 +85,8 @@ impl FileCache {
         clock.push_back(file);
     }
 
-    /// Opens a file. If the process is out of descriptors, gives up half of the cache and retries.
+    /// Opens a file. If the process is out of descriptors, closes half of the cached files and
+    /// retries.
     fn open(&self, disk: &dyn Disk, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         disk.open(path, mode).or_else(|error| {
             let open_count = self.open_count.load(Ordering::Relaxed);
@@ -109,7 +110,7 @@ struct CachedFile {
     direct: bool,
     read_unit: usize,
     open: RwLock<Option<Arc<dyn File>>>,
-    /// The file was read since the clock last passed it.
+    /// Set if the file was read since the clock hand last passed it.
     is_used: AtomicBool,
 }
 
@@ -129,7 +130,7 @@ impl CachedFile {
         Ok(self.adopt(file))
     }
 
-    /// Puts `file` into the cache, unless another thread was faster. Returns the cached one.
+    /// Caches `file` unless another thread reopened it first. Returns the cached file.
     fn adopt(&self, file: Arc<dyn File>) -> Arc<dyn File> {
         {
             let mut open = self.open.write();
@@ -143,7 +144,7 @@ impl CachedFile {
         file
     }
 
-    /// Takes the open file away, unless it was used recently or is being read.
+    /// Removes and returns the open file, unless it was used recently or is being read.
     fn evict(&self) -> Option<Arc<dyn File>> {
         if self.is_used.swap(false, Ordering::Relaxed) {
             return None;
@@ -216,8 +217,8 @@ impl File for CachedFile {
     }
 
     fn pinned(&self) -> Option<Arc<dyn File>> {
-        // Without room, the request is served by a blocking read. So deep queues cannot push the
-        // cache over its capacity by more than one file per thread.
+        // If the cache is full, return `None` so that the request uses a blocking read. Deep queues
+        // then cannot exceed the capacity by more than one file per thread.
         let is_open = self.open.read().is_some();
         (is_open || self.cache.make_room()).then(|| self.pin().ok())?
     }

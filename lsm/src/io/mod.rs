@@ -1,19 +1,28 @@
-//! Floor 1: the one door to files. Everything above reaches storage through [`Disk`], [`File`] and [`Queue`].
+//! The I/O abstraction. All higher layers access storage through [`Disk`], [`File`] and [`Queue`].
 //!
-//! Bodies: `uring` (real files; queued requests go through an io_uring), `posix` (real files; queued requests go
-//! through threads), `sim` (memory with a volatile and a durable half, for tests) and `fault` (any of them, with faults in front). A
-//! single blocking read or write is a plain system call in both real bodies: at queue depth 1 that beats the ring.
+//! There are four backends:
+//! - `uring`: real files, with queued requests submitted to an io_uring.
+//! - `posix`: real files, with queued requests executed by a thread pool.
+//! - `sim`: an in-memory disk for tests, which distinguishes volatile from durable state.
+//! - `fault`: a wrapper that injects faults into any other backend.
 //!
-//! Promises, for every body:
-//! 1. A queued request owns its buffer from `push` until its completion hands it back.
-//! 2. `read_at` and `write_at` may be short, as the system calls are; [`read_full`] and [`write_full`] are not. A queued
-//!    request is carried out whole: it completes with fewer bytes than asked only for a read that met the end of file.
-//! 3. Data is durable after `sync_data` of the file (or a write with `durable` set, for the bytes of that write alone), a name after
-//!    `sync_directory` of its parent. A directory is durable once it is made. Nothing else makes anything durable.
-//! 4. EINTR never leaves this floor. All other errors of plain calls do, as they came, EAGAIN and ECANCELED too: a blocking call on a
-//!    regular file has no reason to say either, so there is nothing to wait for. Where a *ring* says one of them for a request,
-//!    the request has not been carried out and is given to one plain call, whose word is final.
-//! 5. A transfer that moves no whole unit is repeated [`STALL_COUNT_MAX`] times and is then an error (`WriteZero`).
+//! Both real backends use an ordinary system call for a single blocking read or write, which is
+//! faster than io_uring at queue depth 1.
+//!
+//! Guarantees of every backend:
+//! 1. A queued request owns its buffer from `push` until its completion returns the buffer.
+//! 2. `read_at` and `write_at` may be short, like the system calls; [`read_full`] and
+//!    [`write_full`] are not. A queued request is executed in full. It completes with fewer bytes
+//!    than requested only if it is a read that reached the end of the file.
+//! 3. File data is durable after `sync_data`. A write with `durable` set makes only its own bytes
+//!    durable. A directory entry is durable after `sync_directory` on its parent. A directory is
+//!    durable once it is created. No other call makes anything durable.
+//! 4. EINTR is never returned to callers. All other errors from blocking calls are returned
+//!    unchanged. That includes EAGAIN and ECANCELED: a blocking call on a regular file should not
+//!    return them, so a retry would not help. If an io_uring completion reports one of these three,
+//!    the request was not executed. It is retried once as a blocking call, whose result is final.
+//! 5. A transfer that advances by less than one alignment unit is retried [`STALL_COUNT_MAX`] times
+//!    and then fails with `WriteZero`.
 
 pub mod buffer;
 pub(crate) mod doorbell;
@@ -36,7 +45,7 @@ use std::sync::Arc;
 pub use buffer::AlignedBuffer;
 pub use choose::choose;
 
-/// Tries of a transfer that moves no whole unit, before it counts as failed.
+/// The number of consecutive retries of a transfer that makes no progress before it fails.
 pub const STALL_COUNT_MAX: usize = 8;
 
 /// How a file is opened.
@@ -44,13 +53,13 @@ pub const STALL_COUNT_MAX: usize = 8;
 pub struct OpenMode {
     /// Allow writes.
     pub write: bool,
-    /// Create the file if it is not there.
+    /// Create the file if it does not exist.
     pub create: bool,
-    /// With `create`: fail if it is there (`AlreadyExists`).
+    /// With `create`, fail with `AlreadyExists` if the file exists.
     pub exclusive: bool,
-    /// Bypass the page cache. Offsets, lengths and buffer addresses are then multiples of
-    /// [`IO_ALIGN`], of reads at least of [`File::read_unit`]. A file system that refuses O_DIRECT (EINVAL) gets a buffered file
-    /// instead.
+    /// Bypass the page cache. Offsets, lengths and buffer addresses must then be multiples of
+    /// [`IO_ALIGN`] for writes, and of [`File::read_unit`] for reads. If the file system rejects
+    /// `O_DIRECT` with EINVAL, the file is opened for buffered I/O instead.
     pub direct: bool,
 }
 
@@ -58,126 +67,141 @@ impl OpenMode {
     /// Read an existing file through the page cache.
     pub const READ: OpenMode =
         OpenMode { write: false, create: false, exclusive: false, direct: false };
-    /// Read an existing file past the page cache.
+    /// Read an existing file with direct I/O.
     pub const READ_DIRECT: OpenMode = OpenMode { direct: true, ..OpenMode::READ };
-    /// Make a new file and write it through the page cache.
+    /// Create a new file and write it through the page cache.
     pub const CREATE: OpenMode =
         OpenMode { write: true, create: true, exclusive: true, direct: false };
-    /// Make a new file and write it past the page cache.
+    /// Create a new file and write it with direct I/O.
     pub const CREATE_DIRECT: OpenMode = OpenMode { direct: true, ..OpenMode::CREATE };
 }
 
-/// A directory tree of files: a real one or a simulated one.
+/// A real or simulated file system.
 pub trait Disk: Send + Sync + Debug {
-    /// Name of the body, for stats and the log: "uring", "posix", "sim", "fault".
+    /// Returns the backend's name for statistics and logs: "uring", "posix", "sim" or "fault".
     fn name(&self) -> &'static str;
-    /// Returns a path to the same place that depends neither on the working directory nor on
-    /// symbolic links. The place need not exist. The default, for disks that have neither, returns
-    /// `path`; a disk that wraps another one must forward the call.
+    /// Returns an equivalent path that depends neither on the working directory nor on symbolic
+    /// links. The target need not exist. The default implementation, for disks that have neither,
+    /// returns `path`. A disk that wraps another one must forward the call.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         Ok(path.to_owned())
     }
-    /// Makes a directory and its parents, durably; fine if it is there.
+    /// Durably creates a directory and its missing parents. Succeeds if the directory exists.
     fn create_directory(&self, path: &Path) -> io::Result<()>;
-    /// Names (not paths) in a directory, sorted.
+    /// Returns the sorted names (not paths) of the entries in a directory.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
-    /// Opens or makes a file.
+    /// Opens or creates a file.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>>;
     /// Unlinks a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Renames a file, replacing the target.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Gives a file a second name in the same file system; `AlreadyExists` if the name is taken.
+    /// Creates a hard link within one file system. Fails with `AlreadyExists` if `to` exists.
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Makes creates, links, renames and unlinks in this directory durable.
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
-    /// Takes the exclusive lock on a lock file, making the file if needed. `WouldBlock` if somebody has it. Released on drop.
+    /// Acquires an exclusive lock on a lock file, creating the file if needed. Fails with
+    /// `WouldBlock` if the file is already locked. The lock is released on drop.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>>;
-    /// Takes the shared lock on a lock file, which must be there: as many as like may have it, while nobody has the exclusive one. Changes nothing.
-    /// `WouldBlock` if somebody has the exclusive one.
+    /// Acquires a shared lock on an existing lock file without modifying anything. Any number of
+    /// shared locks can coexist. Fails with `WouldBlock` if the file is locked exclusively.
     fn lock_shared(&self, path: &Path) -> io::Result<Box<dyn Lock>>;
-    /// Maps `length` bytes of a file shared, making the file and filling it with written zeros (no holes) where it is shorter.
-    /// Stores into the map survive the death of the process. `Unsupported` where the file system has no shared maps.
+    /// Creates a shared mapping of the first `length` bytes of a file. The file is created if
+    /// needed and extended by writing zeros, so that it has no holes. Stores into the mapping
+    /// survive a process crash. Fails with `Unsupported` if the file system cannot safely support
+    /// shared mappings.
     fn map_shared(&self, path: &Path, length: usize) -> io::Result<Box<dyn SharedMap>>;
-    /// A queue for up to `depth` requests in flight. Made and used by one thread.
+    /// Creates a queue for up to `depth` requests in flight. Only the creating thread may use it.
     fn queue(&self, depth: usize) -> Box<dyn Queue>;
-    /// As `queue`, if a request that waits for long does not hold up the others there; `None` if the body has no such queue.
+    /// Like `queue`, but a request that blocks for a long time does not delay the others, as with
+    /// io_uring. Returns `None` if the backend has no such queue.
     fn ring(&self, depth: usize) -> Option<Box<dyn Queue>> {
         let _ = depth;
         None
     }
-    /// Bytes free for this user on the file system of `path`.
+    /// Returns the bytes available to this user on the file system that contains `path`.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
 }
 
-/// What [`File::advise`] says, as `posix_fadvise` names it.
+/// A page cache hint for [`File::advise`], named as in `posix_fadvise`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Advice {
-    /// They will be read soon.
+    /// The range will be read soon.
     WillNeed,
-    /// They will not be read again.
+    /// The range will not be read again.
     DontNeed,
 }
 
-/// An open file. All methods take offsets, so any number of threads may use it at once.
-/// (`Any`, so that a queue knows the files of its own disk again.)
+/// An open file. Reads and writes take explicit offsets, so any number of threads may use it
+/// concurrently. The `Any` bound lets a queue recognize the files of its own disk.
 pub trait File: Any + Send + Sync + Debug {
-    /// The path it was opened by, for error messages.
+    /// Returns the path that the file was opened with, for error messages.
     fn path(&self) -> &Path;
-    /// Reads up to `buffer.len()` bytes; 0 at the end of file.
+    /// Reads up to `buffer.len()` bytes and returns the count, which is 0 at the end of the file.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
-    /// Writes some of `bytes`. With `durable` the written bytes (and the file size, if they extend it) are durable when it
-    /// returns; bytes written earlier without it are not made durable by this.
+    /// Writes a prefix of `bytes` and returns its length. If `durable` is set, the written bytes
+    /// are durable on return, as is the file size if they extend it. Earlier non-durable writes are
+    /// not synced.
     fn write_at(&self, offset: u64, bytes: &[u8], durable: bool) -> io::Result<usize>;
-    /// Makes everything written so far durable (fdatasync). After an error the file must not be used for durable data again.
+    /// Makes all completed writes durable (`fdatasync`). After an error, the file must not be used
+    /// for durable data again.
     fn sync_data(&self) -> io::Result<()>;
-    /// Has written bytes begin their way to the device, without a promise and without waiting for it: a later sync has less to do. Nothing by
-    /// default. After an error the bytes may be lost, and no sync need say so.
+    /// Starts writeback of a range without waiting for it, so that a later sync has less to do. It
+    /// does not guarantee durability. After an error the data may be lost, and a later sync may not
+    /// report that. The default implementation does nothing.
     fn start_writeback(&self, _offset: u64, _length: u64) -> io::Result<()> {
         Ok(())
     }
-    /// Says if the device has refused bytes that were written into the page cache and sent on since: each such error once. Waits for nothing. It is no
-    /// sync: what is not sent yet can still be refused. Nothing by default.
+    /// Returns an error if writeback of buffered data has failed. Each such error is reported once.
+    /// The call does not block and is not a sync: data that has not been written back yet can still
+    /// fail later. The default implementation does nothing.
     fn check_writeback(&self) -> io::Result<()> {
         Ok(())
     }
-    /// Tells the page cache what is to become of these bytes. It changes nothing that is read or durable. Nothing by default.
+    /// Gives the page cache a hint about future use of a range. It affects neither the contents nor
+    /// durability. The default implementation does nothing.
     fn advise(&self, _offset: u64, _length: u64, _advice: Advice) {}
-    /// Size in bytes.
+    /// Returns the file size in bytes.
     fn size(&self) -> io::Result<u64>;
-    /// Cuts or extends with zeros.
+    /// Truncates the file or extends it with zeros.
     fn set_size(&self, size: u64) -> io::Result<()>;
-    /// True where offsets, lengths and addresses must be aligned.
+    /// Returns true if the file uses direct I/O, which requires aligned offsets, lengths and
+    /// addresses.
     fn direct(&self) -> bool;
-    /// What offsets, lengths and addresses of reads must be multiples of: a power of two up to [`IO_ALIGN`]. Below that where
-    /// the device takes it: a block that straddles two pages is then not read as both of them.
+    /// Returns the required alignment of read offsets, lengths and addresses: a power of two up to
+    /// [`IO_ALIGN`]. It is smaller than that if the device allows, so that reading a block that
+    /// straddles two pages does not fetch both in full.
     fn read_unit(&self) -> usize {
         if self.direct() { IO_ALIGN } else { 1 }
     }
-    /// The descriptor, for a ring; `None` for a file that a ring must not touch.
+    /// Returns the descriptor for use with io_uring, or `None` if io_uring must not access the
+    /// file.
     fn descriptor(&self) -> Option<std::os::fd::RawFd>;
-    /// For a file that a cache may close at any time: the open file behind it, which stays open
-    /// while it is held. `None` for other files, and if it cannot be kept open.
+    /// For a file that a cache may close at any time, returns the underlying file, which stays open
+    /// while the caller holds it. Returns `None` for other files, or if the file cannot be kept
+    /// open.
     fn pinned(&self) -> Option<Arc<dyn File>> {
         None
     }
 }
 
-/// A held lock file.
+/// A lock on a lock file, released on drop.
 pub trait Lock: Send + Sync + Debug {}
 
-/// Memory that is a file: stores survive the death of the process, and reach the device whenever the system likes.
+/// A shared memory mapping of a file. Stores survive a process crash, and the kernel writes them to
+/// disk at an unspecified time.
 pub trait SharedMap: Send + Sync + Debug {
-    /// Start of the map, aligned to 4096. Valid for `length` bytes until the map is dropped.
+    /// Returns the start of the mapping, aligned to 4096 bytes. It is valid for `length` bytes
+    /// until the mapping is dropped.
     fn pointer(&self) -> *mut u8;
-    /// Length in bytes.
+    /// Returns the length in bytes.
     fn length(&self) -> usize;
 }
 
-/// What a queued request does.
+/// The operation that a queued request performs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Operation {
-    /// Fill the buffer (its whole length) from the file.
+    /// Fill the whole length of the buffer from the file.
     Read,
     /// Write the whole buffer to the file.
     Write,
@@ -186,15 +210,15 @@ pub enum Operation {
 /// A request for a [`Queue`].
 #[derive(Debug)]
 pub struct Request {
-    /// Handed back in the completion.
+    /// A caller-defined value that is returned in the completion.
     pub token: u64,
-    /// The file; kept open by the request.
+    /// The file, which the request keeps open.
     pub file: Arc<dyn File>,
     /// Read or write.
     pub operation: Operation,
-    /// Offset in bytes; a multiple of the alignment for a direct file.
+    /// The file offset in bytes. It must be aligned if the file uses direct I/O.
     pub offset: u64,
-    /// The bytes; its length is the length of the request.
+    /// The source or destination buffer. Its length is the length of the request.
     pub buffer: AlignedBuffer,
 }
 
@@ -208,57 +232,63 @@ impl Request {
     }
 }
 
-/// The soft limit on open descriptors of this process.
+/// Returns this process's soft limit on open descriptors.
 pub(crate) fn descriptor_limit() -> usize {
-    // The usual default stays if the call fails.
+    // If the call fails, assume the usual default.
     let mut limit = libc::rlimit { rlim_cur: 1024, rlim_max: 1024 };
     // SAFETY: the pointer is valid for one `rlimit`.
     unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) };
     usize::try_from(limit.rlim_cur).unwrap_or(usize::MAX)
 }
 
-/// A carried-out request.
+/// The result of a finished request.
 #[derive(Debug)]
 pub struct Completion {
     /// The request's token.
     pub token: u64,
     /// The request's buffer.
     pub buffer: AlignedBuffer,
-    /// Bytes transferred: the buffer's length, or less for a read that met the end of file.
+    /// The number of bytes transferred: the buffer's length, or less for a read that reached the
+    /// end of the file.
     pub result: io::Result<usize>,
 }
 
-/// Several requests in flight at once, for one thread. Dropping it waits for what is in flight.
+/// An I/O queue that lets one thread keep several requests in flight. Dropping it waits for those
+/// requests.
 ///
-/// `Send` so that an idle owner (a cursor, a table writer) may move between threads before it makes its queue; once made,
-/// a queue is used and dropped by the thread that made it.
+/// The trait is `Send` so that an idle owner, such as a cursor or a table writer, can move between
+/// threads before it creates its queue. A queue must be used and dropped by the thread that created
+/// it.
 pub trait Queue: Debug + Send {
-    /// Adds a request; it may start at once or at the next `submit` or `wait`. Above the depth it waits inside.
+    /// Adds a request, which starts either immediately or at the next `submit` or `wait`. Blocks
+    /// while the queue is at its maximum depth.
     fn push(&mut self, request: Request);
-    /// Starts everything that was pushed, without waiting.
+    /// Starts all pushed requests without waiting for them.
     fn submit(&mut self);
-    /// Waits for one completion, in any order; `None` when nothing is in flight.
+    /// Waits for one completion. Requests complete in any order. Returns `None` if no request is in
+    /// flight.
     fn wait(&mut self) -> Option<Completion>;
-    /// Requests pushed and not yet handed back.
+    /// Returns the number of pushed requests that `wait` has not yet returned.
     fn in_flight(&self) -> usize;
-    /// Completions that `wait` can hand back at once, as far as is known without asking the system.
+    /// Returns the number of completions that `wait` is known to be able to return immediately.
+    /// Makes no system call.
     fn ready(&self) -> usize {
         0
     }
 }
 
-/// Where a transfer stands after the system moved some bytes.
+/// The state of a transfer after a possibly short read or write.
 #[derive(Debug)]
 pub(crate) enum Progress {
-    /// Carry on from here: bytes done so far.
+    /// The transfer must resume after this many bytes.
     More(usize),
-    /// No whole unit was moved; the same transfer is to be tried again, but not for ever.
+    /// Less than one alignment unit was transferred. The caller retries a bounded number of times.
     Stalled,
-    /// Finished with so many bytes.
+    /// The transfer finished with this many bytes.
     Done(usize),
 }
 
-/// What the transfers of a file must be multiples of.
+/// Returns the alignment that `operation` on `file` requires.
 pub(crate) fn unit(file: &dyn File, operation: Operation) -> usize {
     match operation {
         Operation::Read => file.read_unit(),
@@ -267,10 +297,11 @@ pub(crate) fn unit(file: &dyn File, operation: Operation) -> usize {
     }
 }
 
-/// Judges a transfer of `length` bytes of which `done` were done before and the last call moved `count` more.
+/// Decides how to continue a transfer of `length` bytes. `done` bytes were complete before the last
+/// call, which transferred `count` more.
 ///
-/// A direct file can only go on at a whole unit, so a transfer that stopped inside one is either at the end of the file
-/// or repeats that unit.
+/// Direct I/O can resume only at an aligned offset. A transfer that stopped inside an alignment
+/// unit has therefore either reached the end of the file or must repeat that unit.
 pub(crate) fn progress(
     file: &dyn File,
     operation: Operation,
@@ -301,10 +332,11 @@ pub(crate) fn progress(
 }
 
 fn took_nothing() -> io::Error {
-    io::Error::new(io::ErrorKind::WriteZero, "the device moved no whole unit of bytes")
+    io::Error::new(io::ErrorKind::WriteZero, "I/O made no progress after repeated attempts; check the storage device")
 }
 
-/// Makes transfers until `length` bytes are done or the file ends; `transfer` moves some of what is left after so many bytes.
+/// Calls `transfer` until `length` bytes are done or the file ends. `transfer` receives the number
+/// of bytes already done, and returns how many more it transferred.
 fn transfer_all(
     file: &dyn File,
     operation: Operation,
@@ -332,7 +364,7 @@ fn transfer_all(
     Ok(done)
 }
 
-/// Reads until `buffer` is full or the file ends; returns the bytes read.
+/// Reads until `buffer` is full or the file ends. Returns the number of bytes read.
 pub fn read_full(file: &dyn File, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
     transfer_all(file, Operation::Read, offset, buffer.len(), |done| {
         file.read_at(offset + done as u64, &mut buffer[done..])
@@ -347,7 +379,7 @@ pub fn write_full(file: &dyn File, offset: u64, bytes: &[u8], durable: bool) -> 
     .map(|_all| ())
 }
 
-/// Carries out what is left of a request by blocking calls, after `done` bytes of it.
+/// Executes the rest of a request with blocking calls, skipping the first `done` bytes.
 pub(crate) fn carry_out(request: &mut Request, done: usize) -> io::Result<usize> {
     let offset = request.offset + done as u64;
     match request.operation {
@@ -360,7 +392,8 @@ pub(crate) fn carry_out(request: &mut Request, done: usize) -> io::Result<usize>
 }
 
 impl Completion {
-    /// The end of a request. The file is let go of first, so that whoever gets the completion may be its last holder.
+    /// Builds the completion for `request`. Releases the request's file reference first, so that
+    /// the receiver of the completion can hold the last one.
     pub(crate) fn of(request: Request, result: io::Result<usize>) -> Completion {
         let Request { token, file, buffer, .. } = request;
         drop(file);
@@ -368,14 +401,14 @@ impl Completion {
     }
 }
 
-/// Reads a whole file, refusing one above `limit` bytes.
+/// Reads a whole file. Fails with `InvalidData` if it is larger than `limit` bytes.
 pub fn read_whole(disk: &dyn Disk, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let file = disk.open(path, OpenMode::READ)?;
     let size = file.size()?;
     if size > limit {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("{size} bytes, at most {limit} expected"),
+            format!("file size of {size} bytes exceeds the limit of {limit} bytes"),
         ));
     }
     let mut bytes = vec![0; size as usize];
@@ -389,7 +422,7 @@ pub(crate) fn absolute(disk: &dyn Disk, path: &Path) -> io::Result<PathBuf> {
     if path.is_absolute() { Ok(path.to_owned()) } else { disk.resolve(path) }
 }
 
-/// The parent directory of `path`, for `sync_directory`.
+/// Returns the parent directory of `path`, for use with `sync_directory`.
 pub fn parent(path: &Path) -> PathBuf {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),

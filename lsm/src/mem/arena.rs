@@ -1,29 +1,37 @@
-//! Arenas: where a memtable generation keeps its entries and leaves.
+//! Arenas, which store the entries and skiplist leaves of a generation (the memtables of all
+//! keyspaces that are flushed together).
 //!
-//! An arena is one contiguous anonymous map with a bump cursor. Nothing is freed singly: the last [`Arc<Arena>`] to go hands
-//! the whole map back to its [`ArenaPool`], and the next generation gets it with its pages still in place. First-touch faults are
-//! the reason for the pool: a fault on a huge page zeroes 2 MiB, about 220 us that some put would have to wait, while a warm
-//! huge page is the fastest memory there is (raw copy of an entry: 18 ns warm and huge, 54 ns on fresh 4 KiB pages).
-//! [`ArenaPool::prepare`] does the touching in the background.
+//! An arena is one contiguous anonymous mapping with a bump allocator. Allocations are never freed
+//! individually. When the last [`Arc<Arena>`] is dropped, the whole mapping returns to its
+//! [`ArenaPool`], and the next generation reuses it with its pages still resident.
+//!
+//! The pool exists to avoid page faults on the write path. A fault on a huge page zeroes 2 MiB,
+//! which stalls a put for about 220 us. Once resident, however, huge pages are the fastest memory:
+//! copying an entry takes 18 ns, against 54 ns on fresh 4 KiB pages. [`ArenaPool::prepare`]
+//! pre-faults an arena in the background.
 //!
 //! ```text
 //!   base                cursor                                       capacity
 //!    | entries and leaves |  free  ...                  | reserved     |
 //!    +--------------------+-----------------------------+--------------+
-//!    |<------------------ used = cursor + reserved ------------------->|   reserved has no place of its own, only a size
+//!    |<------------------ used = cursor + reserved ------------------->|
 //! ```
 //!
-//! Bytes are *reserved* for work that is not due yet (the split of a leaf that fills up), so that the cost of an insert is a
-//! fixed number and a caller who has checked the room for a whole batch cannot run out in the middle of it.
+//! Reserved bytes are only a count and have no address. They are set aside for future leaf splits.
+//! This gives each insert a fixed cost, so a caller that has checked that a whole batch fits cannot
+//! run out of space in the middle of it.
 //!
-//! Promises:
-//! 1. Memory is not zeroed: a recycled map holds the bytes of earlier generations, and nothing may depend on them.
-//! 2. Only what is allocated is touched, except by `prepare`.
-//! 3. One `Applier` at a time; a second one is a programmer error and panics. Only the applier allocates.
+//! Invariants:
+//! 1. Memory is not zeroed. A recycled mapping contains data from earlier generations, and no code
+//!    may depend on it.
+//! 2. Only allocated memory is touched, except by `prepare`.
+//! 3. Allocation requires a `WriterGuard`, and at most one exists at a time. Creating a second one
+//!    is a programmer error and panics.
 //! 4. Addresses are stable until the arena is dropped.
-//! 5. `resident_bytes` never says less than what the maps have touched.
+//! 5. `resident_bytes` is never less than the memory that has been touched.
 //!
-//! Left out: shrinking a pool whose arena size has grown out of use (drop the pool), and NUMA placement.
+//! Not supported: NUMA placement, and shrinking a pool whose arena size is no longer used (drop the
+//! pool instead).
 
 use std::mem::ManuallyDrop;
 use std::ops::Deref;
@@ -36,18 +44,18 @@ use crate::base::error::{Error, Result};
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::AtomicBool;
 
-/// Offsets inside an arena are counted in units of this many bytes and fit a `u32`.
+/// Offsets within an arena are counted in units of this many bytes, so that they fit in a `u32`.
 pub(super) const UNIT_BYTES: usize = 8;
 
-/// Largest arena in bytes (32 GiB): what a `u32` of units reaches.
+/// The maximum arena size (32 GiB): the range of a `u32` offset in 8-byte units.
 pub const ARENA_BYTES_MAX: usize = UNIT_BYTES << 32;
 
-/// Maps from this size up ask for huge pages.
+/// Mappings of at least this size request huge pages.
 const HUGE_FROM_BYTES: usize = 4 << 20;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 const PAGE_BYTES: usize = 4096;
 
-/// Hands out arenas and keeps the maps of dropped ones for the next generation.
+/// Allocates arenas and keeps the mappings of dropped ones as spares for later generations.
 #[derive(Debug)]
 pub struct ArenaPool {
     arena_bytes: usize,
@@ -57,7 +65,8 @@ pub struct ArenaPool {
 }
 
 impl ArenaPool {
-    /// A pool of arenas of `arena_bytes` (rounded up to whole pages) that keeps up to `keep` spare maps. Maps nothing yet.
+    /// Creates a pool of arenas of `arena_bytes` each (rounded up to whole pages) that keeps up to
+    /// `spares_max` spare mappings. No memory is mapped yet.
     pub fn new(arena_bytes: usize, keep: usize) -> Arc<ArenaPool> {
         let arena_bytes = arena_bytes.clamp(PAGE_BYTES, ARENA_BYTES_MAX);
         Arc::new(ArenaPool {
@@ -68,11 +77,14 @@ impl ArenaPool {
         })
     }
 
-    /// An empty arena with a capacity of at least `bytes_min`: a standard one if that is enough (the warmest spare, if there
-    /// is one), else one of its own size that is unmapped when it is dropped.
+    /// Returns an empty arena with a capacity of at least `bytes_min`.
+    ///
+    /// If the pool's standard size is enough, reuses the spare with the most resident pages, if
+    /// there is one. Otherwise maps an oversized arena, which is unmapped when it is dropped.
     ///
     /// # Errors
-    /// [`Error::Io`] if the system has no memory to map, or if `bytes_min` is above [`ARENA_BYTES_MAX`]; a retry is safe.
+    /// [`Error::Io`] if the memory cannot be mapped or `bytes_min` exceeds [`ARENA_BYTES_MAX`]. It
+    /// is safe to retry.
     pub fn take(self: &Arc<Self>, bytes_min: usize) -> Result<Arc<Arena>> {
         let region = if bytes_min <= self.arena_bytes {
             match take_warmest(&mut self.spares.lock()) {
@@ -80,7 +92,7 @@ impl ArenaPool {
                 None => Region::map(self.arena_bytes)?,
             }
         } else {
-            // The arena replaces the spares: a run of large values would leave them unused.
+            // Unmap the spares, because a series of large values would leave them unused.
             for spare in std::mem::take(&mut *self.spares.lock()) {
                 self.resident.fetch_sub(spare.touched(), Ordering::Relaxed);
             }
@@ -97,19 +109,22 @@ impl ArenaPool {
         }))
     }
 
-    /// Bytes that the pool's maps hold in memory: arenas in use and spares.
+    /// Returns the resident memory of the pool's mappings, both in use and spare.
     pub fn resident_bytes(&self) -> usize {
         self.resident.load(Ordering::Relaxed)
     }
 
-    /// Bytes of the spares and one arena in use: what the pool is meant to hold.
+    /// Returns the pool's target size: the spares plus one arena in use.
     fn resident_max(&self) -> usize {
         (self.keep + 1) * self.arena_bytes
     }
 
-    /// Touches every page of one spare arena, mapping it if need be, so that no put meets a first-touch fault in it. Does
-    /// nothing if a warm spare is there or the pool keeps none. For a background thread: takes milliseconds. If the system has
-    /// no memory for it, nothing is lost: `take` tries again when an arena is really needed, and reports.
+    /// Pre-faults every page of one spare arena, mapping it first if needed, so that puts into it
+    /// incur no page faults. Does nothing if a fully resident spare exists or the pool keeps no
+    /// spares.
+    ///
+    /// This takes milliseconds, so call it from a background thread. A failure to map memory is
+    /// ignored: `take` retries when an arena is needed, and reports the error.
     pub fn prepare(&self) {
         let taken = {
             let mut spares = self.spares.lock();
@@ -118,7 +133,7 @@ impl ArenaPool {
             }
             take_warmest(&mut spares)
         };
-        // With as many maps as the pool is meant to have, the next spare comes from the next flush.
+        // If the pool is at its target size, the next flush will free an arena to use as a spare.
         let is_full = self.resident_bytes() + self.arena_bytes > self.resident_max();
         let Some(region) = taken.or_else(|| match is_full {
             true => None,
@@ -142,7 +157,8 @@ impl ArenaPool {
         }
     }
 
-    /// Keeps a standard region if there is place, else unmaps it (or a colder one in its stead).
+    /// Keeps a standard-size region as a spare, and unmaps the least resident spare if the pool is
+    /// then too large. An oversized region is always unmapped.
     fn give_back(&self, region: Region) {
         let surplus = if region.bytes == self.arena_bytes {
             let mut spares = self.spares.lock();
@@ -168,7 +184,7 @@ fn take_coldest(spares: &mut Vec<Region>) -> Option<Region> {
     Some(spares.swap_remove(index))
 }
 
-/// One generation's memory. Goes back to its pool when the last handle is dropped.
+/// The memory of one generation. It returns to its pool when the last reference is dropped.
 #[derive(Debug)]
 pub struct Arena {
     pool: Arc<ArenaPool>,
@@ -176,7 +192,7 @@ pub struct Arena {
     writer: WriterLine,
 }
 
-/// What the applier writes with every insert, away from what the readers read.
+/// The fields that every insert modifies. They are aligned to avoid false sharing with readers.
 #[derive(Debug)]
 #[repr(align(128))]
 struct WriterLine {
@@ -186,12 +202,12 @@ struct WriterLine {
 }
 
 impl Arena {
-    /// Bytes allocated or reserved.
+    /// Returns the number of bytes allocated or reserved.
     pub fn used(&self) -> usize {
         self.writer.cursor.load(Ordering::Relaxed) + self.writer.reserved.load(Ordering::Relaxed)
     }
 
-    /// Bytes in all.
+    /// Returns the total size in bytes.
     pub fn capacity(&self) -> usize {
         self.region.bytes
     }
@@ -201,7 +217,7 @@ impl Arena {
         self.region.bytes > self.pool.arena_bytes
     }
 
-    /// Becomes the one applier until the guard is dropped.
+    /// Acquires the exclusive right to allocate. Panics if another guard exists.
     #[inline]
     pub(super) fn applier(&self) -> Applier<'_> {
         let others = self.writer.applying.swap(true, Ordering::Acquire);
@@ -209,7 +225,7 @@ impl Arena {
         Applier { arena: self }
     }
 
-    /// Start of the arena; offset 0. Aligned to a page.
+    /// Returns the page-aligned address of offset 0.
     #[inline]
     pub(super) fn base(&self) -> NonNull<u8> {
         self.region.base
@@ -224,7 +240,7 @@ impl Drop for Arena {
     }
 }
 
-/// The right to allocate from an arena.
+/// The exclusive right to allocate from an arena and to modify the structures in it.
 #[derive(Debug)]
 pub(super) struct Applier<'a> {
     arena: &'a Arena,
@@ -240,8 +256,8 @@ impl Deref for Applier<'_> {
 }
 
 impl Applier<'_> {
-    /// Allocates `bytes` (a multiple of 8) at a multiple of `align` (a power of two from 8 to 4096); `None` if that would go
-    /// into reserved room or past the end.
+    /// Allocates `bytes` (a multiple of 8) aligned to `align` (a power of two from 8 to 4096).
+    /// Returns `None` if there is not enough unreserved space.
     #[inline]
     pub(super) fn allocate(&self, bytes: usize, align: usize) -> Option<NonNull<u8>> {
         debug_assert!(bytes.is_multiple_of(UNIT_BYTES) && align >= UNIT_BYTES);
@@ -256,17 +272,17 @@ impl Applier<'_> {
         if end > region.touched() {
             self.arena.pool.note_touched(region, end);
         }
-        // SAFETY: `start <= end <= region.bytes`, so this stays inside the map.
+        // SAFETY: `start <= end <= region.bytes`, so the pointer stays within the mapping.
         Some(unsafe { region.base.add(start) })
     }
 
-    /// True if `bytes` more can be allocated or reserved.
+    /// Returns true if `bytes` more can be allocated or reserved.
     #[inline]
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         bytes <= self.arena.capacity() - self.arena.used()
     }
 
-    /// Sets `bytes` aside. The caller has checked the room.
+    /// Reserves `bytes`. The caller must have checked `has_room`.
     #[inline]
     pub(super) fn reserve(&self, bytes: usize) {
         debug_assert!(self.has_room(bytes));
@@ -274,7 +290,7 @@ impl Applier<'_> {
         reserved.store(reserved.load(Ordering::Relaxed) + bytes, Ordering::Relaxed);
     }
 
-    /// Gives `bytes` set aside earlier free again.
+    /// Releases `bytes` that were reserved earlier.
     #[inline]
     pub(super) fn release(&self, bytes: usize) {
         let reserved = &self.arena.writer.reserved;
@@ -290,7 +306,7 @@ impl Drop for Applier<'_> {
     }
 }
 
-/// A map, and how much of it has been touched so far.
+/// An anonymous mapping and the high-water mark of its touched bytes.
 #[derive(Debug)]
 struct Region {
     base: NonNull<u8>,
@@ -299,9 +315,11 @@ struct Region {
     touched: AtomicUsize,
 }
 
-// SAFETY: the region owns its map alone; who may write where is the business of the structures inside it.
+// SAFETY: the region owns its mapping exclusively, and the mapping is not tied to a thread. The
+// data structures stored in it synchronize their own accesses.
 unsafe impl Send for Region {}
-// SAFETY: as above; the region itself only hands out the base address.
+// SAFETY: a shared region exposes only its base address. The data structures stored in it
+// synchronize their own accesses.
 unsafe impl Sync for Region {}
 
 impl Region {
@@ -327,11 +345,12 @@ impl Region {
         Ok(Region { base, bytes, page_bytes, touched: AtomicUsize::new(0) })
     }
 
-    /// Makes every page present and writable. The region is not in use.
+    /// Faults in every page for writing. The region must not be in use.
     fn touch_all(&self) {
         if !system::populate(self.base, self.bytes) {
             for offset in (0..self.bytes).step_by(PAGE_BYTES) {
-                // SAFETY: inside the map, which nobody else uses: the region is neither in an arena nor in the pool.
+                // SAFETY: the offset is within the mapping. No other thread can access it, because
+                // the region is neither in an arena nor in the pool.
                 unsafe { self.base.add(offset).write_volatile(0) };
             }
         }
@@ -349,10 +368,11 @@ mod system {
     use std::io;
     use std::ptr::{self, NonNull};
 
-    /// Maps `bytes` of private anonymous memory at a multiple of `align` (a multiple of the page size).
+    /// Maps `bytes` of private anonymous memory aligned to `align`, a multiple of the page size.
     pub(super) fn map(bytes: usize, align: usize) -> io::Result<NonNull<u8>> {
         let whole = bytes + align;
-        // SAFETY: an anonymous map at an address that the kernel picks touches no existing memory.
+        // SAFETY: an anonymous mapping at an address chosen by the kernel affects no existing
+        // memory.
         let start = unsafe {
             libc::mmap(
                 ptr::null_mut(),
@@ -369,7 +389,7 @@ mod system {
         let start = start.cast::<u8>();
         let lead = start.addr().next_multiple_of(align) - start.addr();
         let base = start.wrapping_add(lead);
-        // SAFETY: both cuts lie inside the map just made and outside `base..base + bytes`.
+        // SAFETY: both trimmed ranges are within the new mapping and outside `base..base + bytes`.
         unsafe {
             if lead > 0 {
                 libc::munmap(start.cast(), lead);
@@ -379,20 +399,23 @@ mod system {
         NonNull::new(base).ok_or_else(|| io::Error::from(io::ErrorKind::OutOfMemory))
     }
 
-    /// True if the kernel will back the map with huge pages.
+    /// Requests huge pages for the mapping. Returns true if the kernel accepts the advice.
     pub(super) fn advise_huge(base: NonNull<u8>, bytes: usize) -> bool {
-        // SAFETY: the range is a map of ours; the advice changes no contents.
+        // SAFETY: the range is a mapping that the caller owns, and the advice does not change its
+        // contents.
         unsafe { libc::madvise(base.as_ptr().cast(), bytes, libc::MADV_HUGEPAGE) == 0 }
     }
 
-    /// Faults all pages in for writing; false on kernels before 5.14.
+    /// Faults in all pages for writing. Returns false on kernels before 5.14.
     pub(super) fn populate(base: NonNull<u8>, bytes: usize) -> bool {
-        // SAFETY: as above.
+        // SAFETY: the range is a mapping that the caller owns, and the advice does not change its
+        // contents.
         unsafe { libc::madvise(base.as_ptr().cast(), bytes, libc::MADV_POPULATE_WRITE) == 0 }
     }
 
     pub(super) fn unmap(base: NonNull<u8>, bytes: usize) {
-        // SAFETY: the region owned this map and is being dropped. Unmapping a whole map of ours cannot fail.
+        // SAFETY: the region that owns this mapping is being dropped. Unmapping a whole mapping
+        // cannot fail.
         unsafe { libc::munmap(base.as_ptr().cast(), bytes) };
     }
 }
@@ -408,7 +431,7 @@ mod system {
     }
 
     pub(super) fn map(bytes: usize, _align: usize) -> io::Result<NonNull<u8>> {
-        // SAFETY: a region is at least one page long.
+        // SAFETY: the size is not zero, because a region is at least one page long.
         let base = unsafe { alloc(layout(bytes)) };
         NonNull::new(base).ok_or_else(|| io::Error::from(io::ErrorKind::OutOfMemory))
     }
@@ -422,7 +445,7 @@ mod system {
     }
 
     pub(super) fn unmap(base: NonNull<u8>, bytes: usize) {
-        // SAFETY: allocated by `map` with the same layout.
+        // SAFETY: `map` allocated this memory with the same layout.
         unsafe { dealloc(base.as_ptr(), layout(bytes)) };
     }
 }
@@ -433,7 +456,7 @@ mod tests {
 
     #[test]
     fn a_small_database_does_not_pay_for_a_whole_arena() {
-        // Promise 2: only what is allocated counts, and is, resident.
+        // Invariant 2: only allocated memory is resident and counted.
         let pool = ArenaPool::new(64 << 10, 2);
         let arena = pool.take(1).unwrap();
         assert_eq!((arena.used(), arena.capacity(), pool.resident_bytes()), (0, 64 << 10, 0));
@@ -449,17 +472,17 @@ mod tests {
 
     #[test]
     fn a_recycled_arena_is_empty_but_keeps_its_stale_bytes() {
-        // Promise 1: tests elsewhere rely on this to prove that nothing reads stale bytes.
+        // Invariant 1. Other tests rely on this to show that stale bytes are never read.
         let pool = ArenaPool::new(1 << 16, 1);
         let arena = pool.take(0).unwrap();
         let place = arena.applier().allocate(8, 8).unwrap();
-        // SAFETY: just allocated.
+        // SAFETY: these 8 bytes were just allocated.
         unsafe { place.write_bytes(0xee, 8) };
         drop(arena);
         let arena = pool.take(0).unwrap();
         assert_eq!(arena.used(), 0);
         let place = arena.applier().allocate(8, 8).unwrap();
-        // SAFETY: the same place, written above.
+        // SAFETY: the recycled arena returns the same address, which was initialised above.
         assert_eq!(unsafe { place.read() }, 0xee);
     }
 
@@ -492,7 +515,7 @@ mod tests {
         second.applier().allocate(4096, 8).unwrap();
         drop(first);
         drop(second);
-        assert_eq!(pool.resident_bytes(), 8192, "the colder one was unmapped");
+        assert_eq!(pool.resident_bytes(), 8192, "the less resident spare must be unmapped");
     }
 
     #[test]

@@ -1,17 +1,20 @@
-//! The one memory knob: what everything beside the block cache holds, and so what is left for the cache.
+//! The memory budget of a database. It tracks all memory use other than the block cache, and gives
+//! the remainder of the limit to the cache.
 //!
-//! Holders of memory take a [`Charge`] and keep it as long as the memory; it gives the bytes back when dropped. The cache gets the
-//! limit less all charges, but never less than a sixteenth of the limit: with no cache at all every read would pay a
-//! decompression. Charges are never refused (a memtable that must exist, exists); the cache yields instead.
+//! A component that allocates memory holds a [`Charge`] for as long as it holds the memory. The
+//! cache's capacity is the limit minus all charges, but at least 1/16 of the limit, because without
+//! a cache every read would need a decompression. Charges are never rejected, since memory such as
+//! a memtable is not optional. The cache shrinks instead.
 //!
-//! Promise: after every change of a charge the cache's capacity follows, within one step (a 128th of the limit).
+//! Guarantee: after any change to a charge, the cache's capacity is within 1/128 of the limit of
+//! its target.
 
 use crate::base::sync::Mutex;
 use crate::mem::large::ByteSemaphore;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-/// What memory is used for, beside the block cache.
+/// A category of memory use other than the block cache.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Use {
     /// Memtables and their arenas.
@@ -23,32 +26,34 @@ pub enum Use {
 }
 
 const USE_COUNT: usize = 3;
-/// The cache never gets less than this share of the limit.
+/// The cache's minimum capacity is the limit divided by this.
 const CACHE_SHARE_MIN: u64 = 16;
-/// The cache is told only of changes above this share of the limit: resizing takes all its locks.
+/// The cache is resized only for changes above the limit divided by this, because resizing takes
+/// all of its locks.
 const STEP_SHARE: u64 = 128;
-/// Compactions of huge values run concurrently while their buffers fit this share of the limit.
+/// Compactions of huge values run concurrently while their buffers fit in the limit divided by
+/// this.
 const HUGE_VALUE_SHARE: u64 = 4;
 /// Blocks up to this size are cached under any limit.
 const CACHEABLE_BYTES_MIN: u64 = 1 << 20;
 
-/// Told when the capacity left for the cache has changed.
+/// Receives notifications when the capacity available to the cache changes.
 pub(crate) trait CapacityListener: Send + Sync {
     fn capacity_changed(&self, bytes: u64);
 }
 
-/// The memory limit of a database and who uses how much of it.
+/// The memory limit of a database and the usage in each category.
 pub struct MemoryBudget {
     limit: u64,
     used: [AtomicU64; USE_COUNT],
-    /// The capacity that the listener was last told.
+    /// The capacity that was last reported to the listener.
     told: AtomicU64,
     listener: Mutex<Option<Weak<dyn CapacityListener>>>,
     huge_values: ByteSemaphore,
 }
 
 impl MemoryBudget {
-    /// A budget of `limit` bytes.
+    /// Creates a budget of `limit` bytes.
     pub fn new(limit: u64) -> Arc<MemoryBudget> {
         Arc::new(MemoryBudget {
             limit,
@@ -59,24 +64,24 @@ impl MemoryBudget {
         })
     }
 
-    /// Charges `bytes`; the charge may later grow and shrink.
+    /// Charges `bytes` to a category. The returned charge can be resized later.
     pub fn charge(self: &Arc<Self>, used_for: Use, bytes: u64) -> Charge {
         let mut charge = Charge { budget: Arc::clone(self), used_for, bytes: 0 };
         charge.set(bytes);
         charge
     }
 
-    /// Bytes charged for one use.
+    /// Returns the bytes charged to one category.
     pub fn used(&self, used_for: Use) -> u64 {
         self.used[used_for as usize].load(Ordering::Relaxed)
     }
 
-    /// The limit in bytes.
+    /// Returns the limit in bytes.
     pub fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// What is left for the block cache in bytes.
+    /// Returns the bytes available to the block cache.
     pub fn cache_capacity(&self) -> u64 {
         let charged = self.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
         self.limit.saturating_sub(charged).max(self.limit / CACHE_SHARE_MIN)
@@ -103,7 +108,7 @@ impl MemoryBudget {
             return;
         }
         let listener = self.listener.lock();
-        // Under the lock, so that of two changes the later one is told last.
+        // Read the capacity under the lock, so that concurrent changes are reported in order.
         let capacity = self.cache_capacity();
         self.told.store(capacity, Ordering::Relaxed);
         if let Some(listener) = listener.as_ref().and_then(Weak::upgrade) {
@@ -123,7 +128,7 @@ impl std::fmt::Debug for MemoryBudget {
     }
 }
 
-/// Bytes that somebody holds. Dropping it gives them back.
+/// Bytes charged to a [`MemoryBudget`]. Dropping the charge releases them.
 #[derive(Debug)]
 pub struct Charge {
     budget: Arc<MemoryBudget>,
@@ -132,15 +137,15 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Bytes charged now.
+    /// Returns the number of bytes currently charged.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Grows or shrinks the charge to `bytes`.
     pub fn set(&mut self, bytes: u64) {
-        // Cached blocks hold empty charges and are dropped under the cache's locks, which `tell`
-        // would take again.
+        // Cached blocks hold empty charges and are dropped under the cache's locks, which
+        // `notify_listener` would take again.
         if bytes == self.bytes {
             return;
         }

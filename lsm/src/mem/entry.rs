@@ -1,14 +1,15 @@
-//! One entry of a memtable, as it lies in the arena.
+//! The layout of a memtable entry in the arena.
 //!
 //! ```text
 //!   0            8             12              16
 //!   +------------+-------------+---------------+-----------+-------------+---------------+
-//!   | tag u64    | key_len u32 | value_len u32 | key bytes | value bytes | to 8 bytes    |   native byte order:
-//!   +------------+-------------+---------------+-----------+-------------+---------------+   never on disk
+//!   | tag u64    | key_len u32 | value_len u32 | key bytes | value bytes | pad to 8 B    |
+//!   +------------+-------------+---------------+-----------+-------------+---------------+
 //! ```
 //!
-//! Tag and lengths come first so that a comparison needs one cache line for a short key. Written once, before the entry is
-//! published, and never changed.
+//! Integers use native byte order, because entries are never written to disk. The tag (sequence
+//! number and kind) and the lengths come first, so that comparing a short key touches one cache
+//! line. An entry is written once, before it is published to readers, and is then immutable.
 
 use std::cmp::Ordering;
 use std::marker::PhantomData;
@@ -19,14 +20,14 @@ use crate::base::prefetch::prefetch;
 use crate::base::sync::Access;
 use crate::mem::arena::{Applier, Arena, UNIT_BYTES};
 
-/// Where the note of accesses stands, which only a model has.
+/// The offset of the `Access` race detector, which is zero-sized except under loom.
 const ACCESS_AT: usize = 16;
 const HEADER_BYTES: usize = ACCESS_AT + size_of::<Access>();
 
-/// Where an entry stands in its arena, in units of eight bytes.
+/// The offset of an entry in its arena, in units of 8 bytes.
 pub(super) type EntryUnit = u32;
 
-/// A view of an entry that lives as long as its arena is borrowed.
+/// A reference to an entry, valid while its arena is borrowed.
 #[derive(Clone, Copy)]
 pub(super) struct Entry<'a> {
     at: NonNull<u8>,
@@ -34,25 +35,28 @@ pub(super) struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// Arena bytes of an entry.
+    /// Returns the number of arena bytes that an entry occupies.
     pub(super) const fn bytes(key_len: usize, value_len: usize) -> usize {
         (HEADER_BYTES + key_len + value_len).next_multiple_of(UNIT_BYTES)
     }
 
-    /// The entry at `unit`.
+    /// Returns the entry at `offset`.
     ///
     /// # Safety
-    /// `write` gave this unit in an arena whose base is `base`, that arena lives for `'a`, and the write happened before this call.
+    /// `write` must have returned `offset` for the arena at `base`. That arena must live for `'a`,
+    /// and the write must happen-before this call.
     #[inline]
     pub(super) unsafe fn at(base: NonNull<u8>, unit: EntryUnit) -> Entry<'a> {
-        // SAFETY: the caller says that the unit lies in the arena, and that it was written.
+        // SAFETY: the caller guarantees that the offset refers to a fully written entry in a live
+        // arena.
         unsafe { base.add(unit as usize * UNIT_BYTES + ACCESS_AT).cast::<Access>().as_ref() }
             .read();
-        // SAFETY: as above.
+        // SAFETY: the caller guarantees that the offset is within the arena.
         Entry { at: unsafe { base.add(unit as usize * UNIT_BYTES) }, arena: PhantomData }
     }
 
-    /// Writes an entry; `None` if the arena is full. Lengths are within the limits of the crate.
+    /// Writes an entry and returns its offset, or `None` if the arena is full. The key and value
+    /// lengths must be within the crate's limits.
     #[inline]
     pub(super) fn write(
         applier: &Applier<'_>,
@@ -61,7 +65,8 @@ impl<'a> Entry<'a> {
         value: &[u8],
     ) -> Option<EntryUnit> {
         let at = applier.allocate(Self::bytes(key.len(), value.len()), UNIT_BYTES)?;
-        // SAFETY: `allocate` gave header, key and value their room, aligned to 8, and no reader knows of it yet.
+        // SAFETY: `allocate` returned 8-byte-aligned space for the header, key and value, and the
+        // entry is not yet visible to readers.
         unsafe {
             at.cast::<u64>().write(tag.0);
             at.add(8).cast::<u32>().write(key.len() as u32);
@@ -74,53 +79,56 @@ impl<'a> Entry<'a> {
         Some(((at.addr().get() - applier.base().addr().get()) / UNIT_BYTES) as EntryUnit)
     }
 
-    /// Starts to bring the entry's first three lines into the cache: all of it, with a value of 100 bytes.
+    /// Prefetches the first 3 cache lines of an entry, which cover all of it if the value is 100
+    /// bytes.
     #[inline]
     pub(super) fn prefetch(base: NonNull<u8>, unit: EntryUnit) {
         let at = base.as_ptr().wrapping_add(unit as usize * UNIT_BYTES);
         (0..3).for_each(|line| prefetch(at.wrapping_add(64 * line)));
     }
 
-    /// The same with one more, for who is about to read a small value.
+    /// Prefetches the first 4 cache lines of an entry, for a caller that will read a small value.
     #[inline]
     pub(super) fn prefetch_with_value(base: NonNull<u8>, unit: EntryUnit) {
         let at = base.as_ptr().wrapping_add(unit as usize * UNIT_BYTES);
         (0..4).for_each(|line| prefetch(at.wrapping_add(64 * line)));
     }
 
-    /// Sequence number and kind.
+    /// Returns the sequence number and kind.
     #[inline]
     pub(super) fn tag(self) -> Tag {
-        // SAFETY: `at` promises a written entry; see there.
+        // SAFETY: by the contract of `Entry::at`, `self.at` points to a written, immutable entry.
         Tag(unsafe { self.at.cast::<u64>().read() })
     }
 
     #[inline]
     fn lengths(self) -> (usize, usize) {
-        // SAFETY: as above.
+        // SAFETY: by the contract of `Entry::at`, `self.at` points to a written, immutable entry.
         let [key, value] = unsafe { self.at.add(8).cast::<[u32; 2]>().read() };
         (key as usize, value as usize)
     }
 
-    /// The user key.
+    /// Returns the user key.
     #[inline]
     pub(super) fn key(self) -> &'a [u8] {
         let (key_len, _) = self.lengths();
-        // SAFETY: as above; the key follows the header.
+        // SAFETY: the entry is written, immutable and valid for `'a`. Its `key_len` key bytes
+        // follow the header.
         unsafe { std::slice::from_raw_parts(self.at.add(HEADER_BYTES).as_ptr(), key_len) }
     }
 
-    /// The value.
+    /// Returns the value.
     #[inline]
     pub(super) fn value(self) -> &'a [u8] {
         let (key_len, value_len) = self.lengths();
-        // SAFETY: as above; the value follows the key.
+        // SAFETY: the entry is written, immutable and valid for `'a`. Its `value_len` value bytes
+        // follow the key.
         unsafe {
             std::slice::from_raw_parts(self.at.add(HEADER_BYTES + key_len).as_ptr(), value_len)
         }
     }
 
-    /// Order of this entry against (`key`, `tag`): user key ascending, tag descending.
+    /// Compares this entry with (`key`, `tag`): by user key ascending, then by tag descending.
     #[inline]
     pub(super) fn compare(self, key: &[u8], tag: Tag) -> Ordering {
         self.key().cmp(key).then_with(|| tag.cmp(&self.tag()))

@@ -1,7 +1,11 @@
-//! A generation: the memtables of all keyspaces between two switches of the WAL segment.
+//! A generation: the memtables of all keyspaces between two WAL segment switches.
 //!
-//! All memtables of a generation share one arena and are frozen and flushed together, so that one point of the log divides
-//! what is in tables from what must be replayed, and one idle keyspace never holds old log segments back.
+//! The memtables of a generation share one arena and are frozen and flushed together. A single WAL
+//! position therefore separates flushed data from data that must be replayed, and an idle keyspace
+//! never prevents old WAL segments from being deleted.
+//!
+//! Only one thread writes at a time, under the commit lock. A write is *published*, and so visible
+//! to readers, when the database's sequence number advances past it.
 
 use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag};
 use crate::base::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +16,7 @@ use crate::mem::key_index::KeyIndex;
 use crate::mem::memtable::Memtable;
 use std::sync::Arc;
 
-/// See the head of the file.
+/// One memtable per keyspace, with a shared arena, Bloom filter and hash index.
 #[derive(Debug)]
 pub struct Generation {
     number: u64,
@@ -20,21 +24,23 @@ pub struct Generation {
     memtables: Vec<Arc<Memtable>>,
     filter: KeyFilter,
     index: KeyIndex,
-    /// Memory of the range deletes of all memtables: readers ask it before they ask a memtable.
+    /// The memory used by range deletes in all memtables. Readers check it first, to skip the range
+    /// delete lookup when it is 0.
     range_bytes: AtomicU64,
 }
 
-/// Range deletes may take one part in so many of a generation's size before it counts as full.
+/// A generation is full when its range deletes exceed its capacity divided by this.
 const RANGE_SHARE: u64 = 8;
 
-/// The hash by which the filter of all keyspaces knows a key of this one.
+/// Mixes the keyspace into a key's hash, because all keyspaces share one filter.
 #[inline]
 fn filter_hash(keyspace: KeyspaceId, hash: u64) -> u64 {
     hash ^ u64::from(keyspace.0).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 impl Generation {
-    /// An empty generation with one memtable per keyspace; `prefixes[i]` is the hint for keyspace `i`.
+    /// Creates an empty generation with one memtable per keyspace. `prefixes[i]` is the expected
+    /// common key prefix of keyspace `i`.
     pub fn new(number: u64, arena: Arc<Arena>, prefixes: &[Vec<u8>]) -> Generation {
         let memtable = |prefix: &Vec<u8>| Arc::new(Memtable::new(Arc::clone(&arena), prefix));
         let memtables = prefixes.iter().map(memtable).collect();
@@ -43,18 +49,20 @@ impl Generation {
         Generation { number, arena, memtables, filter, index, range_bytes: AtomicU64::new(0) }
     }
 
-    /// Its number; later generations have larger ones.
+    /// Returns the generation's number. Later generations have larger numbers.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// The memtable of a keyspace; `None` for one made after this generation.
+    /// Returns the memtable of a keyspace, or `None` if the keyspace was created after this
+    /// generation.
     #[inline]
     pub fn memtable(&self, keyspace: KeyspaceId) -> Option<&Arc<Memtable>> {
         self.memtables.get(keyspace.0 as usize)
     }
 
-    /// Inserts the newest version of a key, as [`Memtable::insert`]; `hash` is the key's. `None` if there is no memtable for the keyspace.
+    /// Inserts the newest version of a key, like [`Memtable::insert`]. `hash` is the key's hash.
+    /// Returns `None` if the keyspace has no memtable, and `Some(false)` if the arena is full.
     #[inline]
     pub fn insert(
         &self,
@@ -66,13 +74,15 @@ impl Generation {
     ) -> Option<bool> {
         let memtable = self.memtable(keyspace)?;
         self.prefetch(keyspace, hash);
-        // An operand answers no read by itself: it takes a slot only so that no older version stays there. A keyspace of counters takes none.
+        // A merge operand cannot satisfy a read by itself. It is indexed only to displace an older
+        // version of its key, which is unnecessary if the memtable holds only operands.
         let is_indexed = tag.kind() != Kind::Merge || !memtable.has_only_operands();
         if is_indexed {
             self.index.prefetch(keyspace, hash);
         }
         let Some(entry) = memtable.insert_entry(key, tag, value) else { return Some(false) };
-        // Also before the version is published: readers ask these first.
+        // Readers consult the filter and the index first, so both must be updated before the
+        // version is published.
         self.filter.add(filter_hash(keyspace, hash));
         if is_indexed {
             self.index.set(keyspace, hash, entry);
@@ -80,7 +90,9 @@ impl Generation {
         Some(true)
     }
 
-    /// What [`Memtable::get`] finds, where that is known without a search; `None` says nothing. `sequence` is published.
+    /// Looks up `key` in the hash index. A hit equals the result of [`Memtable::get`]. `None` is
+    /// inconclusive, and the caller must then search the memtable. `sequence` must already be
+    /// published.
     #[inline]
     pub fn get_indexed(
         &self,
@@ -90,20 +102,22 @@ impl Generation {
         sequence: SequenceNumber,
     ) -> Option<(Tag, &[u8])> {
         let unit = self.index.get(keyspace, hash)?;
-        // SAFETY: the index names entries of this arena only, after they were written (Release and Acquire). Test:
-        // loom_a_reader_sees_all_of_a_batch_and_every_acknowledged_commit.
+        // SAFETY: the index holds only offsets of entries in this arena. They are stored with
+        // Release after the entry is written, and loaded with Acquire. The loom models of the `db`
+        // module check this.
         let entry = unsafe { Entry::at(self.arena.base(), unit) };
         let is_it = entry.tag().sequence() <= sequence && entry.key() == key;
         is_it.then(|| (entry.tag(), entry.value()))
     }
 
-    /// Asks the CPU for the first thing that [`get_indexed`](Self::get_indexed) looks at.
+    /// Prefetches the index bucket, the first memory that [`get_indexed`](Self::get_indexed) reads.
     #[inline]
     pub fn prefetch_slot(&self, keyspace: KeyspaceId, hash: u64) {
         self.index.prefetch(keyspace, hash);
     }
 
-    /// And for the second.
+    /// Prefetches the indexed entry, which [`get_indexed`](Self::get_indexed) reads after the
+    /// bucket.
     #[inline]
     pub fn prefetch_entry(&self, keyspace: KeyspaceId, hash: u64) {
         if let Some(unit) = self.index.get(keyspace, hash) {
@@ -111,7 +125,8 @@ impl Generation {
         }
     }
 
-    /// Deletes a range of keys, as [`Memtable::delete_range`]. `None` if there is no memtable for the keyspace.
+    /// Deletes a range of keys, like [`Memtable::delete_range`]. Returns `None` if the keyspace has
+    /// no memtable.
     pub fn delete_range(
         &self,
         keyspace: KeyspaceId,
@@ -124,37 +139,39 @@ impl Generation {
         let before = memtable.range_bytes();
         memtable.delete_range(start, end, sequence, unseen_from);
         let others = self.range_bytes() - before;
-        // One applier; published with the sequence number.
+        // Relaxed is enough: there is one writer, and publishing the sequence number also publishes
+        // this store.
         self.range_bytes.store(others + memtable.range_bytes(), Ordering::Relaxed);
         Some(())
     }
 
-    /// Memory of all range deletes; 0 if there are none.
+    /// Returns the memory used by all range deletes, or 0 if there are none.
     #[inline]
     pub fn range_bytes(&self) -> u64 {
         self.range_bytes.load(Ordering::Relaxed)
     }
 
-    /// True if entries that cost so much fit, and there is room for range deletes.
+    /// Returns true if entries with a total `cost` fit, and range deletes are within their limit.
     #[inline]
     pub fn has_room(&self, cost: usize) -> bool {
         self.capacity() - self.used() >= cost
             && self.range_bytes() <= self.capacity() as u64 / RANGE_SHARE
     }
 
-    /// Asks the CPU for what [`may_hold`](Self::may_hold) looks at.
+    /// Prefetches the filter word that [`may_contain`](Self::may_contain) reads.
     #[inline]
     pub fn prefetch(&self, keyspace: KeyspaceId, hash: u64) {
         self.filter.prefetch(filter_hash(keyspace, hash));
     }
 
-    /// False only if no published version of a key with this hash is in the memtable of the keyspace.
+    /// Checks the Bloom filter. Returns false only if the keyspace's memtable has no published
+    /// version of a key with this hash.
     #[inline]
     pub fn may_hold(&self, keyspace: KeyspaceId, hash: u64) -> bool {
         self.filter.may_hold(filter_hash(keyspace, hash))
     }
 
-    /// All memtables with their keyspaces.
+    /// Iterates over all keyspaces and their memtables.
     pub fn memtables(&self) -> impl Iterator<Item = (KeyspaceId, &Arc<Memtable>)> {
         self.memtables
             .iter()
@@ -162,13 +179,13 @@ impl Generation {
             .map(|(index, memtable)| (KeyspaceId(index as u32), memtable))
     }
 
-    /// Bytes taken from the arena.
+    /// Returns the number of arena bytes in use.
     #[inline]
     pub fn used(&self) -> usize {
         self.arena.used()
     }
 
-    /// Bytes of the arena.
+    /// Returns the size of the arena in bytes.
     #[inline]
     pub fn capacity(&self) -> usize {
         self.arena.capacity()
@@ -179,7 +196,8 @@ impl Generation {
         self.arena.is_oversized()
     }
 
-    /// Heap bytes beside the arena: filter, index, and the towers of the memtables.
+    /// Returns the heap bytes used outside the arena: the filter, the hash index, the skiplist
+    /// towers and the range deletes.
     pub fn index_bytes(&self) -> usize {
         let memtables = self.memtables.iter().map(|memtable| memtable.index_bytes());
         self.filter.bytes()
@@ -188,17 +206,17 @@ impl Generation {
             + self.range_bytes() as usize
     }
 
-    /// Bytes of keys and values.
+    /// Returns the total size of keys and values.
     pub fn data_bytes(&self) -> u64 {
         self.memtables.iter().map(|memtable| memtable.data_bytes()).sum()
     }
 
-    /// True if nothing was written.
+    /// Returns true if nothing has been written.
     pub fn is_empty(&self) -> bool {
         self.memtables.iter().all(|memtable| memtable.is_empty())
     }
 
-    /// Hints for the next generation.
+    /// Returns each keyspace's common key prefix, to pass to the next generation.
     pub fn prefixes(&self) -> Vec<Vec<u8>> {
         self.memtables.iter().map(|memtable| memtable.common_prefix()).collect()
     }
@@ -212,10 +230,10 @@ mod tests {
 
     #[test]
     fn the_index_shows_no_other_key_keyspace_or_version_than_a_search() {
-        let arena = ArenaPool::new(256 << 10, 0).take(0).expect("memory for an arena");
+        let arena = ArenaPool::new(256 << 10, 0).take(0).expect("failed to allocate an arena");
         let generation = Generation::new(1, arena, &[const { Vec::new() }; 3]);
         let mut random = Random::new(1);
-        // Keys share slots, with each other and with other keyspaces, and some have theirs behind the end.
+        // These hashes collide within and across keyspaces, and some map past the last bucket.
         let draw = |random: &mut Random| {
             let (keyspace, number) = (KeyspaceId(random.below(3) as u32), random.below(12));
             (keyspace, number.to_be_bytes(), u64::MAX - (number << 52) - ((number % 3) << 30))
@@ -235,6 +253,6 @@ mod tests {
                 known_count += 1;
             }
         }
-        assert!(known_count > 100, "only {known_count} were known");
+        assert!(known_count > 100, "only {known_count} index hits");
     }
 }

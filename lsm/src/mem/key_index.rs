@@ -1,14 +1,19 @@
-//! Where the newest version of a key lies in a generation, by the key's hash: a read of what was written lately needs no search through
-//! towers and leaves, nor among the many versions of a key that everybody writes.
+//! A hash index from a key to its newest entry in a generation's memtables. It lets reads of
+//! recently written keys skip the skiplist search, including the search among the many versions of
+//! a hot key.
 //!
-//! A key has one bucket of four slots, without chains: a fifth key drives out the one that lies first in the arena, which is then searched for as if
-//! there were no index. So an insert looks at one cache line and stores one word. The bits of a slot that no place in the arena needs hold a fingerprint of the key;
-//! keys of one bucket with the same fingerprint share a slot.
+//! Each key maps to one bucket of 4 slots, with no chaining. A fifth key evicts the slot with the
+//! oldest entry, and reads of the evicted key fall back to the skiplist. An insert therefore reads
+//! one cache line and stores one word. The bits of a slot that the arena offset does not need hold
+//! a fingerprint of the key. Keys with the same bucket and fingerprint share a slot.
 //!
-//! Promises:
-//! 1. If the slot of a key names an entry with that key, it is the newest version that was published: a later one would have taken the slot. Who meets the key in two slots, driven
-//!    out and back between two loads, has the older one from a time when it was the newest.
-//! 2. That entry is of the same keyspace. Entries do not say theirs, but one key has another bucket in each.
+//! Invariants:
+//! 1. If a key's slot refers to an entry with that key, the entry is at least as new as every
+//!    published version, because a later version would have replaced it. A reader can see a key in
+//!    two slots if it was evicted and reinserted between two loads. The reader then gets the older
+//!    entry, which was the newest when it was loaded.
+//! 2. That entry belongs to the same keyspace. Entries do not record their keyspace, but a key maps
+//!    to a different bucket in each keyspace.
 
 use crate::base::key::KeyspaceId;
 use crate::base::prefetch::prefetch;
@@ -17,28 +22,31 @@ use crate::mem::arena::UNIT_BYTES;
 use crate::mem::entry::EntryUnit;
 use std::hint::select_unpredictable;
 
-/// Slots of a bucket. In a model each look multiplies the orders.
+/// The number of slots per bucket. It is smaller under loom, where every load multiplies the
+/// interleavings.
 const WAYS: usize = if cfg!(loom) { 2 } else { 4 };
-/// Arena bytes for each bucket: the index takes a thirty-second of the arena. In a model every bucket costs time.
+/// The index has one bucket per this many arena bytes, so its size is 1/32 of the arena. It is
+/// smaller under loom, where every bucket slows the model.
 const ARENA_BYTES_PER_BUCKET: usize = if cfg!(loom) { 8 << 10 } else { 512 };
-/// Writers wait while a new index is filled, so beyond 2 MiB it knows only what was written last.
+/// Caps the index at 2 MiB, because writers wait while a new index is initialised. In a larger
+/// arena, it covers only the most recent writes.
 const BUCKET_COUNT_MAX: usize = 128 << 10;
 
-/// A slot names the unit after the first one of its entry; 0 is empty.
+/// Each slot holds a fingerprint and the entry's offset plus 1, or 0 if it is empty.
 #[derive(Debug, Default)]
 #[repr(align(16))]
 struct Bucket([AtomicU32; WAYS]);
 
-/// See the head of the file.
+/// A lossy hash index with one writer and lock-free readers.
 #[derive(Debug)]
 pub(super) struct KeyIndex {
     buckets: Box<[Bucket]>,
-    /// The bits of a slot that name an entry.
+    /// The bits of a slot that hold the entry offset.
     entry_mask: u32,
 }
 
 impl KeyIndex {
-    /// An empty index for an arena of this size.
+    /// Creates an empty index for an arena of `arena_bytes`.
     pub(super) fn new(arena_bytes: usize) -> KeyIndex {
         let count = (arena_bytes / ARENA_BYTES_PER_BUCKET).min(BUCKET_COUNT_MAX);
         let entry_mask = (arena_bytes / UNIT_BYTES).next_power_of_two() - 1;
@@ -48,12 +56,13 @@ impl KeyIndex {
         }
     }
 
-    /// Bytes of the index.
+    /// Returns the size of the index in bytes.
     pub(super) fn bytes(&self) -> usize {
         size_of_val(&*self.buckets)
     }
 
-    /// The buckets of a key in one keyspace after the other lie side by side; behind the end there are none.
+    /// Returns the bucket of a key. The same key maps to consecutive buckets in consecutive
+    /// keyspaces. Returns `None` past the last bucket, in which case the key is not indexed.
     #[inline]
     fn bucket(&self, keyspace: KeyspaceId, hash: u64) -> Option<&Bucket> {
         let first = ((u128::from(hash) * self.buckets.len() as u128) >> 64) as usize;
@@ -65,7 +74,7 @@ impl KeyIndex {
         (slot ^ hash as u32) & !self.entry_mask == 0
     }
 
-    /// Asks the CPU for the bucket of a key.
+    /// Prefetches the bucket of a key.
     #[inline]
     pub(super) fn prefetch(&self, keyspace: KeyspaceId, hash: u64) {
         if let Some(bucket) = self.bucket(keyspace, hash) {
@@ -73,12 +82,14 @@ impl KeyIndex {
         }
     }
 
-    /// Notes the newest version of a key, which is written, before it is published. One caller at a time.
+    /// Records `entry` as the newest version of a key. Must be called after the entry is written
+    /// and before its sequence number is published. Calls must not be concurrent.
     #[inline]
     pub(super) fn set(&self, keyspace: KeyspaceId, hash: u64, entry: EntryUnit) {
         debug_assert!(entry < self.entry_mask);
         let Some(Bucket(slots)) = self.bucket(keyspace, hash) else { return };
-        // Slots fill from the front and stay full, so the key's own comes before any that is empty.
+        // Choose the key's own slot, else an empty one, else the oldest. Slots fill from the front
+        // and are never cleared, so the key's own slot precedes any empty one.
         let first = (0..WAYS).fold(u64::MAX, |first, way| {
             let slot = slots[way].load(Ordering::Relaxed);
             let rank =
@@ -89,11 +100,11 @@ impl KeyIndex {
             .store(hash as u32 & !self.entry_mask | (entry + 1), Ordering::Release);
     }
 
-    /// The entry in the slot of a key; it may be that of another key.
+    /// Returns the entry in the key's slot. It may belong to another key with the same fingerprint.
     #[inline]
     pub(super) fn get(&self, keyspace: KeyspaceId, hash: u64) -> Option<EntryUnit> {
         let slots = self.bucket(keyspace, hash)?.0.iter().map(|slot| slot.load(Ordering::Acquire));
-        // Without the key's fingerprint only its own slot is a small number.
+        // XOR removes the fingerprint, so only a matching slot yields a value below `entry_mask`.
         let entry =
             slots.map(|slot| (slot ^ (hash as u32 & !self.entry_mask)).wrapping_sub(1)).min()?;
         (entry < self.entry_mask).then_some(entry)
@@ -106,7 +117,8 @@ mod tests {
 
     #[test]
     fn a_bucket_keeps_the_four_keys_that_were_written_last() {
-        // Of one bucket. The first has the fingerprint of an empty slot, the second the one after it.
+        // All hashes map to one bucket. The first has the same fingerprint as an empty slot (0),
+        // and the second has fingerprint 1.
         let hashes = [0, (4 << 10) / UNIT_BYTES as u64, 1 << 29, 1 << 30, u64::from(u32::MAX)];
         for order in 0..if cfg!(miri) { 30 } else { 5_usize.pow(7) } {
             let (index, keyspace) = (KeyIndex::new(4 << 10), KeyspaceId(0));
@@ -124,7 +136,7 @@ mod tests {
     }
 }
 
-/// See base/sync.rs for how to run it.
+/// Loom models. The `base::sync` module explains how to run them.
 #[cfg(all(test, loom))]
 mod loom_models {
     use super::*;
@@ -148,7 +160,7 @@ mod loom_models {
             });
             let newest = published.load(Ordering::Acquire);
             assert!(index.get(keyspace, key).is_none_or(|entry| entry == newest || entry == 3));
-            writer.join().expect("it does not panic");
+            writer.join().expect("the writer thread panicked");
         });
     }
 }

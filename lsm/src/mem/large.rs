@@ -1,7 +1,8 @@
-//! Memory of large values: returning it to the kernel, and limiting how many compactions hold it.
+//! Memory management for large values: returning their buffers to the kernel, and limiting how many
+//! compactions hold such buffers at once.
 //!
-//! Allocators keep freed memory per thread. With buffers of several MiB in each reader, flush and
-//! compaction thread, that alone would exceed the memory limit.
+//! Allocators cache freed memory per thread. With buffers of several MiB in each reader, flush and
+//! compaction thread, those caches alone would exceed the memory limit.
 
 use crate::base::sync::{Condvar, Mutex};
 use crate::format::block::Reclaim;
@@ -9,13 +10,13 @@ use crate::mem::budget::Charge;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-/// Flushes and compactions handle values from this size on without their reusable buffers.
+/// Flushes and compactions bypass their reusable buffers for values of at least this size.
 pub(crate) const HUGE_VALUE_BYTES: usize = 1 << 20;
 
-/// The pages of a buffer from this size on are returned to the kernel when it is freed.
+/// When a buffer of at least this size is freed, its pages are returned to the kernel.
 const RELEASED_FROM_BYTES: usize = 256 << 10;
 
-/// Frees a buffer. The pages of a large one leave the resident set at once.
+/// Frees a buffer. If it is large, its pages leave the resident set immediately.
 pub(crate) fn free(mut buffer: Vec<u8>) {
     if buffer.capacity() < RELEASED_FROM_BYTES || cfg!(miri) {
         return;
@@ -30,7 +31,8 @@ pub(crate) fn free(mut buffer: Vec<u8>) {
     unsafe { libc::madvise(start.wrapping_add(lead).cast(), length, libc::MADV_DONTNEED) };
 }
 
-/// Frees the buffer of a large block with [`free`], and then ends its charge.
+/// Holds the memory charge of a large block. It frees the block's buffer with [`free`] and then
+/// releases the charge.
 #[derive(Debug)]
 pub(crate) struct Lease {
     _charge: AssertUnwindSafe<Charge>,
@@ -48,7 +50,8 @@ impl Reclaim for Lease {
     }
 }
 
-/// A semaphore that counts bytes. A request above the capacity is admitted when it is alone.
+/// A semaphore that counts bytes. A request that exceeds the capacity is admitted only when no
+/// other permit is held.
 #[derive(Debug)]
 pub(crate) struct ByteSemaphore {
     capacity: u64,
@@ -61,7 +64,8 @@ impl ByteSemaphore {
         ByteSemaphore { capacity, used: Mutex::new(0), released: Condvar::default() }
     }
 
-    /// Acquires `bytes`. If they are not free, waits for one release or `timeout` and tries again.
+    /// Acquires `bytes`. If they are unavailable, waits for one release or for `timeout` and tries
+    /// once more. Returns `None` if that also fails.
     pub(crate) fn acquire(&self, bytes: u64, timeout: Duration) -> Option<BytePermit<'_>> {
         let fits = |used: u64| used == 0 || used + bytes <= self.capacity;
         let mut used = self.used.lock();

@@ -1,21 +1,27 @@
-//! A leaf of the skiplist: up to 128 entries in the order in which they came.
+//! A leaf of the memtable's unrolled skiplist. It holds up to 128 entries in insertion order.
+//!
+//! Each slot stores an entry's arena offset and its *head*: 8 bytes of its key as an
+//! order-preserving integer, which decides most comparisons without reading the entry.
 //!
 //! ```text
-//!   0            4             8          12              64                        1088                    1600
-//!   +------------+-------------+----------+---------------+-------------------------+-----------------------+
-//!   | count u32  | sorted u32  | skip u32 | extended u8   | heads [u64; 128]        | entries [u32; 128]    |
-//!   +------------+-------------+----------+---------------+-------------------------+-----------------------+
+//!   0           4            8          12            64                 1088                 1600
+//!   +-----------+------------+----------+-------------+------------------+--------------------+
+//!   | count u32 | sorted u32 | skip u32 | extended u8 | heads [u64; 128] | entries [u32; 128] |
+//!   +-----------+------------+----------+-------------+------------------+--------------------+
 //! ```
 //!
-//! Append-only, so that an insert moves nothing and a reader needs no lock: it loads `count` and looks at that many slots as at
-//! plain memory, with vector instructions. A leaf kept sorted would need a sequence lock and atomic loads of every slot, and
-//! gains only in iteration.
+//! A leaf is append-only, so an insert moves nothing and readers need no lock. A reader loads
+//! `count` and then scans that many slots as ordinary memory, using SIMD. A sorted leaf would need
+//! a seqlock and an atomic load for every slot, and would speed up only iteration.
 //!
-//! Promises:
-//! 1. Slots below `count` never change. `count` grows by one (Release) after its slot is written; readers load it with Acquire.
-//! 2. Slots below `sorted` (never above `count`) are in the order of entries: user key ascending, tag descending.
-//! 3. All heads of a leaf are taken in the same way: after the memtable's prefix (`skip` = [`SKIP_PREFIX`]), or after the first
-//!    `skip` bytes, which then all keys share that are ever looked for in this leaf.
+//! Invariants:
+//! 1. Slots below `count` never change. The writer increments `count` with Release after writing
+//!    the slot, and readers load it with Acquire.
+//! 2. Slots below `sorted` (which never exceeds `count`) are in entry order: user key ascending,
+//!    then tag descending.
+//! 3. All heads in a leaf start at the same key offset. If `skip` is [`SKIP_PREFIX`], they start
+//!    after the memtable's common prefix. Otherwise they start after the first `skip` bytes, which
+//!    are the same for every key that can be looked up in this leaf.
 
 use std::cell::UnsafeCell;
 use std::mem::MaybeUninit;
@@ -26,22 +32,24 @@ use crate::base::sync::Access;
 use crate::base::sync::fine::{AtomicBool, AtomicU32, Ordering};
 use crate::mem::entry::EntryUnit;
 
-/// Entries of a leaf; in a model so few that a split is a small thing.
+/// The number of slots per leaf. It is small under loom, so that a model can reach a split.
 pub(super) const LEAF_SLOTS: usize = if cfg!(loom) { 4 } else { 128 };
 
-/// Entries of each half after a split.
+/// The number of entries in each half after a split.
 pub(super) const HALF: usize = LEAF_SLOTS / 2;
 
-/// Value of `skip` that says: heads are those of the memtable's prefix.
+/// The value of `skip` for a leaf whose heads start after the memtable's common prefix.
 pub(super) const SKIP_PREFIX: u32 = u32::MAX;
 
-/// One leaf. Lives in an arena or in the list's own memory, and is only reached through shared references.
+/// A skiplist leaf. It is stored in the arena or in the list's `TowerMemory`, and is accessed only
+/// through shared references.
 #[repr(C, align(64))]
 pub(super) struct Leaf {
     count: AtomicU32,
     sorted: AtomicU32,
     skip: u32,
-    /// The applier's own note: a leaf for larger keys was once started to the right of this full one.
+    /// Set once this leaf was full and a new leaf for larger keys was started to its right, instead
+    /// of splitting it. Only the writer uses this flag.
     extended: AtomicBool,
     heads: Heads,
     entries: UnsafeCell<[MaybeUninit<EntryUnit>; LEAF_SLOTS]>,
@@ -53,15 +61,16 @@ struct Heads(UnsafeCell<[MaybeUninit<u64>; LEAF_SLOTS]>);
 
 const _: () = assert!(size_of::<Leaf>() == 64 + LEAF_SLOTS * 12 || cfg!(loom));
 
-// SAFETY: slots are written by the one applier before `count` publishes them and are constant afterwards (promise 1). Test:
-// readers_find_everything_that_they_know_is_published.
+// SAFETY: the single writer fills a slot before publishing it through `count`, and the slot is
+// immutable afterwards (invariant 1). Tested by `concurrent_readers_see_all_published_entries`.
 unsafe impl Sync for Leaf {}
 
 impl Leaf {
-    /// Makes a leaf at `at` out of (head, entry) pairs in the order of entries.
+    /// Initialises a leaf at `at` from (head, entry) pairs, which must be in entry order.
     ///
     /// # Safety
-    /// `at` is aligned and valid for a leaf, nobody else knows of it, and the memory stays in place for `'a`.
+    /// `at` must be aligned and valid for a `Leaf`, must not be accessible to any other code yet,
+    /// and must stay valid for `'a`.
     pub(super) unsafe fn create<'a>(
         at: *mut Leaf,
         skip: u32,
@@ -69,7 +78,8 @@ impl Leaf {
     ) -> &'a Leaf {
         let count = pairs.len();
         assert!(count <= LEAF_SLOTS);
-        // SAFETY: the caller gives room for a leaf. Slots may stay as they are: they are `MaybeUninit`.
+        // SAFETY: the caller provides exclusive, aligned memory for a leaf. Unused slots are
+        // `MaybeUninit`, so they need no initialisation.
         unsafe {
             (&raw mut (*at).count).write(AtomicU32::new(count as u32));
             (&raw mut (*at).sorted).write(AtomicU32::new(count as u32));
@@ -86,26 +96,31 @@ impl Leaf {
         }
     }
 
+    /// Writes one slot without publishing it.
+    ///
     /// # Safety
-    /// `slot` is below [`LEAF_SLOTS`] and not published, and the caller is the only writer.
+    /// `slot` must be below [`LEAF_SLOTS`] and unpublished, and the caller must be the only writer.
     #[inline]
     unsafe fn write_slot(&self, slot: usize, head: u64, entry: EntryUnit) {
         self.accesses[slot].write();
-        // SAFETY: in bounds, and no reader looks at an unpublished slot.
+        // SAFETY: the caller guarantees that the slot is in bounds and unpublished, and readers
+        // never access unpublished slots.
         unsafe {
             self.heads.0.get().cast::<u64>().add(slot).write(head);
             self.entries.get().cast::<EntryUnit>().add(slot).write(entry);
         }
     }
 
-    /// Adds an entry and publishes it. `ascending`: it belongs after all others, which are sorted.
+    /// Appends an entry and publishes it. `ascending` means that all existing slots are sorted and
+    /// the new entry sorts after them.
     ///
     /// # Safety
-    /// The caller is the only writer, and `count` is the current count and below [`LEAF_SLOTS`].
+    /// The caller must be the only writer. `count` must be the current count and below
+    /// [`LEAF_SLOTS`].
     #[inline]
     pub(super) unsafe fn append(&self, count: usize, head: u64, entry: EntryUnit, ascending: bool) {
         debug_assert!(count < LEAF_SLOTS && count == self.count());
-        // SAFETY: slot `count` is not published, and the caller is the only writer.
+        // SAFETY: slot `count` is in bounds and unpublished, and the caller is the only writer.
         unsafe { self.write_slot(count, head, entry) };
         self.count.store(count as u32 + 1, Ordering::Release);
         if ascending {
@@ -113,41 +128,42 @@ impl Leaf {
         }
     }
 
-    /// Published slots.
+    /// Returns the number of published slots.
     #[inline]
     pub(super) fn count(&self) -> usize {
         self.count.load(Ordering::Acquire) as usize
     }
 
-    /// Leading slots that are in order, of the first `count`.
+    /// Returns the length of the sorted prefix of the first `count` slots.
     #[inline]
     pub(super) fn sorted(&self, count: usize) -> usize {
         (self.sorted.load(Ordering::Acquire) as usize).min(count)
     }
 
-    /// See promise 3.
+    /// Returns the key offset at which this leaf's heads start, or [`SKIP_PREFIX`] (invariant 3).
     #[inline]
     pub(super) fn skip(&self) -> u32 {
         self.skip
     }
 
-    /// The head of `key` in this leaf, where `prefix_head` is its head after the memtable's prefix.
+    /// Returns the head of `key` in this leaf. `prefix_head` is its head after the memtable's
+    /// common prefix.
     #[inline]
     pub(super) fn head(&self, key: &[u8], prefix_head: u64) -> u64 {
         if self.skip == SKIP_PREFIX { prefix_head } else { key::head(key, self.skip as usize) }
     }
 
-    /// The applier's note that a right neighbour was started; see the skiplist.
+    /// Returns true if a new leaf was started to the right of this one instead of splitting it.
     pub(super) fn extended(&self) -> bool {
         self.extended.load(Ordering::Relaxed)
     }
 
-    /// Sets the note.
+    /// Records that a new leaf was started to the right of this one.
     pub(super) fn set_extended(&self) {
         self.extended.store(true, Ordering::Relaxed);
     }
 
-    /// Starts to bring all heads into the cache at once: waiting for the processor to notice the scan costs more.
+    /// Prefetches all heads at once, which is faster than relying on the hardware prefetcher.
     #[inline]
     pub(super) fn prefetch_heads(&self) {
         prefetch(std::ptr::from_ref(self).cast());
@@ -157,19 +173,23 @@ impl Leaf {
         }
     }
 
-    /// Heads of the first `count` slots, `count` being no more than [`count`](Self::count) has answered.
+    /// Returns the heads of the first `count` slots. `count` must not exceed a value that
+    /// [`count`](Self::count) has returned.
     #[inline]
     pub(super) fn heads(&self, count: usize) -> &[u64] {
         self.look_at(count);
-        // SAFETY: published slots are written and never change (promise 1).
+        // SAFETY: the first `count` slots are published, so they are initialised and immutable
+        // (invariant 1).
         unsafe { std::slice::from_raw_parts(self.heads.0.get().cast(), count) }
     }
 
-    /// Entries of the first `count` slots, as above.
+    /// Returns the entry offsets of the first `count` slots. `count` must not exceed a value that
+    /// [`count`](Self::count) has returned.
     #[inline]
     pub(super) fn entries(&self, count: usize) -> &[EntryUnit] {
         self.look_at(count);
-        // SAFETY: as above.
+        // SAFETY: the first `count` slots are published, so they are initialised and immutable
+        // (invariant 1).
         unsafe { std::slice::from_raw_parts(self.entries.get().cast(), count) }
     }
 
@@ -179,7 +199,7 @@ impl Leaf {
         self.accesses[..count].iter().for_each(Access::read);
     }
 
-    /// Which of the first `count` slots have this head: bit `i` for slot `i`.
+    /// Returns a bit mask in which bit `i` is set if slot `i` is below `count` and has this head.
     #[inline]
     pub(super) fn matches(&self, count: usize, head: u64) -> u128 {
         matches(self.heads(count), head)
@@ -202,12 +222,13 @@ fn matches(heads: &[u64], head: u64) -> u128 {
     found
 }
 
-/// SSE2, which every x86-64 has, knows no comparison of 64-bit lanes: compare halves, and let each pair of halves agree.
+/// Compares 8 heads with `head`. SSE2, the x86-64 baseline, has no 64-bit comparison, so this
+/// compares 32-bit halves and ANDs each pair of results.
 #[cfg(target_arch = "x86_64")]
 #[inline]
 fn matches_of_8(heads: &[u64; 8], head: u64) -> u8 {
     use std::arch::x86_64::*;
-    // SAFETY: SSE2 is part of x86-64, and the four unaligned loads cover the eight heads exactly.
+    // SAFETY: every x86-64 CPU supports SSE2, and the 4 unaligned loads cover exactly the 8 heads.
     unsafe {
         let needle = _mm_set1_epi64x(head as i64);
         let at = heads.as_ptr().cast::<__m128i>();
@@ -217,7 +238,7 @@ fn matches_of_8(heads: &[u64; 8], head: u64) -> u8 {
         };
         let low = _mm_packs_epi32(equal(0), equal(1));
         let high = _mm_packs_epi32(equal(2), equal(3));
-        // Each head now owns two of sixteen bytes, both ones or both zeros.
+        // After packing, each head corresponds to 2 of the 16 bytes, either both set or both clear.
         let pairs = _mm_movemask_epi8(_mm_packs_epi16(low, high)) as u32;
         if pairs == 0 {
             return 0;
@@ -244,7 +265,7 @@ mod tests {
     fn the_scan_finds_every_equal_head_and_reads_no_slot_past_the_count() {
         let mut random = Random::new(3);
         for count in 0..=LEAF_SLOTS {
-            // Halves that agree while the whole does not are the trap of 32-bit comparisons.
+            // Heads that match in only one 32-bit half would expose a faulty SIMD comparison.
             let heads: Vec<u64> =
                 (0..count).map(|_| random.below(2) << 32 | random.below(2)).collect();
             for head in [0, 1, 1 << 32, 1 << 32 | 1, 2] {

@@ -1,27 +1,31 @@
-//! The search for one key in a memtable, in three steps: towers, leaf, entry.
+//! A memtable point lookup in three steps: descend the skiplist towers, scan the leaf, and read the
+//! entry. The leaf scan compares *heads*, which are 8-byte abbreviations of keys.
 //!
-//! Each step asks the CPU for what the next one looks at. Whoever has many keys takes a step with all of them before the next, and so waits
-//! for their misses at once (group prefetching).
+//! Each step prefetches the memory that the next step reads. A caller with many keys runs each step
+//! for all of them before starting the next, so that their cache misses overlap (group
+//! prefetching).
 
 use crate::base::key::Tag;
 use crate::mem::entry::Entry;
 use crate::mem::skiplist::{Position, Skiplist, Target};
 
-/// Equal heads in a leaf from which a search by comparisons is better than a look at each.
+/// If more slots than this match the head, a binary search is faster than checking each one.
 const MANY: u32 = 8;
 
-/// A search that has found its leaf. [`narrow`](Lookup::narrow) comes next, then [`finish`](Lookup::finish).
+/// A lookup that has found its leaf. Call [`scan_leaf`](Lookup::scan_leaf) and then
+/// [`finish`](Lookup::finish).
 pub(crate) struct Lookup<'a, 'k> {
     list: &'a Skiplist,
     target: Target<'k>,
     position: Position<'a>,
-    /// Slots of the leaf that were looked at, and which of them have the key's head.
+    /// The number of leaf slots that were scanned. `matches` marks those that have the key's head.
     count: usize,
     matches: u128,
 }
 
 impl<'a, 'k> Lookup<'a, 'k> {
-    /// Begins to look for the newest version of `key` with a tag not above `tag`; `None` if the list is empty.
+    /// Starts a lookup of the newest version of `key` whose tag is at most `tag`. Returns `None` if
+    /// the list is empty.
     #[inline]
     pub(super) fn begin(list: &'a Skiplist, key: &'k [u8], tag: Tag) -> Option<Self> {
         let root = list.root()?;
@@ -31,7 +35,8 @@ impl<'a, 'k> Lookup<'a, 'k> {
         Some(Lookup { list, target, position, count: 0, matches: 0 })
     }
 
-    /// Finds the slots that may have the key.
+    /// Finds the slots that may hold the key, and prefetches the most recently inserted one's
+    /// entry.
     #[inline]
     pub(crate) fn narrow(&mut self) {
         let leaf = self.position.leaf;
@@ -42,7 +47,7 @@ impl<'a, 'k> Lookup<'a, 'k> {
         }
     }
 
-    /// The version; a tombstone is an answer, too.
+    /// Returns the tag and value of the version found, which may be a tombstone.
     #[inline]
     pub(crate) fn finish(&self) -> Option<(Tag, &'a [u8])> {
         let entry = self.find_in_leaf().or_else(|| self.find_behind_leaf())?;
@@ -65,9 +70,11 @@ impl<'a, 'k> Lookup<'a, 'k> {
         best
     }
 
-    /// The same where heads say little, as in a leaf full of versions of one key. The slots in order of arrival are looked at from
-    /// the newest; as long as tags have come in order, the first that fits is the answer. The sorted slots are older (promise 2 of
-    /// leaf.rs: they were there at the split, or came first) and are searched by comparison.
+    /// Like `find_in_leaf`, for when many heads match, as in a leaf full of versions of one key.
+    ///
+    /// The unsorted slots are checked first, newest to oldest. If tags were inserted in order, the
+    /// first visible version is the result. The sorted slots (invariant 2 of `leaf`) are older,
+    /// because they date from the split or were inserted first. They are binary searched.
     #[cold]
     fn find_among_many(&self) -> Option<Entry<'a>> {
         let (list, target, leaf) = (self.list, &self.target, self.position.leaf);
@@ -90,7 +97,8 @@ impl<'a, 'k> Lookup<'a, 'k> {
         }
     }
 
-    /// All versions in the leaf are newer: then the next one, if there is one, is the next separator.
+    /// Checks the next tower's separator. If every version in this leaf is too new, that is the
+    /// only place where the next older version can be.
     #[inline]
     fn find_behind_leaf(&self) -> Option<Entry<'a>> {
         let next = self.position.next.filter(|next| next.head() == self.target.head)?;
@@ -98,7 +106,8 @@ impl<'a, 'k> Lookup<'a, 'k> {
     }
 }
 
-/// The newer of `best` and `entry`, if `entry` is a version of the target's key that it may see.
+/// Returns the newer of `best` and `entry`. Ignores `entry` unless it is a version of the target's
+/// key with a tag at most the target's.
 #[inline]
 fn better<'a>(best: Option<Entry<'a>>, entry: Entry<'a>, target: &Target<'_>) -> Option<Entry<'a>> {
     let fits = entry.key() == target.key && entry.tag() <= target.tag;

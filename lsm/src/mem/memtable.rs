@@ -1,34 +1,26 @@
-//! The memtable: one keyspace's part of what has been written since the last flush.
+//! The memtable, which holds the unflushed writes of one keyspace.
 //!
-//! An unrolled skiplist (skiplist.rs) over an arena (arena.rs) that several keyspaces of one generation may share. One applier at a
-//! time inserts, under the commit lock; readers take no lock and count no references per read.
+//! It is an unrolled skiplist (`skiplist`) in an [`Arena`], which the keyspaces of one generation
+//! share. One writer at a time inserts, under the commit lock. Readers of entries take no locks and
+//! update no reference counts.
 //!
-//! Promises:
-//! 1. An insert that has returned true is found by every `get` and cursor that starts after it (happens-before).
-//! 2. `insert` returns true whenever `arena.used() + cost(..) <= arena.capacity()`, also in the middle of a batch whose costs were
-//!    added up beforehand. False changes nothing.
-//! 3. What `get` and cursors hand out stays in place until the last handle of the memtable is dropped.
+//! Guarantees:
+//! 1. If `insert` returned true, every `get` and cursor that starts afterwards (in the
+//!    happens-before order) finds the entry.
+//! 2. `insert` returns true whenever `arena.used() + cost(..) <= arena.capacity()`. This also holds
+//!    for each insert of a batch whose costs were summed in advance. If it returns false, nothing
+//!    has changed.
+//! 3. Slices returned by `get` and by cursors stay valid until the last reference to the memtable
+//!    is dropped.
 //!
-//! Measured on the 2-core test machine (AMD EPYC, family 25), one thread, 500,000 entries of 16 B keys and 100 B values, warm arena,
-//! medians of 5 in ns, from quiet moments of a shared machine (beside other load everything takes longer: inserts by 1.2, gets by 1.4, the
-//! BTreeMap by 1.7); std's BTreeMap with the same keys inline and values elsewhere beside it:
+//! With a 16-byte key and a 100-byte value, an entry uses about 194 arena bytes for random keys and
+//! 175 for ascending keys, including the space reserved for splits.
 //!
-//! ```text
-//!   keys                            insert   get hit   get miss   iterate   back   BTreeMap insert
-//!   8 random bytes + "00000000"        131       330        330        36     34               224
-//!   "user" + 12 random digits          124       322        320        33     29               230
-//!   16 random bytes                    120       315        320        32     29               212
-//!   16 digits ascending                 33       270        136        11     14                93
-//!   one key overwritten                160       130                   17     15
-//!   32 B keys, equal heads             209       450        322        37     34
-//! ```
+//! Range deletes are stored separately, in a map behind a lock that readers take only if the map is
+//! not empty.
 //!
-//! Gets are of keys in random order, each a cache miss in towers, leaf and entry. 194 arena bytes are used for a random entry of 116,
-//! 175 for an ascending one, what is reserved for splits included.
-//!
-//! Range deletes stand beside the list, in a map behind a lock that readers take only if there are any.
-//!
-//! Left out: deletion (a delete is an entry of its own kind), and any judgement on sequence numbers: readers say what they may see.
+//! Entries are never removed: a delete inserts a tombstone. The memtable does not decide which
+//! sequence numbers are visible; each reader supplies its own bound.
 
 use std::sync::Arc;
 
@@ -43,10 +35,11 @@ use crate::mem::memtable_cursor::MemtableCursor;
 use crate::mem::prefix::Prefix;
 use crate::mem::skiplist::Skiplist;
 
-/// Sorted entries of one keyspace in memory.
+/// The sorted in-memory entries of one keyspace.
 pub struct Memtable {
     list: Skiplist,
-    /// Beside the entries: a range is found by any key in it.
+    /// Range deletes. They are separate from the entries, because a lookup of any key in a range
+    /// must find it.
     ranges: RwLock<RangeDeletes>,
     range_bytes: AtomicU64,
     newest: AtomicU64,
@@ -57,8 +50,10 @@ pub struct Memtable {
 }
 
 impl Memtable {
-    /// An empty memtable in `arena`; allocates nothing until the first insert. `prefix_hint` is what its keys will probably have in
-    /// common: [`common_prefix`](Memtable::common_prefix) of the memtable before it, or nothing. A wrong hint costs speed only.
+    /// Creates an empty memtable in `arena`. Nothing is allocated until the first insert.
+    ///
+    /// `prefix_hint` is the prefix that the keys are expected to share: the previous memtable's
+    /// [`common_prefix`](Memtable::common_prefix), or empty. A wrong hint affects only performance.
     pub fn new(arena: Arc<Arena>, prefix_hint: &[u8]) -> Memtable {
         let hint = Prefix::new(prefix_hint);
         Memtable {
@@ -73,21 +68,24 @@ impl Memtable {
         }
     }
 
-    /// Arena bytes with which an insert is sure to fit, leaf splits included. Costs of several inserts add up.
+    /// Returns the number of free arena bytes that guarantees that an insert fits, including leaf
+    /// splits. The costs of several inserts can be summed.
     pub fn cost(key_len: usize, value_len: usize) -> usize {
         Skiplist::insert_bytes(key_len, value_len)
     }
 
-    /// Inserts a version of a key. The caller is the one applier of the arena (holds the commit lock) and keeps keys and values
-    /// within the limits of the crate; (`key`, `tag`) is not there yet. False means that the arena is full and nothing has changed.
+    /// Inserts a version of a key. Returns false, without changing anything, if the arena is full.
+    ///
+    /// The caller must be the arena's only writer, which means holding the commit lock. The key and
+    /// value must be within the crate's limits, and (`key`, `tag`) must not already be present.
     ///
     /// # Panics
-    /// If another thread inserts into the same arena at this moment.
+    /// If another thread is inserting into the same arena.
     pub fn insert(&self, key: &[u8], tag: Tag, value: &[u8]) -> bool {
         self.insert_entry(key, tag, value).is_some()
     }
 
-    /// The same, and says where the entry lies.
+    /// Like `insert`, but returns the entry's offset, or `None` if the arena is full.
     #[inline]
     pub(super) fn insert_entry(&self, key: &[u8], tag: Tag, value: &[u8]) -> Option<EntryUnit> {
         let inserted = self.list.insert(key, tag, value);
@@ -104,8 +102,14 @@ impl Memtable {
         inserted
     }
 
-    /// Deletes the keys from `start` to before `end`, without end if that is empty. The caller is the one applier, and sees to it
-    /// that no reader ever stands between two numbers from `unseen_from` on. Takes heap memory, not the arena's:
+    /// Deletes the keys in `start..end`. An empty `end` means no upper bound. The caller must be
+    /// the only writer.
+    ///
+    /// Where range deletes with sequence numbers of at least `coalesce_from` overlap, only the
+    /// newest is kept. The caller must ensure that no reader ever reads at a sequence number
+    /// between two of them.
+    ///
+    /// Range deletes use heap memory rather than the arena; see
     /// [`range_bytes`](Memtable::range_bytes).
     pub fn delete_range(
         &self,
@@ -120,18 +124,20 @@ impl Memtable {
         self.range_bytes.store(ranges.bytes() as u64, Ordering::Relaxed);
     }
 
-    /// Memory of the range deletes; 0 if there are none.
+    /// Returns the memory used by range deletes, or 0 if there are none.
     #[inline]
     pub fn range_bytes(&self) -> u64 {
         self.range_bytes.load(Ordering::Relaxed)
     }
 
-    /// Hands what holds for `key` to `look`. Range deletes that were published before the call are there; later ones may be.
+    /// Calls `visit` with the range deletes that cover `key`. They include all that were published
+    /// before the call, and possibly later ones.
     pub fn range_at<T>(&self, key: &[u8], look: impl FnOnce(Step<'_>) -> T) -> T {
         look(self.ranges.read().at(key))
     }
 
-    /// The first key from `lower` to before `upper` that a range delete newer than `than` covers.
+    /// Returns the first key in `lower..upper` that is covered by a range delete with a sequence
+    /// number above `newer_than`.
     pub fn first_range_newer(
         &self,
         lower: Option<&[u8]>,
@@ -141,18 +147,20 @@ impl Memtable {
         self.ranges.read().first_newer(lower, upper, than)
     }
 
-    /// The range deletes of this moment.
+    /// Returns a copy of the current range deletes.
     pub fn ranges(&self) -> RangeDeletes {
         if self.range_bytes() == 0 { RangeDeletes::default() } else { self.ranges.read().clone() }
     }
 
-    /// Sequence number of the newest entry; 0 without entries. Range deletes do not count.
+    /// Returns the sequence number of the newest entry, or 0 if there is none. Range deletes are
+    /// not considered.
     #[inline]
     pub fn newest(&self) -> SequenceNumber {
         self.newest.load(Ordering::Relaxed)
     }
 
-    /// The newest version of `key` that is not newer than `sequence`; a tombstone is an answer, too.
+    /// Returns the newest version of `key` with a sequence number of at most `sequence`. It may be
+    /// a tombstone.
     #[inline]
     pub fn get(&self, key: &[u8], sequence: SequenceNumber) -> Option<(Tag, &[u8])> {
         let mut lookup = self.lookup(key, sequence)?;
@@ -160,7 +168,7 @@ impl Memtable {
         lookup.finish()
     }
 
-    /// The first step of [`get`](Memtable::get); `None` if there are no entries.
+    /// Runs the first step of [`get`](Memtable::get). Returns `None` if there are no entries.
     #[inline]
     pub(crate) fn lookup<'k>(
         &self,
@@ -170,42 +178,45 @@ impl Memtable {
         Lookup::begin(&self.list, key, Tag::seek(sequence))
     }
 
-    /// Entries: versions, not keys.
+    /// Returns the number of entries, counting each version of a key.
     pub fn len(&self) -> u64 {
         self.list.len()
     }
 
-    /// True before the first insert and the first range delete.
+    /// Returns true if there are no entries and no range deletes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0 && self.range_bytes() == 0
     }
 
-    /// Entries that are tombstones.
+    /// Returns the number of tombstone entries.
     pub fn tombstones(&self) -> u64 {
         self.tombstones.load(Ordering::Relaxed)
     }
 
-    /// True as long as no entry is anything but an operand of a merge. For the applier.
+    /// Returns true if every entry is a merge operand. Only the writer may rely on the result.
     pub(super) fn has_only_operands(&self) -> bool {
         self.operands.load(Ordering::Relaxed) == self.len()
     }
 
-    /// Bytes of keys and values.
+    /// Returns the total size of keys and values.
     pub fn data_bytes(&self) -> u64 {
         self.data_bytes.load(Ordering::Relaxed)
     }
 
-    /// Heap bytes beside the arena: the towers of the skiplist, usually below one per cent of the arena bytes used.
+    /// Returns the heap bytes used by the skiplist's towers, usually less than 1% of the arena
+    /// bytes used.
     pub fn index_bytes(&self) -> usize {
         self.list.index_bytes()
     }
 
-    /// What the keys have in common as far as skipping it helps: the hint for the next memtable of the keyspace.
+    /// Returns the common key prefix that comparisons skip. Pass it as the hint for the keyspace's
+    /// next memtable.
     pub fn common_prefix(&self) -> Vec<u8> {
         self.list.prefix().unwrap_or(&self.hint).bytes().to_vec()
     }
 
-    /// A cursor over everything inserted before this call. Entries inserted later may or may not appear: filter by sequence.
+    /// Returns a cursor over all entries inserted before this call. Later entries may or may not
+    /// appear, so the caller must filter by sequence number.
     pub fn cursor(self: &Arc<Self>) -> MemtableCursor {
         MemtableCursor::new(Arc::clone(self))
     }
@@ -224,7 +235,7 @@ impl std::fmt::Debug for Memtable {
     }
 }
 
-/// Adds to a counter that only the applier writes.
+/// Adds to a counter without an atomic read-modify-write. Only the single writer may call this.
 #[inline]
 fn add(counter: &AtomicU64, amount: u64) {
     counter.store(counter.load(Ordering::Relaxed) + amount, Ordering::Relaxed);

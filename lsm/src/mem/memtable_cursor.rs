@@ -1,10 +1,12 @@
-//! A cursor over a memtable: copies and sorts one leaf at a time.
+//! A cursor over a memtable. Skiplist leaves are unsorted, so the cursor copies and sorts the slots
+//! of one leaf at a time.
 //!
-//! Promises:
-//! 1. Moves go strictly up or down in the order of entries, while inserts go on.
-//! 2. Every entry inserted before the cursor was made is met. The copy of a leaf and the tower after it are taken together
-//!    (leaf first), and what stands at or after that tower is cut off the copy, because it will be met there.
-//! 3. Keys and values are those in the arena, which the cursor keeps alive.
+//! Guarantees:
+//! 1. The cursor moves strictly forward or backward in entry order, even during concurrent inserts.
+//! 2. It visits every entry that was inserted before it was created. It loads a leaf and then the
+//!    next tower (the skiplist node of the following leaf). Entries at or after that tower's
+//!    separator are removed from the copy, because they will be visited in the following leaf.
+//! 3. Keys and values point into the arena, which the cursor keeps alive.
 
 use std::sync::Arc;
 
@@ -19,21 +21,21 @@ use crate::mem::memtable::Memtable;
 use crate::mem::skiplist::{Pair, Position, Root, pair_entry, pair_head};
 use crate::mem::tower::Tower;
 
-/// Entries ahead of the cursor that are being brought into the cache.
+/// The number of entries to prefetch ahead of the cursor.
 const AHEAD: usize = 12;
 
-/// Cursor over a [`Memtable`]; see [`Memtable::cursor`].
+/// A cursor over a [`Memtable`]; see [`Memtable::cursor`].
 pub struct MemtableCursor {
     memtable: Arc<Memtable>,
     place: Option<Place>,
-    /// The entries of the leaf, in order; the first `count` are set.
+    /// The sorted slots of the current leaf. Only the first `count` are valid.
     pairs: Box<[Pair; LEAF_SLOTS]>,
     count: usize,
-    /// The cursor is valid while this is below `count`.
+    /// The current slot. The cursor is valid while this is below `count`.
     index: usize,
 }
 
-/// Where the copied leaf comes from. The pointers live as long as the memtable.
+/// The position of the copied leaf in the skiplist. The pointers are valid as long as the memtable.
 #[derive(Clone, Copy)]
 struct Place {
     root: *const Root,
@@ -41,9 +43,10 @@ struct Place {
     next: Option<Tower>,
 }
 
-// SAFETY: the pointers lead into the memtable, which is Sync and kept alive by the cursor.
+// SAFETY: the raw pointers point into the memtable, which is `Sync` and which the cursor keeps
+// alive.
 unsafe impl Send for MemtableCursor {}
-// SAFETY: shared access only reads.
+// SAFETY: methods that take `&self` only read, and the memtable is `Sync`.
 unsafe impl Sync for MemtableCursor {}
 
 impl MemtableCursor {
@@ -57,7 +60,7 @@ impl MemtableCursor {
         }
     }
 
-    /// Sequence number of the newest entry of the memtable.
+    /// Returns the sequence number of the memtable's newest entry.
     pub fn newest(&self) -> SequenceNumber {
         self.memtable.newest()
     }
@@ -67,11 +70,11 @@ impl MemtableCursor {
     }
 
     fn entry(&self) -> Entry<'_> {
-        assert!(self.valid(), "the cursor stands on no entry");
+        assert!(self.valid(), "the cursor is not positioned on an entry");
         self.memtable.list().entry(pair_entry(self.pairs[self.index]))
     }
 
-    /// Copies the leaf of `position` up to the tower after it.
+    /// Copies and sorts the leaf at `position`, keeping only the entries before the next tower.
     fn load(&mut self, root: *const Root, position: Position<'_>) {
         let list = self.memtable.list();
         let Position { tower, leaf, next } = position;
@@ -81,7 +84,7 @@ impl MemtableCursor {
             prefetch_leaf(next.leaf());
             let end = list.entry(next.entry());
             let (key, tag) = (end.key(), end.tag());
-            // Usually nothing is beyond: look at the last one first.
+            // Usually all entries precede the separator, so check the last one first.
             let is_below = |pair: &Pair| list.entry(pair_entry(*pair)).compare(key, tag).is_lt();
             if !self.pairs[..self.count].last().is_none_or(is_below) {
                 self.count = self.pairs[..self.count].partition_point(is_below);
@@ -97,7 +100,7 @@ impl MemtableCursor {
         }
     }
 
-    /// Goes to the first entry after the loaded leaf.
+    /// Moves to the first entry after the current leaf.
     fn load_next(&mut self) {
         while let Some(Place { next: Some(next), .. }) = self.place {
             self.load_of(next);
@@ -110,18 +113,18 @@ impl MemtableCursor {
         self.invalidate();
     }
 
-    /// Goes to the last entry before the loaded leaf.
+    /// Moves to the last entry before the current leaf.
     fn load_previous(&mut self) {
         let memtable = Arc::clone(&self.memtable);
         let list = memtable.list();
         let Some(Place { root, tower, .. }) = self.place else { return self.invalidate() };
-        // SAFETY: roots live as long as the memtable.
+        // SAFETY: roots are freed only with the memtable, which the cursor keeps alive.
         let index = unsafe { &*root };
         if tower == list.first(index).tower {
             return self.invalidate();
         }
         let end = list.entry(tower.entry());
-        // The last tower before this one: not after the version that would come just before its separator.
+        // Find the previous tower by searching for the position just before this tower's separator.
         let before = Tag(end.tag().0.saturating_add(1));
         let position = list.descend(index, end.key(), before);
         self.load(root, Position { next: Some(tower), ..position });
@@ -139,7 +142,8 @@ impl MemtableCursor {
         }
     }
 
-    /// Loads the leaf of (`key`, `tag`) and answers the index of the first entry at or after it, perhaps one past the end.
+    /// Loads the leaf for (`key`, `tag`) and returns the index of the first entry at or after that
+    /// position, which may be `count`. Returns `None` if the memtable is empty.
     fn locate(&mut self, key: &[u8], tag: Tag) -> Option<usize> {
         let memtable = Arc::clone(&self.memtable);
         let list = memtable.list();
@@ -185,7 +189,7 @@ impl EntryCursor for MemtableCursor {
 
     fn pin_value(&self) -> PinnedSlice {
         let owner = Arc::clone(&self.memtable);
-        // SAFETY: the value lies in the arena that the memtable holds, and is never changed.
+        // SAFETY: the value is immutable and is stored in the arena, which `owner` keeps alive.
         unsafe { PinnedSlice::new(owner, self.entry().value()) }
     }
 
@@ -242,7 +246,7 @@ impl EntryCursor for MemtableCursor {
 
     #[inline]
     fn next(&mut self) -> Result<()> {
-        assert!(self.valid(), "the cursor stands on no entry");
+        assert!(self.valid(), "the cursor is not positioned on an entry");
         self.index += 1;
         if self.index == self.count {
             self.load_next();
@@ -253,7 +257,7 @@ impl EntryCursor for MemtableCursor {
     }
 
     fn prev(&mut self) -> Result<()> {
-        assert!(self.valid(), "the cursor stands on no entry");
+        assert!(self.valid(), "the cursor is not positioned on an entry");
         if self.index > 0 {
             self.index -= 1;
         } else {
@@ -277,7 +281,8 @@ mod tests {
 
     #[test]
     fn a_leaf_that_splits_under_the_cursor_is_not_met_twice() {
-        // Promise 2, at the one moment that a race seldom hits: the leaf is loaded before the split, the tower after it behind.
+        // Guarantee 2, in an interleaving that stress tests rarely hit: the leaf is loaded before
+        // the split, and the next tower after it.
         let memtable = Arc::new(Memtable::new(ArenaPool::new(1 << 20, 0).take(0).unwrap(), b""));
         let insert = |n: u64| {
             let key = (n.wrapping_mul(0x9e37_79b9_7f4a_7c15)).to_be_bytes();

@@ -1,4 +1,4 @@
-//! Tests of the memtable and its cursor against a model.
+//! Tests that compare the memtable and its cursor with a `BTreeMap` model.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,7 +11,7 @@ use crate::base::random::Random;
 use crate::mem::arena::ArenaPool;
 use crate::mem::memtable::Memtable;
 
-/// Entries in order: key ascending, tag descending.
+/// The expected entries, ordered by key ascending and then tag descending.
 type Model = BTreeMap<(Vec<u8>, std::cmp::Reverse<Tag>), Vec<u8>>;
 
 fn model_key(key: &[u8], tag: Tag) -> (Vec<u8>, std::cmp::Reverse<Tag>) {
@@ -22,18 +22,18 @@ fn size(full: u64) -> u64 {
     if cfg!(miri) { full / 100 + 300 } else { full }
 }
 
-/// An arena full of the bytes of an earlier life.
+/// Returns a pool whose spare arena is filled with garbage, to detect reads of stale memory.
 fn stale_pool(bytes: usize) -> Arc<ArenaPool> {
     let pool = ArenaPool::new(bytes, 1);
     let arena = pool.take(0).unwrap();
     let place = arena.applier().allocate(bytes, 8).unwrap();
-    // SAFETY: all of it was just allocated.
+    // SAFETY: all `bytes` were just allocated.
     unsafe { place.write_bytes(0xa5, bytes) };
     drop(arena);
     pool
 }
 
-/// Everything a memtable can be asked, compared with the model.
+/// Compares scans, gets and seeks on the memtable with the model.
 fn check(memtable: &Arc<Memtable>, model: &Model, random: &mut Random, keys: &[Vec<u8>]) {
     assert_eq!(memtable.len(), model.len() as u64);
     let mut cursor = memtable.cursor();
@@ -71,7 +71,7 @@ fn check(memtable: &Arc<Memtable>, model: &Model, random: &mut Random, keys: &[V
             cursor.valid().then(|| model_key(cursor.key(), cursor.tag()))
         };
         assert_eq!(at(&cursor), first.map(|(key, _)| key.clone()));
-        // A few steps in random directions.
+        // Take a few steps in random directions.
         for _ in 0..random.below(4) {
             let Some(here) = at(&cursor) else { break };
             let next = if random.one_in(2) {
@@ -89,7 +89,8 @@ fn check(memtable: &Arc<Memtable>, model: &Model, random: &mut Random, keys: &[V
     }
 }
 
-/// Inserts `count` versions of keys from `next_key`, in order of sequence or shuffled, and checks now and then.
+/// Inserts `count` entries with keys from `next_key`, and periodically checks against the model.
+/// Depending on the seed, sequence numbers are ascending or shuffled.
 fn run(seed: u64, count: u64, hint: &[u8], next_key: &mut dyn FnMut(&mut Random) -> Vec<u8>) {
     println!("seed {seed}");
     let mut random = Random::new(seed);
@@ -121,11 +122,12 @@ fn run(seed: u64, count: u64, hint: &[u8], next_key: &mut dyn FnMut(&mut Random)
 fn random_keys_of_every_shape_stand_as_in_the_model() {
     for seed in 0..8 {
         run(seed, size(6000), b"", &mut |random| random.below(1 << 40).to_string().into_bytes());
-        // Short keys over a small alphabet: prefixes of each other, the empty key, many versions.
+        // Short keys over a small alphabet give keys that are prefixes of each other, the empty
+        // key, and many versions.
         run(seed, size(4000), b"", &mut |random| {
             (0..random.below(6)).map(|_| [0, b'a', b'b', 0xff][random.below(4) as usize]).collect()
         });
-        // Identical heads: what differs stands deeper than a head reaches.
+        // These keys differ beyond the 8 bytes that a head covers, so their heads are equal.
         run(seed, size(4000), b"", &mut |random| {
             let (tenant, user) = (random.below(20), random.below(1000));
             format!("tenant-{tenant:06}/account-of-user-{user:06}").into_bytes()
@@ -135,7 +137,8 @@ fn random_keys_of_every_shape_stand_as_in_the_model() {
 
 #[test]
 fn a_wrong_prefix_is_only_slow() {
-    // The guess is wrong below, above, for some and for all keys, and some keys are shorter than it.
+    // The hints sort below or above the keys, match some or none of them, and can be longer than
+    // the keys.
     for seed in 0..4 {
         for hint in [&b"m"[..], b"mmmmmmmmmmmmmmmmmmmm", b"\xff\xff", b"\0"] {
             run(seed, size(3000), hint, &mut |random| {
@@ -144,7 +147,7 @@ fn a_wrong_prefix_is_only_slow() {
                 [start, random.below(500).to_string().as_bytes()].concat()
             });
         }
-        // The keys leave a prefix that was learned from the first leaf, first slowly and then for good.
+        // Keys diverge from the prefix learned from the first leaf, gradually and then completely.
         let mut step = 0;
         run(seed, size(8000), b"", &mut |random| {
             step += 1;
@@ -167,7 +170,7 @@ fn ascending_and_descending_loads_stand_as_in_the_model() {
             step -= 3;
             format!("{step:0width$}").into_bytes()
         });
-        // Several ascending streams between each other, with strays into full leaves.
+        // Several interleaved ascending streams, with some out-of-order inserts into full leaves.
         let mut step = 0u32;
         run(3, size(20_000), b"", &mut |random| {
             step += 1;
@@ -185,8 +188,9 @@ fn ascending_load_fills_its_leaves() {
     for n in 0..20_000u64 {
         assert!(memtable.insert(format!("{n:016}").as_bytes(), Tag::new(n, Kind::Put), &[7; 100]));
     }
-    // Entry 136, slot 12.5, and 26 for the split that a stray may cause.
-    assert!(arena.used() / 20_000 < 180, "{} bytes an entry", arena.used() / 20_000);
+    // Per entry: 136 bytes of data, 12.5 for its slot, and 26 reserved for a split by an
+    // out-of-order insert.
+    assert!(arena.used() / 20_000 < 180, "{} arena bytes per entry", arena.used() / 20_000);
 }
 
 #[test]
@@ -224,7 +228,7 @@ fn a_hot_key_with_leaves_full_of_its_versions_stays_correct() {
 
 #[test]
 fn a_hot_key_costs_no_more_work_per_version_as_it_grows() {
-    // Work is counted in arena bytes: a split per 64 versions and no more.
+    // Work is measured in arena bytes: there must be at most one split per 64 versions.
     let pool = ArenaPool::new(64 << 20, 0);
     let arena = pool.take(0).unwrap();
     let memtable = Memtable::new(Arc::clone(&arena), b"");
@@ -256,7 +260,7 @@ fn a_full_arena_answers_false_and_changes_nothing() {
             let (index, tag) = (random.below(3) as usize, Tag::new(step, Kind::Put));
             let fits = arena.used() + Memtable::cost(key.len(), value.len()) <= arena.capacity();
             let before = (arena.used(), tables[index].len(), tables[index].data_bytes());
-            // Promise 2: it fits exactly if its cost fits.
+            // Guarantee 2: the insert succeeds if and only if its cost fits.
             assert_eq!(tables[index].insert(&key, tag, &value), fits);
             if fits {
                 models[index].insert(model_key(&key, tag), value);
@@ -275,7 +279,8 @@ fn a_full_arena_answers_false_and_changes_nothing() {
 
 #[test]
 fn a_batch_whose_costs_fit_never_meets_a_full_arena() {
-    // Promise 2, against a load that makes every leaf split: ascending, then strays into the full leaves, to the last byte.
+    // Guarantee 2, with a workload that splits every leaf: ascending keys, then out-of-order
+    // inserts into the full leaves until the arena's budget is used up.
     for seed in 0..6 {
         let mut random = Random::new(seed);
         let pool = ArenaPool::new(600_000, 0);
@@ -303,7 +308,7 @@ fn the_prefix_learned_is_the_next_hint() {
         assert!(memtable.insert(&key(), Tag::new(n, Kind::Put), b""));
     }
     assert_eq!(memtable.common_prefix(), b"user");
-    // A hint that serves is kept; one that does not is replaced.
+    // A good hint is kept, and a bad one is replaced.
     for hint in [&b"user"[..], b"other", b"user0000000"] {
         let memtable = Memtable::new(pool.take(0).unwrap(), hint);
         assert_eq!(memtable.common_prefix(), hint);
@@ -328,9 +333,10 @@ fn a_pinned_value_outlives_the_memtable_and_its_generation() {
     assert_eq!(pinned, b"value");
 }
 
-/// One writer, readers that know from a counter what is published.
+/// Runs one writer and two readers. A shared counter gives the readers the number of published
+/// entries.
 fn readers_beside_a_writer(next_key: &(dyn Fn(u64) -> Vec<u8> + Sync)) {
-    // Miri is slow, and needs only a few splits to see an access without an order.
+    // Miri is slow, and a few splits are enough for it to detect a data race.
     let (count, gets) = if cfg!(miri) { (220, 3) } else { (30_000, 50) };
     let memtable = Arc::new(Memtable::new(stale_pool(count as usize * 500).take(0).unwrap(), b""));
     let published = AtomicU64::new(0);
@@ -346,7 +352,8 @@ fn readers_beside_a_writer(next_key: &(dyn Fn(u64) -> Vec<u8> + Sync)) {
                         let key = next_key(n);
                         let (tag, value) = memtable.get(&key, n).unwrap();
                         assert_eq!((tag.sequence(), value), (n, &n.to_le_bytes()[..]));
-                        // The newest version is at least as new, and is what it says.
+                        // The newest version must be at least as new, and its value must match its
+                        // tag.
                         let (tag, value) = memtable.get(&key, SEQUENCE_MAX).unwrap();
                         assert!(tag.sequence() >= n);
                         assert_eq!(value, tag.sequence().to_le_bytes());
@@ -393,7 +400,8 @@ fn readers_find_everything_that_they_know_is_published() {
     let scatter = |n: u64| n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     readers_beside_a_writer(&|n| scatter(n).to_be_bytes().to_vec());
     readers_beside_a_writer(&|n| format!("{n:020}").into_bytes());
-    // Few keys with many versions, and keys that leave the first prefix, so that the index is rebuilt under the readers.
+    // Few keys with many versions. Then keys that diverge from the first prefix, so that the index
+    // is rebuilt while readers are active.
     readers_beside_a_writer(&|n| format!("a-prefix-shared-by-all/{}", n % 50).into_bytes());
     readers_beside_a_writer(&|n| {
         format!("{}{}", ["user", "unit", "item"][(n / 1000).min(2) as usize], scatter(n))

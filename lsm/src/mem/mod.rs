@@ -1,4 +1,4 @@
-//! Floor 3: what is held in memory: the memtable and its arena, the block cache, the memory budget.
+//! In-memory structures: memtables and their arenas, the block cache, and the memory budget.
 
 pub mod arena;
 pub mod budget;

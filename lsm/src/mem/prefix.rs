@@ -1,46 +1,52 @@
-//! The prefix that most keys of a memtable share, and key heads taken after it.
+//! The prefix that most keys of a memtable share, and the key heads derived from it.
 //!
-//! Eight bytes decide nearly every comparison of keys if they are the eight bytes that differ. Skipping what the keys have in
-//! common is worth 1.7x on inserts of "user000123..." keys. The prefix is a guess about keys that are still to come:
+//! A key's *head* is the 8 bytes after the prefix, read as a big-endian integer. Comparing heads
+//! decides nearly every key comparison, provided that those are the bytes in which keys differ.
+//! Skipping the common prefix makes inserts of keys like "user000123..." 1.7 times faster. The
+//! prefix is a prediction about future keys.
 //!
-//! 1. Heads never lie: `head(a) < head(b)` implies `a < b` for any keys, with any prefix. A key below the prefix has head 0, one
-//!    above it `u64::MAX`; equal heads say nothing and the keys must be compared.
-//! 2. A wrong guess is therefore only slow, never wrong.
+//! Invariants:
+//! 1. Heads preserve order: `head(a) < head(b)` implies `a < b`, for all keys and any prefix. A key
+//!    that sorts below the prefix has head 0, and one that sorts above it has head `u64::MAX`. If
+//!    heads are equal, the full keys must be compared.
+//! 2. A wrong prediction therefore affects only performance, never correctness.
 
 use crate::base::key;
 
-/// Keys looked at that must differ before a prefix is learned from them.
+/// The minimum number of distinct keys needed to learn a prefix.
 const SAMPLE_MIN: usize = 64;
 
-/// Bytes beyond those that tell a random sample apart which a head should cover: later keys lie denser.
+/// How many bytes a head should cover beyond those that distinguish a random sample, because keys
+/// become denser as the memtable grows.
 const MARGIN_BYTES: usize = 6;
 
-/// A guessed common prefix.
+/// A predicted common key prefix.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Prefix {
     bytes: Box<[u8]>,
 }
 
 impl Prefix {
-    /// The prefix `bytes`.
+    /// Creates a prefix from `bytes`.
     pub(crate) fn new(bytes: &[u8]) -> Prefix {
         Prefix { bytes: bytes.into() }
     }
 
-    /// The bytes skipped.
+    /// Returns the bytes of the prefix.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// True if `key` begins with the prefix.
+    /// Returns true if `key` starts with the prefix.
     #[inline]
     pub(crate) fn fits(&self, key: &[u8]) -> bool {
-        // A comparison of no bytes at the dangling address of an empty box costs 60 ns with a vectorised memcmp (a masked load of an
-        // unmapped page takes a microcode assist), so it is not made.
+        // Skip the comparison for an empty prefix. An empty box has a dangling address, and a
+        // vectorised memcmp on it costs 60 ns, because a masked load from an unmapped page needs a
+        // microcode assist.
         self.bytes.is_empty() || key.starts_with(&self.bytes)
     }
 
-    /// The head of `key`: order-preserving, see promise 1.
+    /// Returns the order-preserving head of `key` (invariant 1).
     #[inline]
     pub(crate) fn head(&self, key: &[u8]) -> u64 {
         if self.fits(key) { key::head(key, self.bytes.len()) } else { self.clamped(key) }
@@ -51,7 +57,8 @@ impl Prefix {
         if key < &self.bytes[..] { 0 } else { u64::MAX }
     }
 
-    /// Whether the prefix serves `sample` (ascending): nearly all keys fit, and nearly all neighbours differ in their heads.
+    /// Returns true if the prefix works well for the sorted `sample`: at least 7/8 of the keys
+    /// match it, and at least 7/8 of adjacent distinct keys have different heads.
     pub(crate) fn serves(&self, sample: &[&[u8]]) -> bool {
         let fit = sample.iter().filter(|key| self.fits(key)).count();
         let (mut distinct, mut told_apart) = (0, 0);
@@ -62,12 +69,13 @@ impl Prefix {
         fit * 8 >= sample.len() * 7 && told_apart * 8 >= distinct * 7
     }
 
-    /// Learns a prefix from the keys of a full leaf (`sample`, ascending) of a memtable whose keys lie between `smallest` and
-    /// `largest`. `None` if the sample says too little.
+    /// Learns a prefix from `sample`, the sorted keys of a full leaf. `smallest` and `largest`
+    /// bound all keys in the memtable. Returns `None` if the sample has too few distinct keys.
     ///
-    /// As short as serves: it reaches the bytes that tell most neighbours apart, with a margin for denser keys to come, but goes
-    /// no deeper, because each byte more is one that a later key may not share. Keys that come in ascending order
-    /// (`arrived_ascending`) are as dense as they will get and need no margin, but they will leave a long prefix soon.
+    /// The result is the shortest prefix whose heads reach the bytes that distinguish most adjacent
+    /// keys, plus a margin for denser keys later. A longer one would be more likely to mismatch
+    /// future keys. Keys inserted in ascending order (`arrived_ascending`) get no margin: they are
+    /// already as dense as they will be, and they soon diverge from a long prefix.
     pub(crate) fn learn(
         sample: &[&[u8]],
         smallest: &[u8],
@@ -98,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_wrong_prefix_never_reverses_two_keys() {
-        // Promise 1, over a small alphabet so that prefixes of each other are common.
+        // Invariant 1. The alphabet is small, so that keys are often prefixes of each other.
         let mut random = Random::new(11);
         let mut key = || -> Vec<u8> {
             (0..random.below(5)).map(|_| [0, b'a', 0xff][random.below(3) as usize]).collect()
@@ -121,7 +129,8 @@ mod tests {
 
     #[test]
     fn ascending_keys_are_not_trusted_to_keep_their_leading_zeros() {
-        // 16 digits, 128 keys: 13 digits in common, but the head needs to reach only the last one.
+        // The 128 keys share 13 of their 16 digits, but the head only needs to reach the last
+        // digit.
         let mut keys: Vec<_> = (0..128).map(|n| format!("{n:016}").into_bytes()).collect();
         assert_eq!(learned(&mut keys, true), 8);
     }

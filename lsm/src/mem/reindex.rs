@@ -1,7 +1,10 @@
-//! Learning the prefix of a skiplist, and building its index anew under another one.
+//! Learns a skiplist's common key prefix, and rebuilds its index (towers and leaves) when the
+//! prefix changes. Slots abbreviate each key to the 8 bytes after the prefix, so a new prefix
+//! requires new slots.
 //!
-//! Called when a leaf is full, and seldom does anything: once for the first leaf, and each time that a sixteenth of the entries have
-//! left the prefix. The rebuilt index has leaves of 64 entries on the heap; the old one stays as it is for the readers that are in it.
+//! This code runs whenever a leaf is full, but rarely does any work: once for the first leaf, and
+//! whenever more than 1/16 of the entries do not match the prefix. A rebuilt index has
+//! heap-allocated leaves of 64 entries. The old index is left intact for concurrent readers.
 
 use crate::base::key;
 use crate::base::random::Random;
@@ -14,8 +17,8 @@ use crate::mem::skiplist::{Position, Root, Skiplist, Writer, pair_entry, random_
 use crate::mem::tower::{HEIGHT_MAX, Tower, TowerMemory};
 
 impl Skiplist {
-    /// Called with a full leaf: learns a prefix if none is settled, or a shorter one if too many keys have left it. Answers the
-    /// new root if the index was rebuilt.
+    /// Called when `leaf` is full. Learns a prefix if none is confirmed yet, or a shorter one if
+    /// too many keys do not match the current one. Returns the new root if the index was rebuilt.
     #[cold]
     pub(super) fn improve_prefix(
         &self,
@@ -55,7 +58,7 @@ impl Skiplist {
         (prefix != root.prefix).then(|| self.rebuild(applier, writer, root, prefix))
     }
 
-    /// Smallest and largest key.
+    /// Returns the smallest and the largest key.
     fn ends<'a>(&'a self, root: &'a Root) -> (&'a [u8], &'a [u8]) {
         let keys =
             |leaf: &'a Leaf| leaf.entries(leaf.count()).iter().map(|&unit| self.entry(unit).key());
@@ -63,7 +66,8 @@ impl Skiplist {
         (smallest, keys(self.last(root).leaf).max().unwrap_or_default())
     }
 
-    /// Builds the index anew under `prefix`: leaves of 64, so that nothing is owed for their splits yet.
+    /// Rebuilds the index for `prefix`. The new leaves are half full, so they need no arena space
+    /// reserved for splits yet.
     fn rebuild(
         &self,
         applier: &Applier<'_>,
@@ -104,16 +108,17 @@ impl Skiplist {
 struct Builder<'w> {
     memory: &'w mut TowerMemory,
     height: usize,
-    /// The first tower, and the last tower of each level.
+    /// The first tower, and the last tower on each level.
     tails: Option<(Tower, [Tower; HEIGHT_MAX])>,
     slots: Vec<(u64, EntryUnit)>,
 }
 
 impl Builder<'_> {
-    /// Ends the open leaf, if there is anything in it or it is the first.
+    /// Turns the pending slots into a leaf and links its tower. Does nothing if there are none.
     fn finish_leaf(&mut self, random: &mut Random) {
         let Some(&(head, entry)) = self.slots.first() else { return };
-        // SAFETY: fresh memory of the list.
+        // SAFETY: the memory was just allocated for a leaf, is not yet shared, and lives as long as
+        // the list.
         let leaf = unsafe { Leaf::create(self.memory.leaf(), SKIP_PREFIX, self.slots.drain(..)) };
         let Some((_, tails)) = &mut self.tails else {
             let first = self.memory.tower(HEIGHT_MAX, 0, 0, leaf);
@@ -124,7 +129,7 @@ impl Builder<'_> {
         self.height = self.height.max(height);
         let tower = self.memory.tower(height, head, entry, leaf);
         for (level, tail) in tails.iter_mut().enumerate().take(height) {
-            // SAFETY: the tail of a level has this level.
+            // SAFETY: the last tower on a level has a link on that level.
             unsafe { tail.link(level) }.publish(tower);
             *tail = tower;
         }
@@ -134,7 +139,8 @@ impl Builder<'_> {
         match &self.tails {
             Some((first, _)) => *first,
             None => {
-                // SAFETY: fresh memory of the list.
+                // SAFETY: the memory was just allocated for a leaf, is not yet shared, and lives as
+                // long as the list.
                 let leaf = unsafe { Leaf::create(self.memory.leaf(), SKIP_PREFIX, [].into_iter()) };
                 self.memory.tower(HEIGHT_MAX, 0, 0, leaf)
             }

@@ -1,39 +1,54 @@
-//! The unrolled skiplist: towers over append-only leaves.
+//! The memtable's unrolled skiplist: a skiplist whose nodes each point to a leaf of many entries.
+//!
+//! Terms:
+//! - A *tower* is a skiplist node, with one link per level. Its height is geometric with p = 1/2.
+//! - A tower's *separator* is the smallest entry that its leaf can hold.
+//! - A *leaf* has 128 slots in insertion order. Each slot holds a head and an entry's arena offset.
+//! - A *head* is 8 bytes of a key, taken after the common prefix, as an order-preserving integer.
 //!
 //! ```text
 //!   level 2   [first]--------------------------------------->[k57]------------------>
 //!   level 1   [first]--------------->[k31]------------------>[k57]------------------>
-//!   level 0   [first]------>[k12]--->[k31]------>[k40]------>[k57]------>[k88]------>      towers, p = 1/2
+//!   level 0   [first]------>[k12]--->[k31]------>[k40]------>[k57]------>[k88]------>  towers
 //!                |            |        |           |           |           |
-//!             k3 k9 k1     k12 k30   k31 k35    k40 k44     k57 k80     k88 k90            leaves: 128 slots in order of arrival,
-//!                            k19                  k41         k60                          each slot an 8-byte head and an offset
+//!             k3 k9 k1     k12 k30   k31 k35    k40 k44     k57 k80     k88 k90        leaves
+//!                            k19                  k41         k60
 //! ```
 //!
-//! The cost of a skiplist with one node per key is its chain of cache misses, about 1,300 ns an insert at half a million entries.
-//! Here the upper index has one tower for some 90 entries and stays in L2, and a leaf is searched by one vector scan over its
-//! heads: see memtable.rs for what it measures.
+//! A classic skiplist with one node per key is dominated by dependent cache misses: about 1,300 ns
+//! per insert at 500,000 entries. Here there is one tower per roughly 90 entries, so the towers fit
+//! in L2, and a leaf is searched with one SIMD scan of its heads.
 //!
-//! **The leaf of a tower** holds the entries from the tower's separator up to the next tower's. An insert appends to it. When it
-//! is full, it is split: its slots are sorted, two new leaves of 64 are written, a tower for the right one is linked in, and then
-//! the old tower is swung to the left one. A full sorted leaf that would get a larger entry (ascending load) is left as it is,
-//! once, and the new entry starts a leaf of its own, so that ascending load fills its leaves.
+//! A tower's leaf holds the entries from its separator up to the next tower's separator. An insert
+//! appends to the leaf. A full leaf is split: the writer sorts its slots, creates two leaves of 64,
+//! links a tower for the right one, and then points the old tower at the left one. As an exception,
+//! a full sorted leaf is *extended* when it receives a larger entry: it stays as it is, and the
+//! entry starts a new leaf. Each leaf is extended at most once. This lets ascending inserts fill
+//! their leaves.
 //!
-//! Promises (one applier, any number of readers without locks):
-//! 1. A published slot, separator or prefix never changes (see leaf.rs, tower.rs). A leaf replaced by a split stays as it is until
-//!    the memtable is dropped; it holds everything of both halves up to the split.
-//! 2. A right tower is linked (level 0 first) before the left leaf is swung. A reader loads the leaf (Acquire) before it looks at
-//!    the link on level 0: if the leaf is the new left one, the link to the right one is seen, and a larger key moves on to it.
-//! 3. So a reader that starts after an insert has returned (with a happens-before edge, such as the published sequence number)
-//!    finds the entry; entries inserted meanwhile it may or may not find.
-//! 4. An insert fits if `used() + insert_bytes(..) <= capacity()`, whatever it makes necessary. Splits are paid in advance: each
-//!    entry beyond the 64th of a leaf reserves its share of three leaves in the arena (two for a split, one for an ascending start).
-//! 5. The prefix (see prefix.rs) is the caller's hint until the first full leaf, which confirms it or teaches a better one. When
-//!    more than 1/16 of the entries have left it, the index is rebuilt with a shorter one under a new [`Root`]; readers on
-//!    the old root still have everything up to the change. Prefixes only get shorter, so this ends. Rebuilt leaves come
-//!    from the heap, not from the arena (promise 4).
+//! Invariants (one writer, any number of lock-free readers):
+//! 1. A published slot, separator or prefix never changes (see `leaf` and `tower`). A leaf replaced
+//!    by a split stays intact until the memtable is dropped, and contains all entries of both
+//!    halves as of the split.
+//! 2. A split links the right tower (level 0 first) before it installs the left leaf. A reader
+//!    loads a tower's leaf (Acquire) before its level 0 link. If the reader sees the new left leaf,
+//!    it therefore also sees the link to the right tower, and follows it for a larger key.
+//! 3. Consequently, a reader finds every entry whose insert happens-before the read, for example
+//!    through the published sequence number. It may or may not find concurrently inserted entries.
+//! 4. An insert succeeds if `used() + insert_bytes(..) <= capacity()`, even if it causes a split.
+//!    Space for splits is reserved in advance: each entry after the 64th in a leaf reserves its
+//!    share of three leaves in the arena (two for a split and one for an extension).
+//! 5. The prefix (see `prefix`) is the caller's hint until the first leaf is full, at which point
+//!    it is confirmed or replaced. When more than 1/16 of the entries do not match it, the index is
+//!    rebuilt with a shorter prefix under a new [`Root`]. Readers on the old root still see every
+//!    entry inserted before the rebuild. Prefixes only get shorter, so the number of rebuilds is
+//!    bounded. Rebuilt leaves are allocated on the heap, not in the arena, to preserve invariant 4.
 //!
-//! Left out: concurrent appliers (on two cores one applier on this structure beats two on a classic skiplist), deletion, and a
-//! search finger for ascending load (nothing to win: the right edge of the towers is hot anyway).
+//! Not supported:
+//! - Concurrent writers. On two cores, one writer on this structure is faster than two on a classic
+//!   skiplist.
+//! - Removal of entries.
+//! - A search finger for ascending inserts. The rightmost towers are already in the CPU cache.
 
 use std::cell::UnsafeCell;
 use std::ptr::NonNull;
@@ -48,16 +63,18 @@ use crate::mem::leaf::{HALF, LEAF_SLOTS, Leaf, SKIP_PREFIX};
 use crate::mem::prefix::Prefix;
 use crate::mem::tower::{HEIGHT_MAX, Link, Tower, TowerMemory};
 
-/// Arena bytes that a leaf can cost, alignment included.
+/// The maximum arena bytes that a leaf needs, including alignment padding.
 const LEAF_CHARGE: usize = size_of::<Leaf>() + align_of::<Leaf>() - 8;
 
-/// What an entry pays in advance for splits (promise 4).
+/// The arena bytes that an entry reserves for future splits (invariant 4).
 const SHARE: usize = (3 * LEAF_CHARGE).div_ceil(HALF);
 
-/// Heads equal between neighbours with different keys, of 128, from which a leaf gets heads of its own.
+/// If this many of a leaf's 128 slots have the same head as a neighbour with a different key, a
+/// split recomputes the heads at a deeper key offset. Each half is tested against half this value.
 const CROWDED: usize = 16;
 
-/// A slot for sorting: head above, entry below. Equal heads need a comparison of the entries.
+/// A slot packed for sorting, with the head in the high bits and the entry offset in the low bits.
+/// Slots with equal heads must be ordered by comparing their entries.
 pub(super) type Pair = u128;
 
 #[inline]
@@ -75,44 +92,45 @@ pub(super) fn pair_entry(pair: Pair) -> EntryUnit {
     pair as EntryUnit
 }
 
-/// Sorted entries of one keyspace in an arena.
+/// The sorted entries of one keyspace, stored in an arena.
 pub(super) struct Skiplist {
     arena: Arc<Arena>,
     root: AtomicPtr<Root>,
     len: AtomicU64,
     index_bytes: AtomicUsize,
-    /// Some entry came with a tag not above all earlier ones, so order of arrival is not order of tags.
+    /// Set once an entry was inserted with a tag that is not above all earlier tags. Insertion
+    /// order then no longer implies tag order.
     disordered: AtomicBool,
     writer: UnsafeCell<Writer>,
 }
 
-/// The index under one prefix.
+/// The entry point to the towers and leaves that were built for one prefix.
 pub(super) struct Root {
     pub(super) prefix: Prefix,
     pub(super) first: Tower,
-    /// Levels in use; a reader may see an older number, and is only slower for it.
+    /// The number of levels in use. A reader may see a stale value, which only slows its search.
     pub(super) height: AtomicUsize,
 }
 
-/// What only the applier uses.
+/// State that only the writer accesses.
 pub(super) struct Writer {
     pub(super) memory: TowerMemory,
-    /// Every root so far, freed with the list.
+    /// All roots created so far. They are freed with the list.
     pub(super) roots: Vec<NonNull<Root>>,
     pub(super) hint: Prefix,
     pub(super) tag_max: Tag,
     pub(super) random: Random,
     /// Bytes reserved in the arena for the splits of this list's leaves.
     pub(super) reserved: usize,
-    /// Entries that do not begin with the prefix.
+    /// The number of entries whose key does not start with the prefix.
     pub(super) strangers: u64,
-    /// The prefix has been confirmed or learned.
+    /// True once the prefix has been confirmed or learned.
     pub(super) settled: bool,
-    /// Entries at which learning is tried again.
+    /// The entry count at which to retry learning a prefix.
     pub(super) learn_at: u64,
 }
 
-/// Where a search has ended: the leaf that holds the place, its tower, and the tower after it, which is not passed.
+/// The result of a search: the leaf that covers the target, its tower, and the next tower.
 #[derive(Clone, Copy)]
 pub(super) struct Position<'a> {
     pub(super) tower: Tower,
@@ -120,14 +138,15 @@ pub(super) struct Position<'a> {
     pub(super) next: Option<Tower>,
 }
 
-// SAFETY: `writer` is used only under the arena's applier guard, which excludes a second thread; everything that readers share
-// is atomic or constant once published (promises 1 and 2). Test: readers_find_everything_that_they_know_is_published.
+// SAFETY: `writer` is accessed only while holding the arena's `WriterGuard`, which excludes other
+// threads. Everything that readers share is either atomic or immutable once published (invariants 1
+// and 2). Tested by `concurrent_readers_see_all_published_entries`.
 unsafe impl Sync for Skiplist {}
-// SAFETY: the list owns its roots and towers; nothing is tied to a thread.
+// SAFETY: the list owns its roots and towers, and none of its state is tied to a thread.
 unsafe impl Send for Skiplist {}
 
 impl Skiplist {
-    /// An empty list; allocates nothing until the first insert.
+    /// Creates an empty list. Nothing is allocated until the first insert.
     pub(super) fn new(arena: Arc<Arena>, hint: Prefix) -> Skiplist {
         Skiplist {
             arena,
@@ -149,57 +168,59 @@ impl Skiplist {
         }
     }
 
-    /// Arena bytes with which an insert is sure to fit (promise 4).
+    /// Returns the number of free arena bytes that guarantees that an insert fits (invariant 4).
     pub(super) const fn insert_bytes(key_len: usize, value_len: usize) -> usize {
         Entry::bytes(key_len, value_len) + SHARE
     }
 
-    /// Entries.
+    /// Returns the number of entries.
     pub(super) fn len(&self) -> u64 {
         self.len.load(Ordering::Acquire)
     }
 
-    /// Heap bytes of towers and rebuilt leaves.
+    /// Returns the heap bytes used by towers and rebuilt leaves.
     pub(super) fn index_bytes(&self) -> usize {
         self.index_bytes.load(Ordering::Relaxed)
     }
 
-    /// Base of the arena.
+    /// Returns the base address of the arena.
     #[inline]
     pub(super) fn base(&self) -> NonNull<u8> {
         self.arena.base()
     }
 
-    /// The entry at a unit that a published slot or tower has named.
+    /// Returns the entry at `offset`, which must come from a published slot or tower of this list.
     #[inline]
     pub(super) fn entry(&self, unit: EntryUnit) -> Entry<'_> {
-        // SAFETY: units come from slots and towers of this list, which were published (Release) after the entry was written,
-        // and the list holds the arena.
+        // SAFETY: offsets come from this list's slots and towers, which are published with Release
+        // after the entry is written. The list keeps the arena alive.
         unsafe { Entry::at(self.arena.base(), unit) }
     }
 
-    /// The index as it is now; `None` before the first insert.
+    /// Returns the current root, or `None` before the first insert.
     #[inline]
     pub(super) fn root(&self) -> Option<&Root> {
-        // SAFETY: roots are published complete (Release) and freed only with the list.
+        // SAFETY: a root is fully initialised before it is published with Release, and is freed
+        // only with the list.
         unsafe { self.root.load(Ordering::Acquire).as_ref() }
     }
 
-    /// The prefix in use, if it serves the keys so far: the hint for the next list.
+    /// Returns the current prefix, or `None` before the first insert.
     pub(super) fn prefix(&self) -> Option<&Prefix> {
         self.root().map(|root| &root.prefix)
     }
 
-    /// The first tower, and its leaf.
+    /// Returns the position of the first leaf.
     pub(super) fn first<'a>(&'a self, root: &'a Root) -> Position<'a> {
         self.at(root.first)
     }
 
-    /// The last tower, and its leaf.
+    /// Returns the position of the last leaf.
     pub(super) fn last<'a>(&'a self, root: &'a Root) -> Position<'a> {
         let mut tower = root.first;
         for level in (1..root.height.load(Ordering::Acquire)).rev() {
-            // SAFETY: met on this level or a higher one.
+            // SAFETY: `tower` is the first tower, which has every level, or was reached on this
+            // level or a higher one.
             while let Some(next) = unsafe { tower.link(level) }.next() {
                 tower = next;
             }
@@ -213,22 +234,24 @@ impl Skiplist {
         }
     }
 
-    /// The head of `key` in `leaf`.
+    /// Returns the head of `key` in `leaf`.
     pub(super) fn leaf_head(&self, root: &Root, leaf: &Leaf, key: &[u8]) -> u64 {
         leaf.head(key, root.prefix.head(key))
     }
 
-    /// The leaf of a tower of this list, and the tower after it.
+    /// Returns the position of `tower`, which must belong to this list. Loads the leaf before the
+    /// next tower, as invariant 2 requires.
     #[inline]
     pub(super) fn at(&self, tower: Tower) -> Position<'_> {
         let leaf = self.leaf(tower);
-        // SAFETY: every tower has level 0.
+        // SAFETY: every tower has a link on level 0.
         Position { tower, leaf, next: unsafe { tower.link(0) }.next() }
     }
 
     #[inline]
     fn leaf(&self, tower: Tower) -> &Leaf {
-        // SAFETY: leaves are published complete (Release) and live as long as the list and its arena (promise 1).
+        // SAFETY: a leaf is fully initialised before it is published with Release, and lives as
+        // long as the list and its arena (invariant 1).
         unsafe { &*tower.leaf() }
     }
 
@@ -243,14 +266,16 @@ impl Skiplist {
         let mut tower = root.first;
         let mut refused = None;
         for level in (1..root.height.load(Ordering::Acquire)).rev() {
-            // SAFETY: the search met `tower` on this level or a higher one.
+            // SAFETY: `tower` is the first tower, which has every level, or was reached on this
+            // level or a higher one.
             while let Ok(next) = self.step(unsafe { tower.link(level) }, &mut refused, target) {
                 tower = next;
             }
         }
         loop {
             let leaf = self.leaf(tower);
-            // SAFETY: every tower has level 0. The leaf was loaded before (promise 2).
+            // SAFETY: every tower has a link on level 0. The leaf was loaded before this link, as
+            // invariant 2 requires.
             match self.step(unsafe { tower.link(0) }, &mut refused, target) {
                 Ok(next) => tower = next,
                 Err(next) => return Position { tower, leaf, next },
@@ -258,8 +283,9 @@ impl Skiplist {
         }
     }
 
-    /// `Ok` with the neighbour behind `link` if it is not after the target, else `Err` with it. `refused` is the neighbour that was
-    /// last found to be after the target, so that it is not compared again one level lower.
+    /// Tries to follow `link`. Returns `Ok` with the next tower if it is not after the target, and
+    /// otherwise `Err` with that tower, if any. `overshoot` remembers the last tower found to be
+    /// after the target, to avoid comparing it again on a lower level.
     #[inline]
     fn step(
         &self,
@@ -280,7 +306,7 @@ impl Skiplist {
         }
     }
 
-    /// True if the separator of `tower` sorts after the target.
+    /// Returns true if the separator of `tower` sorts after the target.
     #[inline]
     fn stands_after(&self, tower: Tower, target: &Target<'_>) -> bool {
         if tower.head() != target.head {
@@ -289,12 +315,12 @@ impl Skiplist {
         self.entry(tower.entry()).compare(target.key, target.tag).is_gt()
     }
 
-    /// True if the order of arrival is not the order of tags.
+    /// Returns true if entries were not inserted in ascending tag order.
     pub(super) fn is_disordered(&self) -> bool {
         self.disordered.load(Ordering::Relaxed)
     }
 
-    /// Copies the first `count` slots of `leaf` into `pairs`, in the order of entries.
+    /// Copies the first `count` slots of `leaf` into `pairs`, sorted in entry order.
     pub(super) fn sort_leaf(&self, leaf: &Leaf, count: usize, pairs: &mut [Pair; LEAF_SLOTS]) {
         let sorted = leaf.sorted(count);
         let slots = leaf.heads(count).iter().zip(leaf.entries(count));
@@ -310,13 +336,14 @@ impl Skiplist {
         }
         unordered[sorted..count].sort_unstable();
         merge(&unordered[..sorted], &unordered[sorted..count], &mut pairs[..count]);
-        // Runs of equal heads are in no order yet.
+        // Runs of equal heads still need to be sorted by their full keys and tags.
         let mut start = 0;
         for run in pairs[..count].chunk_by_mut(|left, right| pair_head(*left) == pair_head(*right))
         {
             start += run.len();
             if run.len() > 1 {
-                // Mostly they are versions of one key. With the last to come first they are in order, which takes one look at each.
+                // A run usually holds versions of one key. Putting the newest first sorts those, so
+                // the second sort reads each entry only once.
                 run.sort_unstable_by_key(|&pair| std::cmp::Reverse(pair));
                 run.sort_unstable_by(|&left, &right| {
                     let right = self.entry(pair_entry(right));
@@ -327,14 +354,16 @@ impl Skiplist {
         debug_assert_eq!(start, count);
     }
 
-    /// Inserts an entry and says where it lies; `None` if the arena is full, and then nothing has changed.
+    /// Inserts an entry and returns its offset. Returns `None`, without changing anything, if the
+    /// arena is full.
     pub(super) fn insert(&self, key: &[u8], tag: Tag, value: &[u8]) -> Option<EntryUnit> {
         let applier = self.arena.applier();
         if !applier.has_room(Self::insert_bytes(key.len(), value.len())) {
             return None;
         }
         let entry = Entry::write(&applier, key, tag, value)?;
-        // SAFETY: the applier guard excludes every other insert, and only inserts use the writer's part.
+        // SAFETY: the arena's `WriterGuard` excludes all other inserts, and only inserts access
+        // `self.writer`.
         let writer = unsafe { &mut *self.writer.get() };
         if tag <= writer.tag_max {
             self.disordered.store(true, Ordering::Relaxed);
@@ -369,7 +398,8 @@ impl Skiplist {
             applier.reserve(SHARE);
             writer.reserved += SHARE;
         }
-        // SAFETY: we hold the applier guard, and the leaf is not full.
+        // SAFETY: this thread holds the `WriterGuard`, so it is the only writer. `count` is the
+        // leaf's current count, and the leaf is not full.
         unsafe { leaf.append(count, head, entry, ascending) };
         self.note_insert(writer, root, &target);
         Some(entry)
@@ -377,13 +407,13 @@ impl Skiplist {
 
     #[inline]
     fn note_insert(&self, writer: &mut Writer, root: &Root, target: &Target<'_>) {
-        // Only the extreme heads can be those of strangers.
+        // A key that does not match the prefix always has the minimum or maximum head.
         let extreme = target.head == 0 || target.head == u64::MAX;
         writer.strangers += u64::from(extreme && !root.prefix.fits(target.key));
         self.len.store(self.len.load(Ordering::Relaxed) + 1, Ordering::Release);
     }
 
-    /// True if the target sorts after the last of `count` sorted slots.
+    /// Returns true if the target sorts after the last of `count` sorted slots.
     #[inline]
     fn is_above(&self, leaf: &Leaf, count: usize, head: u64, target: &Target<'_>) -> bool {
         let Some(&last) = leaf.heads(count).last() else { return true };
@@ -394,11 +424,12 @@ impl Skiplist {
         entry.compare(target.key, target.tag).is_lt()
     }
 
-    /// Makes the first root: one tower, one empty leaf, the hint as prefix.
+    /// Creates the first root, with one tower, one empty leaf, and the hint as its prefix.
     #[cold]
     fn plant(&self, writer: &mut Writer) -> &Root {
         let at = writer.memory.leaf();
-        // SAFETY: fresh memory of this list.
+        // SAFETY: the memory was just allocated for a leaf, is not yet shared, and lives as long as
+        // the list.
         let leaf = unsafe { Leaf::create(at, SKIP_PREFIX, [].into_iter()) };
         let first = writer.memory.tower(HEIGHT_MAX, 0, 0, leaf);
         let prefix = writer.hint.clone();
@@ -410,11 +441,11 @@ impl Skiplist {
         writer.roots.push(root);
         self.index_bytes.store(writer.memory.bytes(), Ordering::Relaxed);
         self.root.store(root.as_ptr(), Ordering::Release);
-        // SAFETY: just made, and freed only with the list.
+        // SAFETY: the root was just allocated, and is freed only with the list.
         unsafe { &*root.as_ptr() }
     }
 
-    /// Makes place for the target, which belongs into the full leaf of `position`.
+    /// Makes room for the target by splitting or extending the full leaf at `position`.
     #[cold]
     fn split<'a>(
         &'a self,
@@ -456,7 +487,8 @@ impl Skiplist {
                 self.take_own_heads(upper, middle, high, &mut upper_skip);
             }
         }
-        // The leaf has paid 64 shares: three leaves, of which an extension has used up one.
+        // The leaf has reserved 64 shares, enough for three leaves. An extension has used one of
+        // them.
         let paid = HALF * SHARE - if leaf.extended() { LEAF_CHARGE } else { 0 };
         let Some(left) = self.new_leaf(applier, writer, paid - LEAF_CHARGE, lower_skip, lower)
         else {
@@ -474,7 +506,7 @@ impl Skiplist {
         }
     }
 
-    /// Allocates a leaf out of `paid` bytes of this list's reserve, all of which are released.
+    /// Allocates a leaf from this list's reserved arena space, releasing `reserved_bytes` of it.
     fn new_leaf(
         &self,
         applier: &Applier<'_>,
@@ -488,11 +520,13 @@ impl Skiplist {
         writer.reserved -= paid;
         let at = applier.allocate(size_of::<Leaf>(), align_of::<Leaf>())?;
         let slots = pairs.iter().map(|&pair| (pair_head(pair), pair_entry(pair)));
-        // SAFETY: just allocated with the size and alignment of a leaf, in the arena that the list holds.
+        // SAFETY: the memory was just allocated with the size and alignment of a leaf, and is not
+        // yet shared. The list keeps the arena alive.
         Some(unsafe { Leaf::create(at.cast().as_ptr(), skip, slots) })
     }
 
-    /// True if the heads of sorted slots tell few of their keys apart.
+    /// Returns true if many adjacent slots in the sorted `pairs` have equal heads but different
+    /// keys.
     fn is_crowded(&self, pairs: &[Pair]) -> bool {
         let equal = |pair: &&[Pair]| pair_head(pair[0]) == pair_head(pair[1]);
         let key = |pair: Pair| self.entry(pair_entry(pair)).key();
@@ -500,7 +534,8 @@ impl Skiplist {
             >= CROWDED / 2
     }
 
-    /// Gives a leaf for keys from `low` up to `high` heads of its own, after what these two share; so does every key in between.
+    /// Recomputes the heads of a leaf that covers the keys from `low` to `high`, skipping the
+    /// common prefix of those two. Every key between them shares that prefix.
     fn take_own_heads(&self, pairs: &mut [Pair], low: &[u8], high: &[u8], skip: &mut u32) {
         let shared = key::common_prefix(low, high);
         *skip = shared as u32;
@@ -510,7 +545,7 @@ impl Skiplist {
         }
     }
 
-    /// Links a new tower for `leaf` into all its levels, lowest first.
+    /// Creates a tower for `leaf` and links it into each of its levels, lowest first.
     fn link(&self, writer: &mut Writer, root: &Root, separator: EntryUnit, leaf: &Leaf) -> Tower {
         let entry = self.entry(separator);
         let target =
@@ -521,14 +556,16 @@ impl Skiplist {
         let mut tower = root.first;
         let mut refused = None;
         for level in (0..root.height.load(Ordering::Relaxed)).rev() {
-            // SAFETY: as in `descend_to`.
+            // SAFETY: `tower` is the first tower, which has every level, or was reached on this
+            // level or a higher one.
             while let Ok(next) = self.step(unsafe { tower.link(level) }, &mut refused, &target) {
                 tower = next;
             }
             before[level] = tower;
         }
         for (level, before) in before.iter().enumerate().take(height) {
-            // SAFETY: `added` has `height` levels, the first tower has all, the others were met on this level.
+            // SAFETY: `added` has `height` levels. `before` is either the first tower, which has
+            // every level, or was reached on this level or a higher one.
             let (link, own) = unsafe { (before.link(level), added.link(level)) };
             own.copy(link);
             link.publish(added);
@@ -544,30 +581,31 @@ impl Skiplist {
 impl Drop for Skiplist {
     fn drop(&mut self) {
         for &root in &self.writer.get_mut().roots {
-            // SAFETY: leaked by `publish_root` and freed once, here, when nobody can reach the list any more.
+            // SAFETY: `publish_root` leaked this box. It is freed only here, when the list is no
+            // longer reachable.
             drop(unsafe { Box::from_raw(root.as_ptr()) });
         }
     }
 }
 
-/// What a search looks for.
+/// The key and tag that a search is looking for.
 pub(super) struct Target<'k> {
-    /// Head of `key` after the root's prefix.
+    /// The head of `key` after the root's prefix.
     pub(super) head: u64,
     pub(super) key: &'k [u8],
     pub(super) tag: Tag,
 }
 
 enum Split<'a> {
-    /// The leaf was split; the entry belongs here.
+    /// The leaf was split, and the entry belongs at this position.
     Halves(Position<'a>),
-    /// A new leaf was started with the entry in it.
+    /// A new leaf was started, and it already contains the entry.
     Extended,
-    /// The arena is full; promise 4 says that this does not happen.
+    /// The arena is full. Invariant 4 rules this out.
     Full,
 }
 
-/// Height of a new tower, p = 1/2.
+/// Returns a random tower height, geometrically distributed with p = 1/2.
 pub(super) fn random_height(random: &mut Random) -> usize {
     (1 + random.next_u64().trailing_ones() as usize).min(HEIGHT_MAX)
 }

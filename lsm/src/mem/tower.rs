@@ -1,22 +1,27 @@
-//! The towers of the skiplist, and the memory in which they stand.
+//! The nodes ("towers") of the memtable's skiplist, and their allocator.
+//!
+//! A tower points to one leaf of entries. Its *separator* is the smallest entry that the leaf can
+//! ever hold, and `head` is the separator's key abbreviated to an order-preserving 8-byte integer.
+//! The header is followed by one link per level, level 0 first.
 //!
 //! ```text
-//!   0          8             16       24                   40
-//!   +----------+-------------+--------+--------------------+--------------------+---
-//!   | head u64 | entry u32.. | leaf * | hint u64 | next *  | hint u64 | next *  | ...   one link per level, level 0 first
-//!   +----------+-------------+--------+--------------------+--------------------+---
+//!   0          8             16       24                       40
+//!   +----------+-------------+--------+------------------------+------------------------+---
+//!   | head u64 | entry u32.. | leaf * | next_head u64 | next * | next_head u64 | next * | ...
+//!   +----------+-------------+--------+------------------------+------------------------+---
 //! ```
 //!
-//! One tower stands before every leaf, so there are few of them (about one for 90 entries), and together, apart from the
-//! entries, they stay in the L2 cache. `hint` is the head of the tower that `next` points at, so that a search visits only towers
-//! that it will pass.
+//! There is about one tower per 90 entries. Towers are allocated separately from the entries, so
+//! together they fit in the L2 cache. `next_head` caches the head of the tower that `next` points
+//! to, so that a search does not load towers that are beyond its target.
 //!
-//! Promises:
-//! 1. `head` and `entry` (the separator: the smallest entry that the leaf will ever hold) never change.
-//! 2. Hints only decrease. The writer stores the hint first and `next` second (Release); a reader loads `next` first (Acquire) and
-//!    the hint second. So a reader may see a hint that is too small for its `next`, and visits a tower for nothing, but never one
-//!    that is too large.
-//! 3. Towers are never freed before the memtable.
+//! Invariants:
+//! 1. `head` and `entry` (the separator) never change.
+//! 2. A link's `next_head` only decreases. The writer stores `next_head` and then `next` (Release).
+//!    A reader loads `next` (Acquire) and then `next_head`. A reader may therefore see a
+//!    `next_head` that is too small for its `next`, which costs an unnecessary tower load, but
+//!    never one that is too large.
+//! 3. Towers are not freed before the memtable.
 
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::ptr::NonNull;
@@ -26,10 +31,10 @@ use crate::base::sync::fine::{AtomicPtr, AtomicU64, Ordering};
 use crate::mem::entry::EntryUnit;
 use crate::mem::leaf::Leaf;
 
-/// Levels of the tallest tower: enough for 2^20 leaves before searches grow longer than they should be.
+/// The maximum tower height, which keeps searches logarithmic for up to 2^20 leaves.
 pub(super) const HEIGHT_MAX: usize = if cfg!(loom) { 2 } else { 20 };
 
-/// A tower, by address. Valid as long as the [`TowerMemory`] that it stands in, which the skiplist owns.
+/// A pointer to a tower. It is valid as long as the skiplist's [`TowerMemory`] that allocated it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Tower(NonNull<Header>);
 
@@ -50,25 +55,27 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// The neighbour on this level.
+    /// Returns the next tower on this level.
     #[inline]
     pub(super) fn next(&self) -> Option<Tower> {
         NonNull::new(self.next.load(Ordering::Acquire)).map(Tower)
     }
 
-    /// A lower bound of the head of the neighbour that `next` answered just before; `u64::MAX` without one.
+    /// Returns a lower bound on the head of the tower that a preceding call to `next` returned, or
+    /// `u64::MAX` if the link has no next tower.
     #[inline]
     pub(super) fn hint(&self) -> u64 {
         self.hint.load(Ordering::Relaxed)
     }
 
-    /// Points the link of a tower that nobody knows yet at what `other` points at.
+    /// Copies `other` into this link, whose tower must not be published yet.
     pub(super) fn copy(&self, other: &Link) {
         self.hint.store(other.hint(), Ordering::Relaxed);
         self.next.store(other.next.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    /// Points the link at a tower with a head no larger than that of the present neighbour: publishes it on this level.
+    /// Publishes `tower` on this level by pointing the link at it. Its head must not exceed that of
+    /// the current next tower.
     pub(super) fn publish(&self, tower: Tower) {
         self.hint.store(tower.head(), Ordering::Relaxed);
         self.next.store(tower.0.as_ptr(), Ordering::Release);
@@ -77,12 +84,12 @@ impl Link {
 
 impl Tower {
     fn header(&self) -> &Header {
-        // SAFETY: towers are made by `TowerMemory::tower` only and live as long as their memory (promise 3), which whoever holds
-        // a tower keeps alive through its list.
+        // SAFETY: only `TowerMemory::tower` creates towers, and they live as long as that memory
+        // (invariant 3). Every holder of a `Tower` keeps the owning list alive.
         unsafe { self.0.as_ref() }
     }
 
-    /// Head of the separator after the list's prefix.
+    /// Returns the head of the separator, taken after the list's prefix.
     #[inline]
     pub(super) fn head(&self) -> u64 {
         let header = self.header();
@@ -90,7 +97,8 @@ impl Tower {
         header.head
     }
 
-    /// The separator. Meaningless for the first tower of a list, which stands before everything.
+    /// Returns the separator. It is meaningless for the first tower of a list, which sorts before
+    /// every entry.
     #[inline]
     pub(super) fn entry(&self) -> EntryUnit {
         let header = self.header();
@@ -98,24 +106,26 @@ impl Tower {
         header.entry
     }
 
-    /// The leaf as it is now. The order matters: look at `link(0)` after this, never before.
+    /// Returns the current leaf. Readers must call this before loading `link(0)`; otherwise they
+    /// could miss entries that a concurrent split moved to a new tower.
     #[inline]
     pub(super) fn leaf(&self) -> *const Leaf {
         self.header().leaf.load(Ordering::Acquire)
     }
 
-    /// Replaces the leaf by one that holds the same entries below the next separator.
+    /// Replaces the leaf with one that holds the same entries below the next tower's separator.
     pub(super) fn set_leaf(&self, leaf: &Leaf) {
         self.header().leaf.store(std::ptr::from_ref(leaf).cast_mut(), Ordering::Release);
     }
 
-    /// The link on `level`.
+    /// Returns the link on `level`.
     ///
     /// # Safety
-    /// `level` is below the height that the tower was made with. A tower met on a level has that level.
+    /// `level` must be below the tower's height. That holds for any tower reached on that level.
     #[inline]
     pub(super) unsafe fn link(&self, level: usize) -> &Link {
-        // SAFETY: the links follow the header in the same allocation.
+        // SAFETY: the links follow the header in the same allocation, and the caller guarantees
+        // that `level` is below the height.
         unsafe { self.0.add(1).cast::<Link>().add(level).as_ref() }
     }
 }
@@ -124,26 +134,27 @@ const CHUNK_BYTES_MIN: usize = 2 << 10;
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 const CHUNK_ALIGN: usize = 64;
 
-/// Chunks of heap memory for towers, and for the few leaves that no insert has paid for. Freed as a whole.
+/// A bump allocator over heap chunks. It holds the towers, and the few leaves for which no arena
+/// space is reserved (the first leaf and rebuilt ones). Everything is freed together on drop.
 #[derive(Debug, Default)]
 pub(super) struct TowerMemory {
     chunks: Vec<(NonNull<u8>, Layout)>,
-    /// Bytes used of the last chunk.
+    /// The number of bytes used in the last chunk.
     used: usize,
 }
 
 impl TowerMemory {
-    /// Bytes of all chunks.
+    /// Returns the total size of all chunks.
     pub(super) fn bytes(&self) -> usize {
         self.chunks.iter().map(|(_, layout)| layout.size()).sum()
     }
 
-    /// Room for a leaf.
+    /// Allocates uninitialised memory for a leaf.
     pub(super) fn leaf(&mut self) -> *mut Leaf {
         self.allocate(Layout::new::<Leaf>()).cast().as_ptr()
     }
 
-    /// A tower of `height` levels, all without neighbours.
+    /// Allocates a tower with `height` levels, all of them unlinked.
     pub(super) fn tower(
         &mut self,
         height: usize,
@@ -157,7 +168,7 @@ impl TowerMemory {
             .expect("a tower is small and its alignment a power of two");
         let at = self.allocate(layout).cast::<Header>();
         let leaf = AtomicPtr::new(std::ptr::from_ref(leaf).cast_mut());
-        // SAFETY: `allocate` gave room for the header and `height` links.
+        // SAFETY: `allocate` returned aligned space for the header and `height` links.
         unsafe {
             at.write(Header { head, entry, leaf, access: Access::written() });
             for level in 0..height {
@@ -179,7 +190,7 @@ impl TowerMemory {
         }
         self.used = start + layout.size();
         let (chunk, _) = self.chunks[self.chunks.len() - 1];
-        // SAFETY: `start + size` lies within the last chunk.
+        // SAFETY: `start + size` is within the last chunk.
         unsafe { chunk.add(start) }
     }
 
@@ -188,7 +199,7 @@ impl TowerMemory {
         let bytes = wanted.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX).max(needed);
         let layout = Layout::from_size_align(bytes, CHUNK_ALIGN)
             .expect("a chunk is small and its alignment a power of two");
-        // SAFETY: the size is not zero.
+        // SAFETY: the layout has a non-zero size.
         let Some(chunk) = NonNull::new(unsafe { alloc(layout) }) else {
             handle_alloc_error(layout)
         };
@@ -200,7 +211,7 @@ impl TowerMemory {
 impl Drop for TowerMemory {
     fn drop(&mut self) {
         for &(chunk, layout) in &self.chunks {
-            // SAFETY: allocated with this layout in `add_chunk`.
+            // SAFETY: `add_chunk` allocated the chunk with this layout, and it is freed only here.
             unsafe { dealloc(chunk.as_ptr(), layout) };
         }
     }

@@ -1,4 +1,4 @@
-//! An open file with faults in front of it.
+//! A [`File`] wrapper that applies the fault rules of its `FaultDisk` to each call.
 
 use super::rule::{Call, Fault, Target, flip};
 use super::{Shared, State};
@@ -11,13 +11,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Sector of the partial effect of a write that fails.
+/// A failed buffered write takes partial effect in multiples of this size.
 const SECTOR_BYTES: usize = 512;
 
 pub(super) struct FaultFile {
     pub(super) inner: Arc<dyn File>,
     pub(super) shared: Arc<Shared>,
-    /// A sync of it has failed by an injected error.
+    /// Set once an injected error has failed a sync or durable write of this file.
     sync_failed: AtomicBool,
 }
 
@@ -26,25 +26,27 @@ impl FaultFile {
         FaultFile { inner, shared, sync_failed: AtomicBool::new(false) }
     }
 
-    /// The transfer of `length` bytes, as the rules see it.
+    /// Describes a transfer of `length` bytes for matching against the fault rules.
     pub(super) fn transfer(&self, call: Call, length: usize) -> Target<'_> {
         let unit = unit(&*self.inner, call.operation());
         Target { length, unit, ..Target::named(call, self.inner.path()) }
     }
 
-    /// The error of a write that fails. With EIO some of its sectors, in front, are written.
+    /// Returns the error for a failed write. For EIO, first writes a random number of leading
+    /// sectors.
     pub(super) fn fail_write(&self, code: i32, offset: u64, bytes: &[u8]) -> io::Error {
         let unit = if self.inner.direct() { IO_ALIGN } else { SECTOR_BYTES };
         let length = self.shared.below(bytes.len() as u64 + 1) as usize / unit * unit;
         if code == libc::EIO && length > 0 {
-            // It fails whatever becomes of this part.
+            // The injected error is returned regardless of the result of this partial write.
             let _injected_error_wins = self.inner.write_at(offset, &bytes[..length], false);
         }
         io::Error::from_raw_os_error(code)
     }
 
-    /// Notes a call that makes data durable, of which `fault` is the fault. A durable write that finds no space has left
-    /// nothing behind that a later one could miss.
+    /// Records a sync or durable write and its injected `fault`, for `syncs_after_failure`. A
+    /// durable write that fails with ENOSPC is not a failed sync, because it leaves no dirty data
+    /// that a later sync could miss.
     fn note_sync(&self, call: Call, fault: Option<Fault>) {
         if self.sync_failed.load(Ordering::Relaxed) {
             let State { syncs_after_failure, .. } = &mut *self.shared.state.lock();
@@ -98,7 +100,7 @@ impl File for FaultFile {
                 self.inner.write_at(offset, &bytes[..length], durable)
             }
             Some(Fault::Flip) => {
-                // A copy that is aligned, should the file be direct.
+                // The copy is aligned because the file may use direct I/O.
                 let mut damaged = AlignedBuffer::copy_of(bytes);
                 flip(&mut damaged, self.shared.below(bytes.len() as u64 * 8));
                 self.inner.write_at(offset, &damaged, durable)
@@ -151,7 +153,7 @@ impl File for FaultFile {
         self.inner.advise(offset, length, advice);
     }
 
-    /// None, so that no ring gets past the faults.
+    /// Returns `None`, so that an io_uring queue cannot bypass fault injection.
     fn descriptor(&self) -> Option<RawFd> {
         None
     }

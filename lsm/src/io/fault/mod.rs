@@ -1,29 +1,36 @@
-//! The `fault` body: any other disk, with faults in front of it.
+//! The `fault` backend: a wrapper that injects faults into any other disk.
 //!
-//! The simulated disk has faults of its own and loses what was not synced. This one puts the same faults before real files and
-//! the real ring, so that what the engine does with an error is seen with real threads, real descriptors and real queues.
+//! The simulated disk has its own fault injection and also loses unsynced data. This wrapper
+//! injects the same faults above real files and a real io_uring, so that tests exercise the storage
+//! engine's error handling with real threads, descriptors and queues.
 //!
 //! ```text
-//!   engine ──> FaultDisk ── rules: (index | matcher) -> fault, once or from then on ──> uring, posix, sim
-//!                  └── FaultFile, FaultQueue: each call and each queued request is judged once
+//!   engine ──> FaultDisk ── rules: (index | matcher) -> fault ──> uring, posix or sim
+//!                  └── FaultFile, FaultQueue: the rules see each call and request once
 //! ```
 //!
-//! Promises:
-//! 1. Without armed faults it is the disk that it wraps. What a fault does not touch goes through to the inner disk, file and queue.
-//! 2. Each call of the disk and its files, and each queued request at its `push`, has an index. The first armed rule that
-//!    matches and applies fires, and is counted by call and kind.
-//! 3. No request gets past the rules: a wrapped file has no descriptor, so a ring that does not know the wrapper takes the
-//!    plain call, which is judged.
-//! 4. The queue keeps the contract of [`Queue`]: an error belongs to its request, a short transfer is carried on, and
-//!    every request comes back once with its own buffer.
-//! 5. EINTR stays on this floor (promise 4 of [`io`](super)): the real bodies try again wherever the system says EINTR, and an
-//!    injected EINTR is such a try: it fires, the next try goes through, and the caller sees nothing. EAGAIN and
-//!    ECANCELED leave the floor like any other error when they are injected here: no blocking call on a regular file may say
-//!    either, so whoever does has no hope of better luck next time. What the *ring* says of the kind is met inside `uring`.
-//! 6. A sync that fails has not reached the inner disk; the next one does, and says Ok. That is what Linux does, and it is a lie, because
-//!    Linux has dropped the pages meanwhile. [`FaultDisk::syncs_after_failure`] counts whoever believes it.
+//! A rule fires either once or on every matching call.
 //!
-//! Left out: lost data. What the inner disk was given, it has; power cuts are the business of `sim`.
+//! Guarantees:
+//! 1. With no rules armed, the wrapper behaves like the inner disk. Calls that no fault affects are
+//!    forwarded to the inner disk, file or queue.
+//! 2. Each disk call, file call and queued request (at `push`) gets a sequential index. The first
+//!    armed rule that matches and is applicable fires. Fired faults are counted by call and kind.
+//! 3. No request bypasses the rules. A wrapped file exposes no descriptor, so an io_uring queue
+//!    that is unaware of the wrapper falls back to a blocking call, which is checked.
+//! 4. The queue keeps the [`Queue`] contract: an error affects only its own request, a short
+//!    transfer is resumed, and every request completes exactly once with its own buffer.
+//! 5. Callers never see EINTR (guarantee 4 of [`io`](super)). The real backends retry on EINTR, so
+//!    an injected EINTR counts as fired and the call then proceeds. Injected EAGAIN and ECANCELED
+//!    are returned like any other error: a blocking call on a regular file should never return
+//!    them, so a retry would not help. When an io_uring completion reports them, the `uring`
+//!    backend handles them.
+//! 6. A failed sync does not reach the inner disk, and the next sync does and succeeds. Linux
+//!    behaves the same way, but that success is misleading because Linux has already dropped the
+//!    dirty pages. [`FaultDisk::syncs_after_failure`] counts such unsafe retries.
+//!
+//! Data loss is not modelled: the inner disk keeps everything written to it. Use the `sim` backend
+//! to test power cuts.
 
 mod file;
 mod queue;
@@ -45,14 +52,14 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Any disk with faults in front of it. Clones are handles of the same disk.
+/// A disk that injects faults into calls to another disk. Clones share the same disk and rules.
 #[derive(Clone)]
 pub struct FaultDisk {
     inner: Arc<dyn Disk>,
     shared: Arc<Shared>,
 }
 
-/// The rules, and what they need; shared with the files and queues.
+/// The fault rules and their state, shared by the disk, its files and its queues.
 struct Shared {
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
@@ -66,19 +73,19 @@ struct State {
 }
 
 impl Shared {
-    /// Counts a call and says what goes wrong with it. Delays are still to be slept.
+    /// Counts a call and returns the fault to inject, if any. The caller must apply a delay itself.
     fn judge_only(&self, target: Target<'_>) -> Option<Fault> {
         let mut state = self.state.lock();
         let index = state.io_count;
         state.io_count += 1;
         match state.faults.take(index, &Target { has_time: true, ..target }) {
-            // The real bodies try again; the second try goes through.
+            // The real backends retry on EINTR, so the call proceeds.
             Some(Fault::Error(libc::EINTR)) => None,
             fault => fault,
         }
     }
 
-    /// Counts a call, lets it wait if it is to be late, and says what else goes wrong with it.
+    /// Counts a call and sleeps if a delay is injected. Returns any other injected fault.
     fn judge(&self, target: Target<'_>) -> Option<Fault> {
         match self.judge_only(target) {
             Some(Fault::Delay(delay)) => {
@@ -95,12 +102,13 @@ impl Shared {
 }
 
 impl FaultDisk {
-    /// `inner` with no faults yet. `seed` decides which bits flip and how much of a failing write is written.
+    /// Wraps `inner`, with no faults armed. `seed` determines which bits are flipped and how much
+    /// of a failed write takes effect.
     pub fn new(inner: Arc<dyn Disk>, seed: u64) -> FaultDisk {
         FaultDisk::with_clock(inner, seed, Arc::new(SystemClock::new()))
     }
 
-    /// Like [`new`](FaultDisk::new), with another clock for the delays.
+    /// Like [`new`](FaultDisk::new), but injected delays sleep on `clock`.
     pub fn with_clock(inner: Arc<dyn Disk>, seed: u64, clock: Arc<dyn Clock>) -> FaultDisk {
         let state = State {
             faults: Faults::default(),
@@ -111,24 +119,26 @@ impl FaultDisk {
         FaultDisk { inner, shared: Arc::new(Shared { clock, state: Mutex::new(state) }) }
     }
 
-    /// The disk underneath.
+    /// Returns the wrapped disk.
     pub fn inner(&self) -> &Arc<dyn Disk> {
         &self.inner
     }
 
-    /// Calls so far, each queued request one of them; the first has index 0.
+    /// Returns the number of calls so far, counting each queued request as one. The first call has
+    /// index 0.
     pub fn io_count(&self) -> u64 {
         self.shared.state.lock().io_count
     }
 
-    /// Injects a fault at the call with this index; with `once` false, also at all later calls.
-    /// A fault that cannot apply (a short transfer of something else than a read or write) does nothing and does not count as fired.
+    /// Injects a fault into the call with this index and, if `once` is false, into all later calls.
+    /// A fault that does not apply to the call (such as a short transfer on a sync) has no effect
+    /// and does not count as fired.
     pub fn fail_at(&self, index: u64, fault: impl Into<Fault>, once: bool) {
         self.shared.state.lock().faults.at(index, fault.into(), once);
     }
 
-    /// Injects a fault at the first call (with `once` false: at every call) that `matches` picks by kind and path.
-    /// `matches` must not call this disk.
+    /// Injects a fault into the first call whose kind and path `matches` accepts or, if `once` is
+    /// false, into every such call. `matches` must not call this disk.
     pub fn fail_matching(
         &self,
         matches: impl Fn(Call, &Path) -> bool + Send + Sync + 'static,
@@ -143,22 +153,24 @@ impl FaultDisk {
         self.shared.state.lock().faults.clear();
     }
 
-    /// Faults that have fired. A run with 0 here has proved nothing.
+    /// Returns the number of faults that have fired. A fault test should check that it is not 0.
     pub fn fired(&self) -> u64 {
         self.shared.state.lock().faults.fired.total()
     }
 
-    /// Faults that have fired, by call and kind.
+    /// Returns the counts of fired faults by call and kind.
     pub fn fired_by(&self) -> Fired {
         self.shared.state.lock().faults.fired.clone()
     }
 
-    /// Syncs and durable writes of an open file after one of them had failed by an injected error. The engine promises 0.
+    /// Returns the number of syncs and durable writes issued on an open file after an injected
+    /// error failed an earlier one. The storage engine guarantees that this stays 0.
     pub fn syncs_after_failure(&self) -> u64 {
         self.shared.state.lock().syncs_after_failure
     }
 
-    /// Carries out a call that is not a transfer; an injected error comes before any effect.
+    /// Runs `operation`, a call that transfers no data. An injected error is returned before the
+    /// call takes effect.
     fn named<T>(
         &self,
         call: Call,

@@ -1,10 +1,11 @@
-//! A queue with faults in front of it.
+//! A [`Queue`] wrapper that injects faults into queued requests.
 //!
 //! ```text
 //!   push ── no fault, flip, delay ──> inner queue ──> (flip back, flip, sleep) ──> wait
-//!     └── error, short: here and now ──────────────────> ready ──────────────────────┘
+//!     └── error, short: completed inline ──────────────> ready ──────────────────────┘
 //! ```
-//! Requests travel through the inner queue under numbers of ours, because tokens need not differ.
+//! Callers' tokens need not be unique, so each request is given a slot number as its token in the
+//! inner queue.
 
 use super::Shared;
 use super::file::FaultFile;
@@ -17,14 +18,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What is still to be done to a request when it comes back.
+/// The action to apply when a request completes.
 #[derive(Clone, Copy, Debug)]
 enum Touch {
     Nothing,
     Sleep(Duration),
-    /// Spoil a bit of what was read.
+    /// Flip one bit of the data that was read.
     Flip,
-    /// Mend the bit that was spoilt for the write: the buffer is the caller's.
+    /// Restore the bit that was flipped for a write, because the buffer returns to the caller.
     FlipBack(u64),
 }
 
@@ -37,7 +38,7 @@ struct Held {
 pub(super) struct FaultQueue {
     inner: Box<dyn Queue>,
     shared: Arc<Shared>,
-    /// Requests in the inner queue, by the number that they have there.
+    /// The requests in the inner queue, indexed by slot number.
     held: Vec<Held>,
     free: Vec<u64>,
     ready: VecDeque<Completion>,
@@ -48,13 +49,13 @@ impl FaultQueue {
         FaultQueue { inner, shared, held: Vec::new(), free: Vec::new(), ready: VecDeque::new() }
     }
 
-    /// The file under the wrapper, and what goes wrong with this request.
+    /// Returns the fault to inject into `request`, and replaces its file with the unwrapped one.
     fn judge(&self, request: &mut Request) -> Option<Fault> {
         let wrapper = request.file.clone();
         let any: &dyn Any = &*wrapper;
         let file = any.downcast_ref::<FaultFile>()?;
         if !Arc::ptr_eq(&file.shared, &self.shared) {
-            // Another disk's file: its own plain calls are judged by its own rules.
+            // The file belongs to another `FaultDisk`, whose rules apply to its blocking calls.
             return None;
         }
         let call = match request.operation {
@@ -80,7 +81,7 @@ impl FaultQueue {
         self.inner.push(request);
     }
 
-    /// Undoes what was done to a request on its way in, and does what is to be done on its way out.
+    /// Restores the caller's token and applies the request's completion action.
     fn take_back(&mut self, mut completion: Completion) -> Completion {
         let number = completion.token;
         let Held { token, touch } = self.held[number as usize];
@@ -98,7 +99,7 @@ impl FaultQueue {
     }
 }
 
-/// Carries out a request whose first transfer moves half of it.
+/// Executes a request with blocking calls, limiting the first transfer to half of its length.
 fn carry_out_shortened(request: &mut Request) -> io::Result<usize> {
     let (operation, offset, length) = (request.operation, request.offset, request.buffer.len());
     let unit = unit(&*request.file, operation);

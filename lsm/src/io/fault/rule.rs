@@ -1,4 +1,5 @@
-//! What can be made to go wrong with a call, and when; shared by the `fault` and the `sim` body.
+//! Fault injection rules: which faults exist and which calls trigger them. The `fault` and `sim`
+//! backends share these types.
 
 use crate::io::Operation;
 use std::collections::BTreeMap;
@@ -7,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The kinds of calls that are counted, traced and made to fail.
+/// A kind of I/O call, for counting, tracing and fault injection.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 #[repr(u8)]
 pub enum Call {
@@ -19,11 +20,11 @@ pub enum Call {
     Open = 3,
     /// `Disk::remove`.
     Remove = 4,
-    /// `Disk::rename`; its path is the source.
+    /// `Disk::rename`. Rules match on the source path.
     Rename = 5,
     /// `Disk::sync_directory`.
     SyncDirectory = 6,
-    /// `Disk::lock`.
+    /// `Disk::lock` or `Disk::lock_shared`.
     Lock = 7,
     /// `Disk::map_shared`.
     Map = 8,
@@ -33,7 +34,7 @@ pub enum Call {
     Read = 10,
     /// `File::write_at`, or a queued write.
     Write = 11,
-    /// `File::write_at` with `durable`.
+    /// `File::write_at` with `durable` set.
     WriteDurable = 12,
     /// `File::sync_data`.
     Sync = 13,
@@ -41,7 +42,7 @@ pub enum Call {
     Size = 14,
     /// `File::set_size`.
     SetSize = 15,
-    /// `Disk::hard_link`; its path is the source.
+    /// `Disk::hard_link`. Rules match on the source path.
     Link = 16,
     /// `File::check_writeback`.
     CheckWriteback = 17,
@@ -52,7 +53,7 @@ impl Call {
         matches!(self, Call::Read | Call::Write | Call::WriteDurable)
     }
 
-    /// What a call that transfers does; only for those.
+    /// Returns the direction of the transfer. Only meaningful for reads and writes.
     pub(in crate::io) fn operation(self) -> Operation {
         if self == Call::Read { Operation::Read } else { Operation::Write }
     }
@@ -62,27 +63,31 @@ impl Call {
     }
 }
 
-/// One way for a call to go wrong.
+/// A fault that can be injected into a call.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Fault {
-    /// The call fails with this errno. A write that fails with EIO may have written a part; a sync that fails has
-    /// synced nothing, and whether a later one may make up for it depends on the body. EINTR is met by one more try inside,
-    /// as the real bodies do; it fires, and the caller sees nothing of it.
+    /// The call fails with this errno. A write that fails with EIO may take partial effect. A
+    /// failed sync makes nothing durable, and whether a later sync covers the same data depends on
+    /// the backend. EINTR is retried internally, as in the real backends: it counts as fired, but
+    /// the caller does not see it.
     Error(i32),
-    /// A read or write transfers about half of what was asked (whole alignment units of a direct file). A queued request
-    /// is carried on with, as the door promises.
+    /// A read or write transfers about half of the requested bytes (whole alignment units for a
+    /// direct file). A queued request is resumed, as the [`Queue`](crate::io::Queue) contract
+    /// requires.
     Short,
-    /// One bit of the bytes read or written is wrong, and nobody says so.
+    /// One bit of the data read or written is silently flipped.
     Flip,
-    /// The call takes this much longer. The simulated disk has no time and does not know this fault.
+    /// The call takes this much longer. The simulated disk does not model time and ignores this
+    /// fault.
     Delay(Duration),
-    /// A sync or durable write says Ok and made nothing durable: a device that lies. No engine can promise anything
-    /// on such a device; tests use it to see that they would notice.
+    /// A sync or durable write returns `Ok` without making anything durable. No storage engine can
+    /// guarantee durability on such a device. Tests use this fault to verify that they detect lost
+    /// data.
     SyncIgnored,
 }
 
 impl Fault {
-    /// Its kind, for the counts.
+    /// Returns the kind under which this fault is counted.
     pub fn kind(self) -> FaultKind {
         match self {
             Fault::Error(code) => FaultKind::Error(code),
@@ -100,7 +105,7 @@ impl From<i32> for Fault {
     }
 }
 
-/// What the fired faults are counted by.
+/// The category under which a fired fault is counted.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum FaultKind {
     /// [`Fault::Error`] with this errno.
@@ -117,29 +122,29 @@ pub enum FaultKind {
     Full,
 }
 
-/// Faults that have fired, by call and kind.
+/// Counts of fired faults, by call and kind.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Fired {
     counts: BTreeMap<(Call, FaultKind), u64>,
 }
 
 impl Fired {
-    /// All of them.
+    /// Returns the total number of fired faults.
     pub fn total(&self) -> u64 {
         self.counts.values().sum()
     }
 
-    /// Those of one kind.
+    /// Returns the number of fired faults of one kind.
     pub fn of_kind(&self, kind: FaultKind) -> u64 {
         self.iter().filter(|(_, of, _)| *of == kind).map(|(_, _, count)| count).sum()
     }
 
-    /// Those that struck one kind of call.
+    /// Returns the number of faults that fired on one kind of call.
     pub fn of_call(&self, call: Call) -> u64 {
         self.iter().filter(|(of, _, _)| *of == call).map(|(_, _, count)| count).sum()
     }
 
-    /// Every pair that has fired, with its count, in a fixed order.
+    /// Iterates over each fired (call, kind) pair and its count, in a fixed order.
     pub fn iter(&self) -> impl Iterator<Item = (Call, FaultKind, u64)> + '_ {
         self.counts.iter().map(|((call, kind), count)| (*call, *kind, *count))
     }
@@ -159,26 +164,26 @@ impl fmt::Display for Fired {
     }
 }
 
-/// A call as the rules see it.
+/// The properties of a call that fault rules are matched against.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::io) struct Target<'a> {
     pub(in crate::io) call: Call,
     pub(in crate::io) path: &'a Path,
-    /// Bytes asked for, of a transfer.
+    /// The number of bytes requested, or 0 if the call transfers no data.
     pub(in crate::io) length: usize,
-    /// Transfers are whole multiples of this.
+    /// The alignment unit: transfer lengths are multiples of it.
     pub(in crate::io) unit: usize,
-    /// Whether the body can make a call take longer.
+    /// Whether the backend can inject delays.
     pub(in crate::io) has_time: bool,
 }
 
 impl<'a> Target<'a> {
-    /// A call without bytes.
+    /// Describes a call that transfers no data.
     pub(in crate::io) fn named(call: Call, path: &'a Path) -> Target<'a> {
         Target { call, path, length: 0, unit: 1, has_time: false }
     }
 
-    /// The length of a short transfer, if it can be shortened at all.
+    /// Returns the length of a short transfer, or `None` if the call cannot be shortened.
     pub(in crate::io) fn shortened(&self) -> Option<usize> {
         let half = self.length / 2 / self.unit * self.unit;
         (self.call.transfers() && half > 0).then_some(half)
@@ -208,7 +213,8 @@ struct Rule {
     once: bool,
 }
 
-/// The armed faults, and the count of those that fired; the first rule that matches and applies wins.
+/// The armed rules and the counts of fired faults. The first rule that matches a call and applies
+/// to it fires.
 #[derive(Default)]
 pub(in crate::io) struct Faults {
     rules: Vec<Rule>,
@@ -228,7 +234,8 @@ impl Faults {
         self.rules.clear();
     }
 
-    /// The fault of the call with this index, if one applies to it; a rule for one call is used up by it.
+    /// Returns the fault for the call with this index, if any, and counts it as fired. A one-shot
+    /// rule is removed when it fires.
     pub(in crate::io) fn take(&mut self, index: u64, target: &Target<'_>) -> Option<Fault> {
         let position = self.rules.iter().position(|rule| {
             let hit = match &rule.when {
@@ -247,7 +254,7 @@ impl Faults {
     }
 }
 
-/// Flips the bit with this number.
+/// Flips bit number `bit` of `bytes`.
 pub(in crate::io) fn flip(bytes: &mut [u8], bit: u64) {
     bytes[(bit / 8) as usize] ^= 1 << (bit % 8);
 }

@@ -1,5 +1,5 @@
-//! The wrapper does what its rules say, on a disk that can be looked into; that it conforms on every body is in
-//! `tests/io_conformance.rs`.
+//! Tests of the fault rules, on top of a simulated disk whose contents can be inspected. The
+//! `io_conformance` tests check that the wrapper keeps the `Disk` contract on every backend.
 
 use super::*;
 use crate::base::clock::ManualClock;
@@ -67,7 +67,7 @@ fn every_call_of_the_disk_can_fail() {
         disk.fail_matching(move |of, _| of == call, libc::EIO, true);
         assert_eq!(run().unwrap_err().raw_os_error(), Some(libc::EIO), "{call:?}");
         assert_eq!(disk.fired_by().of_call(call), 1);
-        run().unwrap_or_else(|error| panic!("{call:?} had an effect: {error}"));
+        run().unwrap_or_else(|error| panic!("{call:?} took effect despite the injected error: {error}"));
     }
 }
 
@@ -101,7 +101,7 @@ fn a_short_transfer_is_short_by_a_plain_call_and_whole_through_a_queue() {
         assert_eq!(drain(&mut *queue)[0].result.as_ref().unwrap(), &(3 * IO_ALIGN));
         queue.push(request(&file, Operation::Read, 1, &[0; 3 * IO_ALIGN]));
         let read = drain(&mut *queue).remove(0);
-        assert_eq!(read.result.unwrap(), 2 * IO_ALIGN, "short at the end of the file");
+        assert_eq!(read.result.unwrap(), 2 * IO_ALIGN, "the read must stop at the end of the file");
         assert_eq!(read.buffer[..2 * IO_ALIGN], [3; 2 * IO_ALIGN]);
         assert_eq!(disk.fired_by().of_kind(FaultKind::Short), 3);
         assert_eq!(Arc::strong_count(&file), 1);
@@ -145,7 +145,7 @@ fn queued_errors_belong_to_their_request_and_the_others_go_through() {
     let first = disk.io_count();
     disk.fail_at(first + 3, libc::EAGAIN, true);
     disk.fail_at(first + 5, libc::ECANCELED, true);
-    // All have the same token: only the buffers tell them apart.
+    // All requests have the same token, so only their buffers identify them.
     for number in 0..8u8 {
         let bytes = [number; IO_ALIGN];
         queue.push(request(&file, Operation::Write, u64::from(number), &bytes));
@@ -206,7 +206,7 @@ fn a_sync_that_lies_can_be_told_from_one_that_failed() {
     write_full(&*file, 0, b"one", true).unwrap();
     file.sync_data().unwrap();
     assert_eq!((survives(), disk.fired()), (vec![], 2));
-    assert_eq!(disk.syncs_after_failure(), 0, "nobody was told");
+    assert_eq!(disk.syncs_after_failure(), 0, "an ignored sync is not a failed sync");
     disk.clear_faults();
     disk.fail_at(disk.io_count(), libc::EIO, true);
     file.sync_data().unwrap_err();

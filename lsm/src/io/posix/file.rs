@@ -1,4 +1,4 @@
-//! An open real file.
+//! The [`File`] implementation for real files, used by both the `posix` and `uring` backends.
 
 use super::retry;
 use crate::base::limits::IO_ALIGN;
@@ -9,38 +9,41 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Opens a file for reading and writing, making it if needed.
-#[allow(clippy::disallowed_types, reason = "this is the door")]
+/// Opens a file for reading and writing, creating it if needed.
+#[allow(clippy::disallowed_types, reason = "the I/O backend is the only layer that may use std::fs")]
 pub(super) fn open_for_update(path: &Path) -> io::Result<std::fs::File> {
     retry(|| {
         std::fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
     })
 }
 
-/// Fills the buffer if the page cache holds all of its bytes; false, with the buffer spoilt, if it does not or nobody knows.
+/// Fills `buffer` from the page cache without blocking. Returns false if some bytes are not cached
+/// or the kernel does not support `RWF_NOWAIT`; the buffer's contents are then unspecified.
 pub(super) fn read_cached(descriptor: RawFd, offset: u64, buffer: &mut [u8]) -> bool {
     let Ok(offset) = libc::off64_t::try_from(offset) else { return false };
     let vector = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
-    // SAFETY: one vector over a buffer that is ours alone through the call.
+    // SAFETY: the single iovec describes `buffer`, which is exclusively borrowed for the call.
     let count = unsafe { libc::preadv2(descriptor, &vector, 1, offset, libc::RWF_NOWAIT) };
     usize::try_from(count).is_ok_and(|count| count == buffer.len())
 }
 
-/// What direct reads must be aligned to, as the file system says (Linux 6.1); [`IO_ALIGN`] where it does not.
+/// Returns the alignment for direct reads that `statx` reports (Linux 6.1 and later), or
+/// [`IO_ALIGN`] if it reports none.
 fn direct_read_unit(file: &std::fs::File) -> usize {
     let mut found = std::mem::MaybeUninit::<libc::statx>::zeroed();
-    // SAFETY: the path is empty and terminated, the descriptor is open, and the kernel writes one statx there.
+    // SAFETY: the path is an empty NUL-terminated string, the descriptor is open, and the output
+    // pointer is valid for one `statx`.
     let result = unsafe {
         let (path, flags) = (c"".as_ptr(), libc::AT_EMPTY_PATH);
         libc::statx(file.as_raw_fd(), path, flags, libc::STATX_DIOALIGN, found.as_mut_ptr())
     };
-    // SAFETY: all zeros are a statx, whether or not the kernel wrote one.
+    // SAFETY: the value was zeroed, and all zeros is a valid `statx` even if the call failed.
     let found = unsafe { found.assume_init() };
     if result != 0 || found.stx_mask & libc::STATX_DIOALIGN == 0 {
         return IO_ALIGN;
     }
     let unit = found.stx_dio_offset_align.max(found.stx_dio_mem_align) as usize;
-    // 0: the file does not take direct transfers.
+    // An alignment of 0 means that the file does not support direct I/O.
     if unit.is_power_of_two() { unit.min(IO_ALIGN) } else { IO_ALIGN }
 }
 
@@ -50,12 +53,12 @@ pub(super) struct PosixFile {
     path: PathBuf,
     direct: bool,
     read_unit: usize,
-    /// The kernel or file system does not know RWF_DSYNC.
+    /// Set if the kernel or file system does not support `RWF_DSYNC`.
     no_durable_writes: AtomicBool,
 }
 
 impl PosixFile {
-    #[allow(clippy::disallowed_types, reason = "this is the door")]
+    #[allow(clippy::disallowed_types, reason = "the I/O backend is the only layer that may use std::fs")]
     pub(super) fn open(path: &Path, mode: OpenMode) -> io::Result<PosixFile> {
         let open = |direct: bool, exclusive: bool| {
             let mut options = std::fs::OpenOptions::new();
@@ -68,7 +71,8 @@ impl PosixFile {
         };
         let exclusive = mode.create && mode.exclusive;
         let (file, direct) = match open(mode.direct, exclusive) {
-            // The refusal may come after the file was made, so the second try must not insist on making it.
+            // The kernel may create the file before it rejects O_DIRECT, so the retry must not be
+            // exclusive.
             Err(error) if mode.direct && error.raw_os_error() == Some(libc::EINVAL) => {
                 (open(false, false)?, false)
             }
@@ -79,18 +83,18 @@ impl PosixFile {
         Ok(PosixFile { file, path: path.to_owned(), direct, read_unit, no_durable_writes })
     }
 
-    /// `sync_file_range`, where it is known.
+    /// Calls `sync_file_range`. Does nothing where the call is unsupported.
     fn sync_range(&self, offset: u64, length: u64, flags: libc::c_uint) -> io::Result<()> {
         let (Ok(offset), Ok(length)) = (offset.try_into(), length.try_into()) else {
             return Ok(());
         };
-        // SAFETY: the descriptor is open, and the call takes no memory of ours.
+        // SAFETY: the descriptor is open, and the call takes no pointers.
         if unsafe { libc::sync_file_range(self.file.as_raw_fd(), offset, length, flags) } == 0 {
             return Ok(());
         }
         let error = io::Error::last_os_error();
         match error.raw_os_error() {
-            // Kernels, sandboxes and file systems that do not know the call.
+            // Some kernels, sandboxes and file systems do not support the call.
             Some(
                 libc::ENOSYS
                 | libc::EINVAL
@@ -103,7 +107,7 @@ impl PosixFile {
         }
     }
 
-    /// One `pwritev2` with RWF_DSYNC.
+    /// Issues one `pwritev2` with `RWF_DSYNC`.
     fn write_durable(&self, offset: u64, bytes: &[u8]) -> io::Result<usize> {
         let vector =
             libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
@@ -111,7 +115,7 @@ impl PosixFile {
             .map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
         let descriptor = self.file.as_raw_fd();
         retry(|| {
-            // SAFETY: one vector over bytes that live through the call and are only read.
+            // SAFETY: the single iovec describes `bytes`, which outlives the call and is only read.
             let count = unsafe { libc::pwritev2(descriptor, &vector, 1, offset, libc::RWF_DSYNC) };
             usize::try_from(count).map_err(|_| io::Error::last_os_error())
         })
@@ -154,12 +158,13 @@ impl File for PosixFile {
     }
 
     fn check_writeback(&self) -> io::Result<()> {
-        // Whoever waits for one byte is told of the errors of all; behind any end there is none to wait for.
+        // Waiting on any range reports the writeback errors of the whole file. This range is far
+        // past the end of the file, so there is nothing to wait for.
         self.sync_range(1 << 40, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE)
     }
 
     fn advise(&self, offset: u64, length: u64, advice: Advice) {
-        // A length of 0 would mean all the rest.
+        // A length of 0 would mean "to the end of the file".
         let (Ok(offset), Ok(length @ 1..)) = (offset.try_into(), libc::off_t::try_from(length))
         else {
             return;
@@ -169,7 +174,7 @@ impl File for PosixFile {
             Advice::WillNeed => libc::POSIX_FADV_WILLNEED,
             Advice::DontNeed => libc::POSIX_FADV_DONTNEED,
         };
-        // SAFETY: the descriptor is open, and the call takes no memory of ours.
+        // SAFETY: the descriptor is open, and the call takes no pointers.
         let _only_advice = unsafe { libc::posix_fadvise(descriptor, offset, length, advice) };
     }
 

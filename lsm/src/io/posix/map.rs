@@ -1,10 +1,10 @@
-//! A real shared map.
+//! Shared memory mappings of real files.
 //!
-//! A store into a map cannot return an error: if it needs a disk block and the disk is full, the
-//! process gets SIGBUS. So the file has no holes, and it is mapped only on file systems that are
-//! known to overwrite in place and never to share extents. Checking the file itself would not be
-//! enough, because a reflink copy or a snapshot can share its extents at any time. The pages are
-//! populated for writing, so that the first stores do not fault one by one.
+//! A store into a mapping cannot return an error: if it needs a disk block and the disk is full,
+//! the process gets SIGBUS. The file therefore has no holes, and it is mapped only on file systems
+//! that are known to overwrite in place and never to share extents. Checking the file itself would
+//! not be enough, because a reflink copy or a snapshot can share its extents at any time. The pages
+//! are populated for writing, so that the first stores do not fault one by one.
 
 use super::{file::open_for_update, retry};
 use crate::io::SharedMap;
@@ -14,7 +14,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::ptr::NonNull;
 
-/// Zeros written at a time.
+/// The size of each write when a file is extended with zeros.
 const FILL_BYTES: u64 = 256 << 10;
 
 #[derive(Debug)]
@@ -23,22 +23,23 @@ pub(super) struct PosixMap {
     length: usize,
 }
 
-// SAFETY: the map is memory that lives until drop, whichever thread that is.
+// SAFETY: the mapping stays valid until drop, and any thread may unmap it.
 unsafe impl Send for PosixMap {}
-// SAFETY: nothing here touches the bytes; who stores through `pointer` answers for it.
+// SAFETY: this type never accesses the mapped bytes. Callers that use `pointer` must synchronize
+// their own accesses.
 unsafe impl Sync for PosixMap {}
 
-/// True if a store into an allocated block of `file` never needs a new block.
+/// Returns true if a store into an allocated block of `file` never needs a new block.
 fn overwrites_in_place(file: &std::fs::File) -> io::Result<bool> {
     let mut about = std::mem::MaybeUninit::<libc::statfs>::uninit();
-    // SAFETY: an open file, and room for the result.
+    // SAFETY: the descriptor is open, and the output pointer is valid for one `statfs`.
     if unsafe { libc::fstatfs(file.as_raw_fd(), about.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the call has succeeded and so has filled it.
+    // SAFETY: the call succeeded, so it initialised the value.
     match unsafe { about.assume_init() }.f_type {
         libc::EXT4_SUPER_MAGIC | libc::TMPFS_MAGIC => Ok(true),
-        // It depends on how XFS was formatted, and on the upper layer of an overlay.
+        // The answer depends on how XFS was formatted, or on the upper layer of an overlay.
         libc::XFS_SUPER_MAGIC | libc::OVERLAYFS_SUPER_MAGIC => Ok(!supports_reflinks(file)?),
         _ => Ok(false),
     }
@@ -53,9 +54,9 @@ fn supports_reflinks(file: &std::fs::File) -> io::Result<bool> {
         src_length: 0,
         dest_offset: end,
     };
-    // SAFETY: an open file, and the argument type of this request.
+    // SAFETY: the descriptor is open, and `range` has the argument type that FICLONERANGE expects.
     let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::FICLONERANGE, &range) };
-    // Any other error, for example about alignment, comes from a file system that has them.
+    // Any other error, for example about alignment, implies that reflinks are supported.
     Ok(result == 0 || io::Error::last_os_error().raw_os_error() != Some(libc::EOPNOTSUPP))
 }
 
@@ -63,12 +64,13 @@ impl PosixMap {
     pub(super) fn new(path: &Path, length: usize) -> io::Result<PosixMap> {
         let file = open_for_update(path)?;
         if !overwrites_in_place(&file)? {
-            let detail = "a store into a shared map could meet a full disk here";
+            let detail = "shared mappings are unsafe on this file system: a store could fail if the disk is full";
             return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
         }
         fill(&file, length as u64)?;
         let protection = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: a new map at an address of the kernel's choice; the arguments are checked by it.
+        // SAFETY: a new mapping at an address chosen by the kernel affects no existing memory, and
+        // the kernel validates the other arguments.
         let address = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
@@ -84,27 +86,27 @@ impl PosixMap {
             return Err(match error.raw_os_error() {
                 Some(libc::ENODEV) => io::Error::new(
                     io::ErrorKind::Unsupported,
-                    "this file system has no shared maps",
+                    "this file system does not support shared mappings",
                 ),
                 _ => error,
             });
         }
-        // SAFETY: the whole of a map that was just made. Kernels before 5.14 refuse; the pages then fault in as they are
-        // touched, which is slower and nothing else.
+        // SAFETY: the range is exactly the mapping created above. Kernels before 5.14 reject this
+        // advice; pages then fault in on first access, which is only slower.
         unsafe { libc::madvise(address, length, libc::MADV_POPULATE_WRITE) };
-        let pointer = NonNull::new(address.cast()).expect("mmap without MAP_FIXED never gives 0");
+        let pointer = NonNull::new(address.cast()).expect("mmap without MAP_FIXED never returns null");
         Ok(PosixMap { pointer, length })
     }
 }
 
-/// Allocates the holes of the file, and writes zeros from its end up to `length`.
+/// Allocates blocks for any holes in the file, and extends it to `length` by writing zeros.
 fn fill(file: &std::fs::File, length: u64) -> io::Result<()> {
     let metadata = file.metadata()?;
     let mut offset = metadata.len();
-    // A sparse copy has holes, and so may a file that was last used without a map.
+    // A sparse copy has holes, and so may a file that was last used without a mapping.
     if metadata.blocks() * 512 < offset {
         let existing = offset.min(length) as libc::off_t;
-        // SAFETY: a plain system call on an open file.
+        // SAFETY: the descriptor is open, and the call takes no pointers.
         retry(|| match unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, existing) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
@@ -137,7 +139,8 @@ impl SharedMap for PosixMap {
 
 impl Drop for PosixMap {
     fn drop(&mut self) {
-        // SAFETY: made by `new` with this address and length, unmapped once.
+        // SAFETY: `new` created the mapping with this address and length, and it is unmapped only
+        // here.
         unsafe { libc::munmap(self.pointer.as_ptr().cast(), self.length) };
     }
 }

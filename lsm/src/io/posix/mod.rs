@@ -1,11 +1,14 @@
-//! The `posix` body: real files by plain system calls; queued requests by a few threads.
+//! The `posix` backend: real files through blocking system calls, with a small thread pool for
+//! queued requests.
 //!
-//! It works wherever Linux does, and is what runs when io_uring is refused. Its files are those of the `uring` body too.
+//! It works on any Linux system and is the fallback when io_uring is unavailable. The `uring`
+//! backend uses the same file implementation.
 //!
-//! Promises beyond those of the trait:
+//! Guarantees in addition to those of [`Disk`]:
 //! 1. Every descriptor is close-on-exec.
-//! 2. The lock is a `flock` of a descriptor of its own, so that a second handle in the same process is refused too, and the
-//!    death of the process frees it. It is of the file that has the name.
+//! 2. A lock is a `flock` on a dedicated descriptor. It therefore also excludes other handles in
+//!    the same process, and it is released when the process exits. When it is acquired, the locked
+//!    file is the one that the path currently refers to.
 //! 3. No thread outlives the disk and its queues.
 
 mod file;
@@ -29,7 +32,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Calls `operation` again for as long as a signal interrupts it.
+/// Runs `operation`, retrying on EINTR.
 fn retry<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match operation() {
@@ -39,14 +42,14 @@ fn retry<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     }
 }
 
-/// Real files by plain system calls.
+/// A [`Disk`] that accesses real files through blocking system calls.
 #[derive(Debug)]
 pub struct PosixDisk {
     pool: Arc<Pool>,
 }
 
 impl PosixDisk {
-    /// Starts nothing: threads come with the first queue that has two requests.
+    /// Creates the disk. Its worker threads start lazily, when a queue first needs them.
     pub fn new() -> PosixDisk {
         PosixDisk { pool: Arc::new(Pool::new()) }
     }
@@ -58,7 +61,7 @@ impl Default for PosixDisk {
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "this is the door")]
+#[allow(clippy::disallowed_methods, reason = "the I/O backend is the only layer that may use std::fs")]
 impl Disk for PosixDisk {
     fn name(&self) -> &'static str {
         "posix"
@@ -88,8 +91,9 @@ impl Disk for PosixDisk {
                         return Err(io::Error::from_raw_os_error(libc::ENOTDIR));
                     }
                     if missing.is_empty() {
-                        // It may have been made by a process that died before its own sync. Where we may not even open the
-                        // parent, whoever made the directory answers for it.
+                        // A process may have created the directory and crashed before syncing it.
+                        // If the parent cannot be opened, the directory's creator is responsible
+                        // for its durability.
                         let _best_effort = self.sync_directory(&parent(directory));
                     }
                     break;
@@ -129,14 +133,14 @@ impl Disk for PosixDisk {
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        // A link to a symbolic link would be one, too: it is the file that is wanted.
+        // Link to the target file. A hard link to a symbolic link would itself be a symbolic link.
         retry(|| std::fs::hard_link(std::fs::canonicalize(from)?, to))
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         let directory = retry(|| std::fs::File::open(path))?;
         match directory.sync_all() {
-            // A file system that has nothing to sync for a directory says so with EINVAL.
+            // File systems that do not need directory syncs return EINVAL.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
             result => result,
         }
@@ -163,7 +167,7 @@ impl Disk for PosixDisk {
         retry(|| {
             // SAFETY: all zeros is a valid statvfs.
             let mut stat: libc::statvfs = unsafe { std::mem::zeroed() };
-            // SAFETY: a NUL-terminated path and a place for the answer.
+            // SAFETY: the path is NUL-terminated, and `stat` is valid for writes.
             match unsafe { libc::statvfs(path.as_ptr(), &mut stat) } {
                 0 => Ok(stat.f_bavail.saturating_mul(stat.f_frsize)),
                 _ => Err(io::Error::last_os_error()),
@@ -172,7 +176,8 @@ impl Disk for PosixDisk {
     }
 }
 
-/// Lock files that may be gone by the time they are locked, one after the other.
+/// The maximum number of attempts to lock a file that keeps being unlinked between open and
+/// `flock`.
 const LOCK_TRIES_MAX: u32 = 100;
 
 /// A held `flock`.
@@ -191,7 +196,7 @@ impl PosixLock {
         for _ in 0..LOCK_TRIES_MAX {
             let file = open()?;
             retry(|| {
-                // SAFETY: a plain system call on a descriptor that we own.
+                // SAFETY: `file` owns the open descriptor, and the call takes no pointers.
                 match unsafe { libc::flock(file.as_raw_fd(), kind | libc::LOCK_NB) } {
                     0 => Ok(()),
                     _ => Err(io::Error::last_os_error()),
@@ -205,8 +210,9 @@ impl PosixLock {
         Err(io::ErrorKind::WouldBlock.into())
     }
 
-    /// True if the locked file still has its name: whoever removes a database removes the file before it gives the lock back, and a lock of what
-    /// has no name keeps nobody out.
+    /// Returns true if `path` still refers to the locked file. Destroying a database unlinks the
+    /// lock file before releasing the lock, and a lock on an unlinked file excludes no other
+    /// process.
     fn is_of(&self, path: &Path) -> io::Result<bool> {
         let held = self.file.metadata()?;
         match retry(|| std::fs::metadata(path)) {
@@ -220,14 +226,15 @@ impl PosixLock {
 impl Lock for PosixLock {}
 
 impl Drop for PosixLock {
-    /// Unlocks in so many words: closing is not enough while a child that was just forked, and has not reached its exec,
-    /// shares the open file.
+    /// Unlocks explicitly. Closing the descriptor is not enough, because a child process shares the
+    /// open file between `fork` and `exec`.
     fn drop(&mut self) {
         if !self.process.is_current() {
             // A forked child shares the lock with its parent, and would release it for both.
             return;
         }
-        // SAFETY: a plain system call on a descriptor that we own. If it fails, closing is all that is left.
+        // SAFETY: `self.file` owns the open descriptor, and the call takes no pointers. If it
+        // fails, closing the descriptor is the only remaining way to unlock.
         unsafe { libc::flock(self.file.as_raw_fd(), libc::LOCK_UN) };
     }
 }

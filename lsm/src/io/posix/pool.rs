@@ -1,8 +1,8 @@
-//! The threads that help the queues of one disk.
+//! The worker threads that execute queued requests for one disk.
 //!
-//! They are shared by all queues, because a queue may live for one `multi_get` and starting threads for it would cost more
-//! than the reads. A thread that waits for its queue carries out requests itself, so the pool is only ever a help: with no
-//! thread at all (the system may refuse to start one) everything still proceeds.
+//! All queues share the pool, because a queue may exist for only one `multi_get`, and starting
+//! threads for it would cost more than the reads. A thread that waits on its queue also executes
+//! requests itself, so queues make progress even if no worker thread can be started.
 
 use super::queue::Mailbox;
 use parking_lot::{Condvar, Mutex};
@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-/// Threads of one disk.
+/// The maximum number of worker threads per disk.
 const THREAD_COUNT_MAX: usize = 16;
 
 #[derive(Debug)]
@@ -21,14 +21,14 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct PoolState {
-    /// Queues that want help, once for each helper.
+    /// Queues that need workers, with one entry per requested worker.
     wanted: VecDeque<Arc<Mailbox>>,
     idle: usize,
     threads: Vec<JoinHandle<()>>,
     stop: bool,
 }
 
-/// The threads of one disk; joined on drop.
+/// The worker threads of one disk. They are joined on drop.
 #[derive(Debug)]
 pub(super) struct Pool {
     shared: Arc<Shared>,
@@ -40,7 +40,7 @@ impl Pool {
         Pool { shared: Arc::new(Shared { state, work: Condvar::new() }) }
     }
 
-    /// Asks for `count` helpers for a queue.
+    /// Assigns `count` workers to a queue, starting new threads if needed.
     pub(super) fn help(&self, mailbox: &Arc<Mailbox>, count: usize) {
         let mut state = self.shared.state.lock();
         for _ in 0..count {
@@ -94,7 +94,7 @@ impl Drop for Pool {
         };
         self.shared.work.notify_all();
         for thread in threads {
-            // A thread that panicked has already said so; there is nothing left to save here.
+            // A worker's panic has already been reported, and there is nothing to recover.
             let _panicked = thread.join();
         }
     }

@@ -1,8 +1,9 @@
-//! The queue of the `posix` body: a mailbox that the owner and the helpers of the pool empty together.
+//! The [`Queue`] of the `posix` backend. The owning thread and the pool's workers take requests
+//! from a shared list and execute them.
 //!
 //! ```text
-//!   push ──> todo ──> (helpers, and the owner inside wait) ──> done ──> wait
-//!     └── a read that the page cache holds: done at once ────────┘
+//!   push ──> pending ──> (workers, or the owner in wait) ──> done ──> wait
+//!     └── page cache hit: completed inline ────────────────────┘
 //! ```
 
 use super::file::read_cached;
@@ -12,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Helpers of one queue.
+/// The maximum number of workers per queue.
 const HELPER_COUNT_MAX: usize = 8;
 
 #[derive(Debug, Default)]
@@ -20,11 +21,11 @@ struct Letters {
     todo: VecDeque<Request>,
     running: usize,
     done: VecDeque<Completion>,
-    /// Helpers asked for and not finished.
+    /// Workers that were requested and have not finished.
     helpers: usize,
 }
 
-/// The requests of one queue.
+/// The part of a queue that its owner shares with the workers.
 #[derive(Debug, Default)]
 pub(super) struct Mailbox {
     letters: Mutex<Letters>,
@@ -32,13 +33,13 @@ pub(super) struct Mailbox {
 }
 
 impl Mailbox {
-    /// Carries out requests until there are none.
+    /// Executes requests on a worker thread until none are pending.
     pub(super) fn help(&self) {
         while self.carry_out_one() {}
         self.letters.lock().helpers -= 1;
     }
 
-    /// Carries out the oldest request; false if there is none.
+    /// Executes the oldest pending request. Returns false if there is none.
     fn carry_out_one(&self) -> bool {
         let mut letters = self.letters.lock();
         let Some(mut request) = letters.todo.pop_front() else { return false };
@@ -67,7 +68,8 @@ impl PosixQueue {
         PosixQueue { pool, mailbox: Arc::default(), depth: depth.max(1) }
     }
 
-    /// Asks for help with all requests but `own`.
+    /// Requests workers for the pending requests, except for `kept_by_owner` of them, which the
+    /// caller will execute itself.
     fn call_helpers(&self, own: usize) {
         let mut letters = self.mailbox.letters.lock();
         let useful = letters.todo.len().saturating_sub(own);
@@ -79,7 +81,7 @@ impl PosixQueue {
         }
     }
 
-    /// Blocks until one more request is done, carrying out one here if any is waiting.
+    /// Blocks until one more request is done. If a request is pending, executes it on this thread.
     fn finish_one(&self) {
         self.call_helpers(1);
         if self.mailbox.carry_out_one() {
@@ -95,7 +97,7 @@ impl PosixQueue {
 impl Queue for PosixQueue {
     fn push(&mut self, mut request: Request) {
         if request.operation == Operation::Read && !request.file.direct() {
-            // Pinned for this attempt only: a request that waits in the queue holds no descriptor.
+            // Pin the file for this attempt only, so that a pending request holds no descriptor.
             let pinned = request.file.pinned();
             let cached =
                 pinned.as_ref().unwrap_or(&request.file).descriptor().is_some_and(|descriptor| {

@@ -1,4 +1,5 @@
-//! What only the real body can show; the rest is in `tests/io_conformance.rs`.
+//! Tests specific to the `posix` backend. The `io_conformance` tests cover behaviour common to all
+//! backends.
 
 use super::*;
 use crate::io::{AlignedBuffer, Operation, Request, read_whole, write_full};
@@ -22,14 +23,15 @@ fn a_map_stands_on_written_blocks_not_on_holes() {
     let map = disk.map_shared(&path, 1 << 20).unwrap();
     file.sync_data().unwrap();
     assert!(std::fs::metadata(&path).unwrap().blocks() * 512 >= 1 << 20);
-    // SAFETY: inside the map.
+    // SAFETY: the offset is within the mapping.
     unsafe { *map.pointer().add(4) = b'!' };
     assert!(read_whole(&disk, &path, 1 << 20).unwrap().starts_with(b"kept!\0"));
 }
 
 #[test]
 fn a_lock_is_of_the_file_that_has_the_name() {
-    // Guards: who opens a lock file just before it is removed with its database keeps out whoever makes the next one.
+    // A process opens the lock file just before the database is destroyed. Its lock must still
+    // exclude a process that creates a new database at the same path.
     let directory = tempfile::tempdir().unwrap();
     let (path, disk) = (directory.path().join("LOCK"), PosixDisk::new());
     let stale = std::cell::RefCell::new(Some(file::open_for_update(&path).unwrap()));
@@ -40,7 +42,7 @@ fn a_lock_is_of_the_file_that_has_the_name() {
     assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
     drop(held);
     disk.lock(&path).unwrap();
-    // Never the file of somebody else who keeps removing it.
+    // Locking fails if another process keeps unlinking the file.
     let gone = || {
         let file = file::open_for_update(&path);
         disk.remove(&path)?;

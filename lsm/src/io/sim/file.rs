@@ -1,4 +1,4 @@
-//! An open file of the simulated disk.
+//! The [`File`] implementation of the simulated disk.
 
 use super::inode::Standing;
 use super::names::FileId;
@@ -13,14 +13,14 @@ use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Sector of the partial effect of a write that fails.
+/// A failed write takes partial effect in multiples of this size.
 const SECTOR_BYTES: usize = 512;
 
 pub(super) struct SimFile {
     state: Arc<DeviceMutex<State>>,
     id: FileId,
     path: PathBuf,
-    /// The path without `.`, for the trace and the faults.
+    /// The path without `.` components, for the trace and the fault rules.
     normal_path: PathBuf,
     mode: OpenMode,
 }
@@ -46,7 +46,7 @@ impl SimFile {
         Request { target, offset, checksum }
     }
 
-    /// A direct file refuses what a device would refuse.
+    /// Rejects unaligned direct I/O with EINVAL, as a real device would.
     fn check_alignment(&self, operation: Operation, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let unit = unit(self, operation);
         let aligned =
@@ -58,8 +58,9 @@ impl SimFile {
         if self.mode.write { Ok(()) } else { Err(errno(libc::EBADF)) }
     }
 
-    /// A write that fails may have written some of its sectors, in front; one that the power cut strikes may also have
-    /// written all of them, or any, as the image says. They are as if a sync had failed on them.
+    /// Applies the partial effect of a failed write: a random number of leading sectors. A write
+    /// interrupted by a power cut (`cut`) may also be applied in full, and the crash image then
+    /// decides which sectors survive. The data is marked abandoned, as after a failed sync.
     fn write_a_part(&self, state: &mut State, offset: u64, bytes: &[u8], cut: bool) {
         let length = if cut && state.random.one_in(2) {
             bytes.len()
@@ -74,7 +75,8 @@ impl SimFile {
         }
     }
 
-    /// The bytes of a write that there is space for; ENOSPC if there is none.
+    /// Reserves space for a write and returns how many of its bytes fit. Fails with ENOSPC if none
+    /// do.
     fn fit(&self, state: &mut State, offset: u64, length: usize) -> io::Result<usize> {
         let size = state.inode(self.id).size();
         let growth = (offset + length as u64).saturating_sub(size);
@@ -87,7 +89,7 @@ impl SimFile {
         if length == 0 {
             return Err(errno(libc::ENOSPC));
         }
-        // `length` ends inside the free space, so this cannot fail.
+        // The shortened write fits in the free space, so this cannot fail.
         state.take_space((offset + length).saturating_sub(size));
         Ok(length as usize)
     }
@@ -207,7 +209,8 @@ impl File for SimFile {
         self.mode.direct
     }
 
-    /// The coarsest unit that a device may have, and for every other file a common finer one.
+    /// For direct I/O, alternates by file id between the largest supported alignment and a common
+    /// smaller one, so that tests cover both.
     fn read_unit(&self) -> usize {
         match self.mode.direct {
             false => 1,

@@ -1,4 +1,4 @@
-//! Pictures of the simulated disk after the death of the process or a power cut.
+//! Crash images: the state of the simulated disk after a process crash or a power cut.
 
 use super::inode::{Change, DataFate, Edit, Fate, Inode, MapFate, SizeFate, Standing};
 use super::names::{FileId, NameChange};
@@ -6,27 +6,30 @@ use super::state::State;
 use crate::base::random::Random;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Which pending changes a power cut takes.
+/// Determines which unsynced changes a power cut loses.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum LossModel {
-    /// All of them.
+    /// All unsynced changes are lost.
     DropAll,
-    /// Those after some moment: the disk of a file system that orders everything.
+    /// Changes after a random point are lost, as on a file system that preserves the order of all
+    /// operations.
     KeepPrefix,
-    /// Any subset of names, writes and sizes; each write whole.
+    /// Any subset of directory changes, writes and size changes is lost. Writes are not torn.
     AnySubset,
-    /// Any subset, and of each write any subset of its 512-byte sectors; the size may stop between them.
+    /// Like `AnySubset`, but each write can also lose any of its 512-byte sectors. The file size
+    /// may end at any sector boundary within a write.
     Tear512,
-    /// Any subset, and of each write any subset of its 4096-byte sectors; the size may stop between them.
+    /// Like `Tear512`, with 4096-byte sectors.
     Tear4096,
-    /// All data that was not synced: any subset of names and sizes survives, so that files are empty or full of zeros.
+    /// All unsynced data is lost, while any subset of directory changes and size changes survives.
+    /// New files end up empty or filled with zeros.
     NamesOnly,
-    /// One of the others, drawn from the seed for each file.
+    /// One of the other models, chosen from the seed for each file.
     Random,
 }
 
 impl LossModel {
-    /// Every model, for tests that walk them.
+    /// All models, for tests that iterate over them.
     pub const ALL: [LossModel; 7] = [
         LossModel::DropAll,
         LossModel::KeepPrefix,
@@ -45,20 +48,20 @@ impl LossModel {
     }
 }
 
-/// A change that is not durable.
+/// A change that is not yet durable.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct PendingChange {
-    /// Its number; ascending in the order of issue, unique on this disk.
+    /// The change's sequence number. Numbers are unique per disk and increase in issue order.
     pub sequence: u64,
-    /// What it is, for a human.
+    /// A human-readable description.
     pub what: String,
 }
 
-/// The draws that are made once for an image.
+/// Random parameters that are chosen once per crash image.
 struct Cut {
-    /// With `KeepPrefix`: the first change that is lost.
+    /// With `KeepPrefix`, the sequence number of the first lost change.
     horizon: u64,
-    /// Other changes survive so many times in 8.
+    /// With the other models, a change survives with probability `odds` / 8.
     odds: u64,
 }
 
@@ -84,7 +87,7 @@ impl Cut {
         let grown = matches!(change.edit, Edit::Write { grows: true, .. });
         let size = match model {
             _ if random.below(8) >= self.odds => SizeFate::Lost,
-            // The size follows the data in steps.
+            // The size of a growing file can advance one sector at a time.
             LossModel::Tear512 if grown && random.one_in(2) => SizeFate::Torn { sector: 512 },
             LossModel::Tear4096 if grown && random.one_in(2) => SizeFate::Torn { sector: 4096 },
             _ => SizeFate::Kept,
@@ -192,7 +195,7 @@ impl State {
                 all.push(PendingChange { sequence: change.sequence, what });
             }
             if let Some(map) = &inode.map {
-                let what = format!("stores into the map of {}", path(id));
+                let what = format!("stores into the mapping of {}", path(id));
                 all.push(PendingChange { sequence: map.sequence, what });
             }
         }
@@ -200,7 +203,8 @@ impl State {
         all
     }
 
-    /// The disk with the names and contents that survive; only files that a name reaches.
+    /// Builds a disk from the directory entries and contents that survive. Unreachable files are
+    /// dropped.
     fn image(
         &self,
         keep_name: &mut dyn FnMut(u64, &NameChange) -> bool,
@@ -220,7 +224,7 @@ impl State {
         }
         next.names = names.clone();
         next.durable_names = names;
-        // What came back takes its space again, what went gives it back.
+        // Files that reappear use space again, and lost data frees its space.
         next.free = self.free.map(|free| (free + self.used()).saturating_sub(next.used()));
         next
     }

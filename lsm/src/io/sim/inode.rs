@@ -1,17 +1,23 @@
-//! One simulated file: what is seen, what is durable, and the changes in between.
+//! One simulated file: its visible contents, its durable contents, and the log of changes between
+//! the two.
 //!
 //! ```text
-//!   durable ── change 0 ── change 1 ── ... ──> contents        (map, if any, lies over the first bytes of contents)
+//!   durable ── change 0 ── change 1 ── ... ──> contents
 //! ```
-//! Each change stands as pending (a sync will cover it), durable (it must survive; it is only here because an older
-//! change is not durable), or abandoned (a sync failed on it; no later sync covers it).
+//! A shared mapping, if there is one, overlays the first bytes of `contents`.
+//!
+//! Each change is in one of three states:
+//! - Pending: the next sync makes it durable.
+//! - Durable: it must survive a power cut. It stays in the log only because an older change is not
+//!   durable.
+//! - Abandoned: a sync failed while it was pending, and no later sync covers it.
 
 use super::map::MapMemory;
 use crate::base::random::Random;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Older pictures of a map that are kept for power cuts.
+/// The number of older snapshots of a mapping that are kept for building crash images.
 const SNAPSHOT_COUNT_MAX: usize = 2;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -23,7 +29,7 @@ pub(super) enum Standing {
 
 #[derive(Clone, Debug)]
 pub(super) enum Edit {
-    /// `grows`: it made the file longer when it was made.
+    /// `grows` is true if the write extended the file when it was issued.
     Write {
         offset: u64,
         bytes: Arc<[u8]>,
@@ -39,30 +45,30 @@ pub(super) struct Change {
     pub(super) standing: Standing,
 }
 
-/// What a power cut does to the data of one change.
+/// Whether the data of one change survives a power cut.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum DataFate {
     Lost,
     Kept,
-    /// Each sector of this many bytes survives `odds` times in 8.
+    /// Each sector of `sector` bytes survives with probability `odds` / 8.
     Torn {
         sector: u64,
         odds: u64,
     },
 }
 
-/// What a power cut does to the size that a change gives the file.
+/// Whether the file size set by one change survives a power cut.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SizeFate {
     Lost,
     Kept,
-    /// A write that grew the file got as far as some boundary of this many bytes.
+    /// The file grows only up to a random `sector` boundary within the write.
     Torn {
         sector: u64,
     },
 }
 
-/// What a power cut does to one change.
+/// The parts of one change that survive a power cut.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fate {
     pub(super) data: DataFate,
@@ -78,12 +84,12 @@ impl Fate {
     }
 }
 
-/// What a power cut does to a map.
+/// Whether the stores into a mapping survive a power cut.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum MapFate {
     Lost,
     Kept,
-    /// Each page of this many bytes is lost, kept, or shows older bytes.
+    /// Each page of `page` bytes is lost, kept, or reverted to an older snapshot.
     Torn {
         page: usize,
     },
@@ -96,9 +102,9 @@ pub(super) struct Map {
     snapshots: Vec<Vec<u8>>,
 }
 
-/// A file being put together from changes that survived.
+/// File contents that are being rebuilt from the surviving changes.
 struct Image {
-    /// May be longer than `size`: data that survived without its size.
+    /// May be longer than `size` if data survived but its size change did not.
     bytes: Vec<u8>,
     size: u64,
 }
@@ -124,8 +130,8 @@ impl Image {
         }
     }
 
-    /// Applies a change that is durable. One that grew the file made the size durable as it was then: whatever older
-    /// size is still undecided, this one replaces it.
+    /// Applies a durable change. A write that extended the file also made the resulting size
+    /// durable, which overrides any earlier unsynced size.
     fn apply_durable(&mut self, edit: &Edit) {
         let mut no_chance = Random::new(0);
         self.apply(edit, Fate::KEPT, &mut no_chance);
@@ -177,9 +183,9 @@ pub(super) struct Inode {
     durable: Arc<Vec<u8>>,
     pub(super) changes: VecDeque<Change>,
     pub(super) map: Option<Map>,
-    /// Open files; the inode lives while there are any.
+    /// The number of open handles. The inode is kept while there are any.
     pub(super) handles: usize,
-    /// No name and no open file: its space was given back.
+    /// Set once the file has no name and no open handle, and its space has been released.
     pub(super) freed: bool,
 }
 
@@ -188,14 +194,15 @@ impl Inode {
         Inode::settled(Vec::new())
     }
 
-    /// A file of which everything is durable.
+    /// Creates a file whose contents are entirely durable.
     pub(super) fn settled(bytes: Vec<u8>) -> Inode {
         let contents = Arc::new(bytes);
         let durable = contents.clone();
         Inode { contents, durable, changes: VecDeque::new(), map: None, handles: 0, freed: false }
     }
 
-    /// The same file for another process: shares nothing that either may change.
+    /// Returns the file as the next process sees it after a crash. The copy shares no mutable state
+    /// with `self`.
     pub(super) fn after_kill(&self) -> Inode {
         let map = self.map.as_ref().map(|map| Map {
             memory: Arc::new(MapMemory::new(&map.memory.to_vec())),
@@ -215,7 +222,7 @@ impl Inode {
         self.contents.len() as u64
     }
 
-    /// Copies what is there; returns the bytes copied.
+    /// Copies the visible contents at `offset` into `target`. Returns the number of bytes copied.
     pub(super) fn read(&self, offset: u64, target: &mut [u8]) -> usize {
         let start = offset.min(self.size()) as usize;
         let length = target.len().min(self.contents.len() - start);
@@ -270,7 +277,7 @@ impl Inode {
         self.record(Change { sequence, edit: Edit::SetSize(size), standing: Standing::Pending });
     }
 
-    /// Everything that is pending, and the map, becomes durable.
+    /// Makes all pending changes and the contents of the mapping durable.
     pub(super) fn sync(&mut self, sequence: u64) {
         for change in &mut self.changes {
             if change.standing == Standing::Pending {
@@ -290,7 +297,7 @@ impl Inode {
         self.settle();
     }
 
-    /// A sync failed: no later one covers what is pending now.
+    /// Records a failed sync. No later sync covers the changes that are pending now.
     pub(super) fn abandon(&mut self) {
         for change in &mut self.changes {
             if change.standing == Standing::Pending {
@@ -299,7 +306,8 @@ impl Inode {
         }
     }
 
-    /// Maps the first `length` bytes, which are there. `None` if another map of another length stands in the way.
+    /// Maps the first `length` bytes, which must exist. Returns `None` if a shorter mapping is
+    /// still in use.
     pub(super) fn map(&mut self, sequence: u64, length: usize) -> Option<Arc<MapMemory>> {
         assert!(length as u64 <= self.size());
         if let Some(map) = &self.map {
@@ -309,7 +317,7 @@ impl Inode {
             if Arc::strong_count(&map.memory) > 1 {
                 return None;
             }
-            // The stores through the old, shorter map stay pending as one change.
+            // The stores made through the old, shorter mapping become one pending change.
             let mut bytes = map.memory.to_vec();
             bytes.truncate(self.contents.len());
             self.map = None;
@@ -320,7 +328,7 @@ impl Inode {
         Some(memory)
     }
 
-    /// Takes a picture of the map that a later power cut may show.
+    /// Takes a snapshot of the mapping, whose pages may appear after a later power cut.
     pub(super) fn snapshot_map(&mut self, random: &mut Random) {
         if let Some(map) = &mut self.map {
             let picture = map.memory.to_vec();
@@ -332,7 +340,8 @@ impl Inode {
         }
     }
 
-    /// The file after a power cut in which each change that is not durable meets the fate that `decide` says.
+    /// Returns the contents after a power cut. `decide` chooses what survives of each change that
+    /// is not durable.
     pub(super) fn image(
         &self,
         decide: &mut dyn FnMut(&Change, &mut Random) -> Fate,
@@ -357,7 +366,8 @@ impl Inode {
         bytes
     }
 
-    /// Flips a bit at rest; false if the file is not that long.
+    /// Flips a bit in both the visible and the durable contents. Returns false if the bit is past
+    /// the end of the file.
     pub(super) fn flip_bit(&mut self, bit: u64) -> bool {
         let (byte, mask) = ((bit / 8) as usize, 1u8 << (bit % 8));
         if byte >= self.contents.len() {
@@ -380,7 +390,7 @@ impl Inode {
         self.settle();
     }
 
-    /// Moves durable changes that have nothing undecided before them into the durable half.
+    /// Applies the durable changes at the front of the log to the durable contents.
     fn settle(&mut self) {
         if self.changes.front().is_none_or(|change| change.standing != Standing::Durable) {
             return;

@@ -1,23 +1,26 @@
-//! Shared maps of the simulated disk: plain memory that the engine stores into and the disk looks at.
+//! Shared mappings of the simulated disk, backed by ordinary memory.
 //!
-//! The disk cannot see the stores, so it reads the memory when it needs the bytes: in 8-byte words, atomically and
-//! relaxed, as another process would see them.
+//! The disk cannot observe the storage engine's stores, so it reads the memory whenever it needs
+//! the contents. It uses relaxed atomic loads of 8-byte words, which matches what another process
+//! would see.
 
 use crate::io::{AlignedBuffer, SharedMap};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
-/// The bytes of a map; freed with the last map and the file.
+/// The memory behind a mapping. It is freed when the inode and the last handle release it.
 pub(super) struct MapMemory {
     pointer: *mut u8,
     length: usize,
     _owner: AlignedBuffer,
 }
 
-// SAFETY: the memory is only reached through atomics here; what the engine does through its raw pointer is its own promise.
+// SAFETY: this type owns the memory and accesses it only through atomics. Users of the raw pointer
+// must synchronize their own accesses.
 unsafe impl Send for MapMemory {}
-// SAFETY: as above.
+// SAFETY: all accesses through `&self` are atomic. Users of the raw pointer must synchronize their
+// own accesses.
 unsafe impl Sync for MapMemory {}
 
 impl MapMemory {
@@ -30,7 +33,7 @@ impl MapMemory {
         self.length
     }
 
-    /// Copies bytes out.
+    /// Copies the bytes at `offset` into `target`.
     pub(super) fn load(&self, offset: usize, target: &mut [u8]) {
         assert!(offset + target.len() <= self.length);
         let lead = (offset.next_multiple_of(8) - offset).min(target.len());
@@ -38,24 +41,25 @@ impl MapMemory {
         let mut words = rest.chunks_exact_mut(8);
         let mut at = offset + lead;
         for target in &mut words {
-            // SAFETY: inside the memory (asserted above), aligned: the start is 4096-aligned and `at` a multiple of 8.
+            // SAFETY: the word is in bounds (asserted above). It is aligned because the base is
+            // 4096-aligned and `at` is a multiple of 8.
             let word = unsafe { AtomicU64::from_ptr(self.pointer.add(at).cast()) };
             target.copy_from_slice(&word.load(Ordering::Relaxed).to_ne_bytes());
             at += 8;
         }
         let last = words.into_remainder().iter_mut().zip(at..);
         for (target, at) in first.iter_mut().zip(offset..).chain(last) {
-            // SAFETY: inside the memory (asserted above).
+            // SAFETY: the byte is in bounds (asserted above).
             let byte = unsafe { AtomicU8::from_ptr(self.pointer.add(at)) };
             *target = byte.load(Ordering::Relaxed);
         }
     }
 
-    /// Copies bytes in.
+    /// Copies `source` into the memory at `offset`.
     pub(super) fn store(&self, offset: usize, source: &[u8]) {
         assert!(offset + source.len() <= self.length);
         for (index, byte) in source.iter().enumerate() {
-            // SAFETY: inside the memory (asserted above).
+            // SAFETY: the byte is in bounds (asserted above).
             let target = unsafe { AtomicU8::from_ptr(self.pointer.add(offset + index)) };
             target.store(*byte, Ordering::Relaxed);
         }
@@ -68,7 +72,7 @@ impl MapMemory {
     }
 }
 
-/// A handle of a map.
+/// A handle to a simulated mapping.
 pub(super) struct SimMap {
     memory: Arc<MapMemory>,
     length: usize,

@@ -1,29 +1,38 @@
-//! The `sim` body: a disk in memory with a volatile and a durable half.
+//! The `sim` backend: an in-memory disk that distinguishes volatile from durable state.
 //!
-//! Every file keeps what a reader sees now, what has certainly reached the device, and the ordered list of changes between
-//! the two; every directory keeps the same for names. A power cut is then a choice: which of the pending changes survive,
-//! whole or torn. It is meant to be harsher than any real disk that keeps its promises: what an engine survives here it
-//! survives there, and each failure replays from its seed.
+//! Each file tracks its visible contents, its durable contents, and the ordered list of changes
+//! between the two. Directories track their entries in the same way. Simulating a power cut means
+//! choosing which pending changes survive, whole or torn. The model is intended to be harsher than
+//! any correct real disk, so that passing here implies passing there. Every failure is reproducible
+//! from its seed.
 //!
-//! Promises:
-//! 1. `sync_data` makes the data and size of that file durable, not its name. `sync_directory` makes names durable, not data.
-//!    A `durable` write covers its own bytes, and the size if it extends the file: it is then exactly that size, whatever becomes of
-//!    older changes. Direct writes are unsynced like all others.
-//! 2. A pending write survives in any subset of its sectors (512 or 4096 bytes); lost ones show what was there before, or
-//!    zeros beyond the old size. Size and data survive independently, and the size may stop at a sector inside the write. Where
-//!    pending writes overlap, a sector shows any one state of its history, but never bytes that were not written there.
-//!    Bytes that a shrink cut off may come back until the shrink is synced, and never after.
-//! 3. Pending creates, renames and unlinks survive or vanish each on its own. A rename is atomic: its file has one name. A file that lost
-//!    its name keeps its bytes for as long as a power cut may bring the name back.
-//! 4. A page of a shared map shows, after a power cut, its current bytes, older ones, or the durable ones. A `sync_data` of the
-//!    file covers the map.
-//! 5. After a failed `sync_data` the changes of that moment are never durable by a later sync (as Linux drops dirty
-//!    pages whose writeback failed); they survive a power cut by luck only.
-//! 6. Used by one thread, the same calls and seed give the same results and the same [`SimDisk::trace`].
+//! Guarantees:
+//! 1. `sync_data` makes a file's data and size durable, but not its name. `sync_directory` makes
+//!    names durable, but not data. A `durable` write covers its own bytes. If it extends the file,
+//!    it also makes exactly that size durable, regardless of older changes. Direct writes need a
+//!    sync like all others.
+//! 2. Any subset of the sectors (512 or 4096 bytes) of a pending write may survive. Lost sectors
+//!    show their previous contents, or zeros beyond the old size. Size and data survive
+//!    independently, and the size may end at a sector boundary inside the write. Where pending
+//!    writes overlap, a sector may show any state from its history, but never bytes that were not
+//!    written there. Truncated bytes may reappear until the truncation is synced, but never
+//!    afterwards.
+//! 3. Pending creates, renames and unlinks survive or are lost independently. A rename is atomic:
+//!    the file has exactly one of the names. An unlinked file keeps its data as long as a power cut
+//!    could restore its name.
+//! 4. After a power cut, each page of a shared mapping shows its current contents, an older
+//!    version, or the durable contents. `sync_data` on the file covers the mapping.
+//! 5. If `sync_data` fails, no later sync makes the changes that were then pending durable, because
+//!    Linux drops dirty pages whose writeback failed. They may or may not survive a power cut.
+//! 6. With a single thread, the same calls and seed produce the same results and the same
+//!    [`SimDisk::trace`].
 //!
-//! Left out: permissions, links, timing; a failed sync after which the page cache forgets what it could not write (here reads
-//! see it until the power goes). Space is accounted by file size, holes included, and free at the last close. Directories are durable once made (as the
-//! trait says); there is no way to remove one.
+//! Limitations:
+//! - Permissions, symbolic links and timing are not modelled.
+//! - After a failed sync, reads see the unwritten data until a power cut. A real page cache may
+//!   evict it sooner.
+//! - Space is accounted by file size, including holes, and is released at the last close.
+//! - Directories are durable once created, as [`Disk`] specifies, and cannot be removed.
 
 mod file;
 mod image;
@@ -51,17 +60,18 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What `free_bytes` answers while no limit is set.
+/// The value that `free_bytes` returns when no limit is set.
 const FREE_BYTES_UNLIMITED: u64 = 1 << 40;
 
-/// A simulated disk. Clones are handles of the same disk.
+/// A simulated disk. Clones share the same state.
 #[derive(Clone)]
 pub struct SimDisk {
     state: Arc<DeviceMutex<State>>,
 }
 
 impl SimDisk {
-    /// An empty disk. `seed` decides the order of queued completions, partial effects of failed calls and snapshots of maps.
+    /// Creates an empty disk. `seed` determines the order of queue completions, the partial effects
+    /// of failed calls, and when mappings are snapshotted.
     pub fn new(seed: u64) -> SimDisk {
         SimDisk::from_state(State::new(seed))
     }
@@ -70,30 +80,32 @@ impl SimDisk {
         SimDisk { state: Arc::new(DeviceMutex::new(state)) }
     }
 
-    /// Calls of the disk, its files and queues so far; the first one has index 0. A queued request counts when it is
-    /// carried out, once for each transfer.
+    /// Returns the number of calls made so far on the disk, its files and its queues. The first
+    /// call has index 0. A queued request is counted when it executes, once per transfer.
     pub fn io_count(&self) -> u64 {
         self.state.lock().io_count
     }
 
-    /// Cuts the power at the call with this index: that call fails with EIO after perhaps part of its effect, every later one
-    /// fails without any.
+    /// Schedules a power cut at the call with this index. That call fails with EIO and may take
+    /// partial effect. All later calls fail with no effect.
     pub fn cut_power_at(&self, index: u64) {
         self.state.lock().cut_at = Some(index);
     }
 
-    /// True once the cut has happened.
+    /// Returns true once the scheduled power cut has occurred.
     pub fn power_is_cut(&self) -> bool {
         self.state.lock().dead
     }
 
-    /// Injects a fault at the call with this index; with `once` false, also at all later calls.
-    /// A fault that cannot apply (a short transfer of something else than a read or write) does nothing and does not count as fired.
+    /// Injects a fault into the call with this index and, if `once` is false, into all later calls.
+    /// A fault that does not apply to the call (such as a short transfer on a sync) has no effect
+    /// and does not count as fired.
     pub fn fail_at(&self, index: u64, fault: impl Into<Fault>, once: bool) {
         self.state.lock().faults.at(index, fault.into(), once);
     }
 
-    /// Injects a fault at the first call (with `once` false: at every call) that `matches` picks by kind and path.
+    /// Injects a fault into the first call whose kind and path `matches` accepts or, if `once` is
+    /// false, into every such call.
     pub fn fail_matching(
         &self,
         matches: impl Fn(Call, &Path) -> bool + Send + Sync + 'static,
@@ -103,7 +115,7 @@ impl SimDisk {
         self.state.lock().faults.matching(Arc::new(matches), fault.into(), once);
     }
 
-    /// Removes all faults that are still armed, and the power cut if it has not happened.
+    /// Removes all armed faults, and cancels the power cut if it has not yet occurred.
     pub fn clear_faults(&self) {
         let mut state = self.state.lock();
         state.faults.clear();
@@ -112,67 +124,76 @@ impl SimDisk {
         }
     }
 
-    /// Faults that have fired, refusals for lack of space included. A run with 0 here has proved nothing.
+    /// Returns the number of faults that have fired, including out-of-space failures. A fault test
+    /// should check that it is not 0.
     pub fn fired(&self) -> u64 {
         self.state.lock().faults.fired.total()
     }
 
-    /// Faults that have fired, by call and kind.
+    /// Returns the counts of fired faults by call and kind.
     pub fn fired_by(&self) -> Fired {
         self.state.lock().faults.fired.clone()
     }
 
-    /// Limits the space left; `None` takes the limit away.
+    /// Sets the remaining free space. `None` removes the limit.
     pub fn set_free_bytes(&self, free: Option<u64>) {
         self.state.lock().free = free;
     }
 
-    /// Running hash of all calls so far: kind, path, offset, length, and the bytes of writes.
+    /// Returns a running hash of all calls so far: kind, path, offset, length and written data.
     pub fn trace(&self) -> u64 {
         self.state.lock().trace
     }
 
-    /// Hash of all names and of what a reader of their files sees now. Equal disks have equal fingerprints, whatever made them.
+    /// Returns a hash of all file names and their visible contents. It does not depend on the calls
+    /// that produced them.
     pub fn fingerprint(&self) -> u64 {
         self.state.lock().fingerprint()
     }
 
-    /// The disk as the next process finds it after this one died: nothing is lost, maps included; what was pending
-    /// still is; locks are free. Queued requests that were not carried out never happen. Faults, cut and counters start anew.
+    /// Returns the disk as the next process sees it after this process is killed. No data is lost,
+    /// including stores into mappings, and unsynced changes remain unsynced. Locks are released,
+    /// and queued requests that have not executed are discarded. Faults, the scheduled power cut
+    /// and counters are reset.
     ///
-    /// Threads that still store into a map meanwhile have each 8-byte word of it taken before or after their store.
+    /// If other threads are still storing into a mapping, each 8-byte word is copied either before
+    /// or after a concurrent store.
     pub fn after_kill(&self) -> SimDisk {
         SimDisk::from_state(self.state.lock().after_kill())
     }
 
-    /// A disk as it may come back after the power went at this moment. The same seed on the same state gives the same disk.
+    /// Returns one possible state of the disk after a power cut at this moment. The same seed and
+    /// state produce the same result.
     pub fn after_power_cut(&self, seed: u64, model: LossModel) -> SimDisk {
         SimDisk::from_state(self.state.lock().after_power_cut(seed, model))
     }
 
-    /// Every change that is not durable yet, in the order of issue: names, writes, sizes, and each mapped file as one change.
+    /// Returns all changes that are not yet durable, in issue order: directory changes, writes and
+    /// size changes. Each mapped file counts as one change.
     pub fn pending(&self) -> Vec<PendingChange> {
         self.state.lock().pending()
     }
 
-    /// A power cut that keeps exactly the pending changes whose number `keep` accepts, whole, with their sizes.
-    /// With [`pending`](SimDisk::pending) this walks every subset of a small world.
+    /// Returns the disk after a power cut that keeps exactly the pending changes whose sequence
+    /// number `keep` accepts. They are kept whole, including their effect on the file size.
+    /// Together with [`pending`](SimDisk::pending), this lets a small test enumerate every subset.
     pub fn after_power_cut_keeping(&self, keep: impl Fn(u64) -> bool) -> SimDisk {
         SimDisk::from_state(self.state.lock().after_power_cut_keeping(&keep))
     }
 
-    /// Flips the bit `bit` of a file as it is now, in both halves: damage at rest.
+    /// Simulates corruption of stored data by flipping bit number `bit` of a file, in both its
+    /// visible and its durable contents.
     ///
     /// # Errors
-    /// `NotFound` if there is no such file or it is not that long.
+    /// `NotFound` if the file does not exist or is too short.
     pub fn flip_bit(&self, path: &Path, bit: u64) -> io::Result<()> {
         let mut state = self.state.lock();
         let id = state.find(&normal(path))?;
         if state.inode(id).flip_bit(bit) { Ok(()) } else { Err(errno(libc::ENOENT)) }
     }
 
-    /// Carries out a call that is not a transfer. A power cut strikes before or after its effect, by chance; an injected
-    /// error before it.
+    /// Runs `operation`, a call that transfers no data. A power cut occurs randomly before or after
+    /// the call takes effect. An injected error always occurs before.
     fn named<T>(
         &self,
         call: Call,
@@ -331,7 +352,7 @@ impl Disk for SimDisk {
     }
 }
 
-/// A held lock; gives it back on drop.
+/// A lock on a simulated file, released on drop.
 struct SimLock {
     state: Arc<DeviceMutex<State>>,
     file: names::FileId,
@@ -342,7 +363,7 @@ impl Lock for SimLock {}
 impl Drop for SimLock {
     fn drop(&mut self) {
         let mut state = self.state.lock();
-        // A shared lock is counted from 2 on: the first one has put 1 there for itself.
+        // The count is 1 plus the number of shared holders, so the last holder sees 2.
         match state.locks.get_mut(&self.file) {
             Some(held) if *held > 2 => *held -= 1,
             _ => {

@@ -1,14 +1,14 @@
-//! Names of the simulated disk: directories, the files in them, and the changes that are not durable yet.
+//! The namespace of the simulated disk: directories, their entries, and changes to those entries.
 
 use super::state::errno;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-/// Number of a file, never reused; names point to it.
+/// An inode number. Directory entries refer to it, and it is never reused.
 pub(super) type FileId = u64;
 
-/// The path without `.` components, so that every spelling finds the same file.
+/// Removes `.` components, so that equivalent spellings of a path find the same file.
 pub(super) fn normal(path: &Path) -> PathBuf {
     path.components().filter(|component| *component != Component::CurDir).collect()
 }
@@ -21,10 +21,10 @@ fn name(path: &Path) -> String {
     path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
-/// A change of names that `sync_directory` makes durable.
+/// A change to directory entries, which `sync_directory` makes durable.
 #[derive(Clone, Debug)]
 pub(super) enum NameChange {
-    /// A first name of a file, or one more.
+    /// Adds an entry for a new file, or a hard link to an existing one.
     Create {
         path: PathBuf,
         file: FileId,
@@ -49,7 +49,8 @@ impl NameChange {
         }
     }
 
-    /// True if `sync_directory(directory)` covers it. A rename across directories is one journal entry, covered by either.
+    /// Returns true if `sync_directory(directory)` makes this change durable. A rename across
+    /// directories is a single journal entry, so syncing either directory covers it.
     pub(super) fn touches(&self, directory: &Path) -> bool {
         match self {
             NameChange::Create { path, .. } | NameChange::Unlink { path, .. } => {
@@ -62,14 +63,15 @@ impl NameChange {
     }
 }
 
-/// Which names stand in which directory.
+/// All directories and their entries.
 #[derive(Clone, Debug)]
 pub(super) struct Names {
     directories: BTreeMap<PathBuf, BTreeMap<String, FileId>>,
 }
 
 impl Names {
-    /// Only the root, and the working directory for relative paths.
+    /// Creates a namespace that contains only the root and the working directory for relative
+    /// paths.
     pub(super) fn new() -> Names {
         let roots = ["", "/"].map(|root| (PathBuf::from(root), BTreeMap::new()));
         Names { directories: BTreeMap::from(roots) }
@@ -91,7 +93,7 @@ impl Names {
         Ok(())
     }
 
-    /// The file at `path`; `Ok(None)` if its directory is there and it is not.
+    /// Returns the file at `path`, or `Ok(None)` if the directory exists but has no such entry.
     pub(super) fn lookup(&self, path: &Path) -> io::Result<Option<FileId>> {
         if self.directories.contains_key(path) {
             return Err(errno(libc::EISDIR));
@@ -104,7 +106,7 @@ impl Names {
         self.directories.contains_key(path)
     }
 
-    /// Names in a directory, sorted.
+    /// Returns the sorted names in a directory.
     pub(super) fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let files = self.directories.get(path).ok_or_else(|| errno(libc::ENOENT))?;
         let below = self
@@ -116,14 +118,15 @@ impl Names {
         Ok(names)
     }
 
-    /// Carries out a change. A name is taken away only from the file that the change is about, so that any subset of
-    /// changes, in their order, leaves a sound tree.
+    /// Applies a change. An entry is removed only if it refers to the file that the change names,
+    /// so applying any subset of the changes in order leaves a consistent tree.
     pub(super) fn apply(&mut self, change: &NameChange) {
         match change {
             NameChange::Create { path, file } => self.insert(path, *file),
             NameChange::Unlink { path, file } => self.remove(path, *file),
             NameChange::Rename { to, file, .. } => {
-                // Also from where an earlier rename, which was lost, would have taken it.
+                // Search all directories: if an earlier rename was lost, the file still has an
+                // older name.
                 for names in self.directories.values_mut() {
                     names.retain(|_, id| id != file);
                 }
@@ -136,7 +139,7 @@ impl Names {
         self.directories.values().any(|names| names.values().any(|id| *id == file))
     }
 
-    /// Every file with its path.
+    /// Iterates over all files and their paths.
     pub(super) fn files(&self) -> impl Iterator<Item = (PathBuf, FileId)> + '_ {
         self.directories.iter().flat_map(|(directory, names)| {
             names.iter().map(move |(name, file)| (directory.join(name), *file))

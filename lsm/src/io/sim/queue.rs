@@ -1,7 +1,8 @@
-//! The queue of the simulated disk: carries requests out, and hands completions back, in an order drawn from its seed.
+//! The [`Queue`] of the simulated disk. It executes requests and returns completions in a random
+//! order determined by its seed.
 //!
-//! A request has its effect when it is carried out, at `submit`, at `wait`, in `push` above the depth, or on drop. What was
-//! only pushed when the process dies has never happened.
+//! A request takes effect when it is executed: in `submit`, in `wait`, in `push` when the queue is
+//! full, or on drop. A request that has not executed when the process is killed has no effect.
 
 use crate::base::random::Random;
 use crate::io::{Completion, Queue, Request, carry_out};
@@ -20,7 +21,7 @@ impl SimQueue {
         SimQueue { depth: depth.max(1), random, waiting: Vec::new(), done: Vec::new() }
     }
 
-    /// Carries out one of the waiting requests, any one.
+    /// Executes one randomly chosen waiting request.
     fn carry_out_one(&mut self) {
         let index = self.random.below(self.waiting.len() as u64) as usize;
         let mut request = self.waiting.swap_remove(index);

@@ -1,4 +1,5 @@
-//! Everything that a simulated disk holds, behind one mutex: names, files, locks, faults and the count of calls.
+//! The state of a simulated disk, protected by one mutex: namespace, files, locks, fault rules and
+//! the call counter.
 
 use super::inode::{Inode, Standing};
 use super::map::MapMemory;
@@ -10,18 +11,18 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A picture of every map is taken at one call in so many.
+/// On average, all mappings are snapshotted once per this many calls.
 const SNAPSHOT_ONE_IN: u64 = 64;
 
 pub(super) fn errno(code: i32) -> io::Error {
     io::Error::from_raw_os_error(code)
 }
 
-/// A call as it is counted, traced and judged.
+/// The description of a call that is used for counting, tracing and fault injection.
 pub(super) struct Request<'a> {
     pub(super) target: Target<'a>,
     pub(super) offset: u64,
-    /// CRC of the bytes of a write.
+    /// The CRC of the data of a write.
     pub(super) checksum: u32,
 }
 
@@ -31,25 +32,26 @@ impl<'a> Request<'a> {
     }
 }
 
-/// How a call goes on.
+/// The outcome that fault injection selects for a call.
 pub(super) enum Verdict {
     Proceed,
-    /// The power goes during this call.
+    /// The power cut occurs during this call.
     Cut,
     Fail(i32),
     Short(usize),
     Flip,
-    /// Says Ok and makes nothing durable.
+    /// The call returns `Ok` but makes nothing durable.
     Ignore,
 }
 
 pub(super) struct State {
     pub(super) names: Names,
     pub(super) durable_names: Names,
-    /// Changes of names that are not durable, with their numbers.
+    /// Directory changes that are not yet durable, with their sequence numbers.
     pub(super) name_changes: Vec<(u64, NameChange)>,
     pub(super) inodes: BTreeMap<FileId, Inode>,
-    /// Held lock files, with how often: 0 for one that is held exclusively.
+    /// Locked files. The value is 0 for an exclusive lock, otherwise 1 plus the number of shared
+    /// holders.
     pub(super) locks: BTreeMap<FileId, u64>,
     pub(super) free: Option<u64>,
     pub(super) random: Random,
@@ -57,7 +59,7 @@ pub(super) struct State {
     pub(super) cut_at: Option<u64>,
     pub(super) dead: bool,
     pub(super) faults: Faults,
-    /// The call that is being carried out, for the counts.
+    /// The call in progress, to which out-of-space failures are attributed.
     call: Call,
     pub(super) trace: u64,
     next_file: FileId,
@@ -85,7 +87,8 @@ impl State {
         }
     }
 
-    /// A state with these names and files, and all counters anew.
+    /// Returns an empty state that inherits the free space and continues the file and sequence
+    /// numbers. Faults and call counters are reset.
     pub(super) fn successor(&self, seed: u64) -> State {
         State {
             free: self.free,
@@ -95,10 +98,10 @@ impl State {
         }
     }
 
-    /// Counts and traces a call and says how it goes on.
+    /// Counts and traces a call, and returns its outcome.
     ///
     /// # Errors
-    /// EIO once the power is cut.
+    /// EIO after the power has been cut.
     pub(super) fn begin(&mut self, request: &Request<'_>) -> io::Result<Verdict> {
         let index = self.io_count;
         self.io_count += 1;
@@ -117,7 +120,7 @@ impl State {
             return Ok(Verdict::Cut);
         }
         Ok(match self.faults.take(index, &request.target) {
-            // The real bodies try again; the second try succeeds. There is no time here to delay.
+            // The real backends retry on EINTR, so the call proceeds. Delays are not simulated.
             None | Some(Fault::Error(libc::EINTR) | Fault::Delay(_)) => Verdict::Proceed,
             Some(Fault::Error(code)) => Verdict::Fail(code),
             Some(Fault::Short) => {
@@ -143,13 +146,13 @@ impl State {
         self.next_sequence - 1
     }
 
-    /// The file at `path`, or ENOENT.
+    /// Returns the file at `path`, or fails with ENOENT.
     pub(super) fn find(&self, path: &Path) -> io::Result<FileId> {
         self.names.lookup(path)?.ok_or_else(|| errno(libc::ENOENT))
     }
 
     pub(super) fn inode(&mut self, id: FileId) -> &mut Inode {
-        self.inodes.get_mut(&id).expect("a name or handle keeps the file")
+        self.inodes.get_mut(&id).expect("an inode exists while a name or handle refers to it")
     }
 
     pub(super) fn create_directory(&mut self, path: &Path) -> io::Result<()> {
@@ -191,7 +194,7 @@ impl State {
         Ok(())
     }
 
-    /// Forgets a file that no name and no handle can reach any more, in either half.
+    /// Removes the inode if no handle, lock or name (visible, pending or durable) refers to it.
     pub(super) fn collect(&mut self, file: FileId) {
         let linked = self.names.contains(file);
         let idle = self.inodes.get(&file).is_some_and(|inode| inode.handles == 0);
@@ -205,14 +208,14 @@ impl State {
         }
     }
 
-    /// A name or an open file of the file went.
+    /// Cleans up after a name, handle or lock of `file` was removed.
     pub(super) fn let_go(&mut self, file: FileId) {
         self.free_space(file);
         self.collect(file);
     }
 
-    /// Gives back the space of a file that has no name and that nobody has open. Its bytes stay as long as a power cut may
-    /// bring a name back.
+    /// Releases the space of a file that has no name and is not open. Its data is kept as long as a
+    /// power cut could restore a name.
     pub(super) fn free_space(&mut self, file: FileId) {
         if self.names.contains(file) || self.locks.contains_key(&file) {
             return;
@@ -224,7 +227,7 @@ impl State {
         }
     }
 
-    /// Bytes that are taken.
+    /// Returns the number of bytes in use.
     pub(super) fn used(&self) -> u64 {
         self.inodes.values().filter(|inode| !inode.freed).map(Inode::size).sum()
     }
@@ -233,7 +236,7 @@ impl State {
         self.free = self.free.map(|free| free + bytes);
     }
 
-    /// Takes space for growth; false if there is not enough.
+    /// Reserves space for a file to grow. Returns false if there is not enough.
     pub(super) fn take_space(&mut self, bytes: u64) -> bool {
         match &mut self.free {
             Some(free) if *free < bytes => {

@@ -1,4 +1,5 @@
-//! Each promise of the simulated disk, and that it is as harsh as it says: a disk that loses nothing proves nothing.
+//! Tests each guarantee of the simulated disk. They also check that it really loses unsynced data,
+//! because crash tests on a disk that loses nothing would prove nothing.
 
 use super::*;
 use crate::io::{AlignedBuffer, Operation, Request as QueueRequest, read_whole, write_full};
@@ -29,7 +30,8 @@ fn durable_file(disk: &SimDisk, path: &str, bytes: &[u8]) -> Arc<dyn File> {
     file
 }
 
-/// What `LossModel`s showed something else than the newest state.
+/// Returns the distinct contents of `path` across all loss models and seeds. `None` means that the
+/// file is missing.
 fn distinct(disk: &SimDisk, path: &str) -> BTreeSet<Option<Vec<u8>>> {
     images(disk).map(|(_, image)| read(&image, path)).collect()
 }
@@ -122,7 +124,7 @@ fn writes_tear_at_sectors_and_show_old_bytes_or_zeros() {
         for seed in 0..SEEDS {
             let bytes = read(&disk.after_power_cut(seed, model), "/f").unwrap();
             assert!(bytes.len() >= 8192 && bytes.len() <= 16384);
-            assert_eq!(bytes.len() % sector, 0, "the size stops at a sector");
+            assert_eq!(bytes.len() % sector, 0, "the size must end at a sector boundary");
             partial += u32::from(![8192, 16384].contains(&bytes.len()));
             let sectors: Vec<u8> = bytes
                 .chunks(sector)
@@ -137,9 +139,9 @@ fn writes_tear_at_sectors_and_show_old_bytes_or_zeros() {
             torn += u32::from(inner.contains(&1) && inner.contains(&2));
             holes += u32::from(sectors[8192 / sector..].contains(&0));
         }
-        assert!(torn > 20 && holes > 20, "{model:?}: torn {torn} holes {holes}");
-        assert!(partial > 20, "{model:?}: the size comes whole or not at all");
-        assert!(halves > 20, "{model:?}: neighbouring sectors live and die together");
+        assert!(torn > 20 && holes > 20, "{model:?}: too few torn writes ({torn}) or holes ({holes})");
+        assert!(partial > 20, "{model:?}: too few images with a partially extended size");
+        assert!(halves > 20, "{model:?}: too few images in which adjacent sectors differ");
     }
 }
 
@@ -166,10 +168,10 @@ fn the_death_of_the_process_loses_nothing_and_a_power_cut_after_it_still_can() {
     write(&disk, "/f", b"data");
     let map = disk.map_shared(Path::new("/m"), 4096).unwrap();
     let lock = disk.lock(Path::new("/LOCK")).unwrap();
-    // SAFETY: inside the map.
+    // SAFETY: the offset is within the mapping.
     unsafe { *map.pointer().add(7) = 7 };
     let next = disk.after_kill();
-    // SAFETY: inside the map. The dead process's map is not the next one's.
+    // SAFETY: the offset is within the mapping. The next process has its own copy of the memory.
     unsafe { *map.pointer().add(7) = 9 };
     assert_eq!(read(&next, "/f").unwrap(), b"data");
     assert_eq!(read(&next, "/m").unwrap()[7], 7);
@@ -187,7 +189,7 @@ fn a_map_page_shows_new_old_or_durable_bytes_after_a_cut() {
     let file = disk.open(path, OpenMode { write: true, ..OpenMode::READ }).unwrap();
     let store = |byte: u8| {
         for page in [0, 4096] {
-            // SAFETY: inside the map; nobody else has it.
+            // SAFETY: the offset is within the mapping, and no other thread accesses it.
             unsafe { *map.pointer().add(page) = byte };
         }
     };
@@ -199,7 +201,7 @@ fn a_map_page_shows_new_old_or_durable_bytes_after_a_cut() {
         file.size().unwrap();
     }
     store(3);
-    assert_eq!(read(&disk, "/m").unwrap()[4096], 3, "a read sees the stores");
+    assert_eq!(read(&disk, "/m").unwrap()[4096], 3, "a read must see stores into the mapping");
     let mut seen = BTreeSet::new();
     for (_, image) in images(&disk) {
         let bytes = read(&image, "/m").unwrap();
@@ -210,8 +212,8 @@ fn a_map_page_shows_new_old_or_durable_bytes_after_a_cut() {
     file.sync_data().unwrap();
     assert!(images(&disk).all(|(_, image)| read(&image, "/m").unwrap()[0] == 3));
     write_full(&*file, 0, &[4], true).unwrap();
-    // SAFETY: inside the map.
-    assert_eq!(unsafe { *map.pointer() }, 4, "the map sees a write");
+    // SAFETY: the pointer is within the mapping.
+    assert_eq!(unsafe { *map.pointer() }, 4, "the mapping must reflect a write to the file");
     assert!(images(&disk).all(|(_, image)| read(&image, "/m").unwrap()[0] == 4));
 }
 
@@ -235,7 +237,7 @@ fn the_cut_index_stops_the_world_there() {
         assert_eq!(result.unwrap_err().raw_os_error(), Some(libc::EIO));
         assert!(disk.power_is_cut());
         assert_eq!(disk.io_count(), cut + 1);
-        assert!(disk.list(Path::new("/")).is_err(), "nothing works after the cut");
+        assert!(disk.list(Path::new("/")).is_err(), "all calls must fail after the power cut");
         let seen = distinct(&disk, "/f");
         let is = |bytes: &[u8]| seen.contains(&Some(bytes.to_vec()));
         match cut {
@@ -361,13 +363,13 @@ fn an_unlink_takes_only_the_file_that_it_was_meant_for() {
     let file = |byte: &[u8]| Some(byte.to_vec());
     let wanted = [
         (file(b"1"), None),
-        // The rename is lost, a create is not: the new file takes the name.
+        // The rename is lost but a create survives, so the new file replaces the old one.
         (file(b"2"), None),
         (file(b"3"), None),
         (None, file(b"1")),
         (file(b"2"), file(b"1")),
         (file(b"3"), file(b"1")),
-        // As above, and the unlink is kept.
+        // As above, and the unlink also survives.
         (None, None),
     ];
     assert_eq!(seen, wanted.into());
@@ -413,7 +415,7 @@ fn an_open_file_without_a_name_keeps_its_bytes_and_its_space() {
     write_full(&*file, 0, b"newest", false).unwrap();
     file.sync_data().unwrap();
     let free = |disk: &SimDisk| disk.free_bytes(Path::new("/")).unwrap();
-    assert_eq!(free(&disk), 8, "its space is taken while it is open");
+    assert_eq!(free(&disk), 8, "an unlinked file uses space while it is open");
     assert_eq!(free(&disk.after_kill()), 14);
     for (model, image) in images(&disk) {
         match read(&image, "/f") {
@@ -440,7 +442,7 @@ fn a_direct_write_is_not_durable_by_itself() {
     write_full(&*file, 0, &AlignedBuffer::copy_of(&[2; 4096]), false).unwrap();
     let seen = distinct(&disk, "/f");
     assert!(seen.contains(&Some(vec![1; 4096])) && seen.contains(&Some(vec![2; 4096])));
-    assert!(seen.len() > 2, "and it tears");
+    assert!(seen.len() > 2, "a direct write can be torn");
     file.sync_data().unwrap();
     assert_eq!(distinct(&disk, "/f"), BTreeSet::from([Some(vec![2; 4096])]));
 }
@@ -483,7 +485,7 @@ fn faults_fire_where_they_are_armed_and_are_counted() {
     assert_eq!(file.read_at(0, &mut buffer).unwrap(), 50);
     assert_eq!(file.read_at(0, &mut buffer).unwrap(), 100);
     disk.fail_at(disk.io_count(), libc::EINTR, true);
-    assert_eq!(file.read_at(0, &mut buffer).unwrap(), 100, "EINTR never leaves the floor");
+    assert_eq!(file.read_at(0, &mut buffer).unwrap(), 100, "EINTR must not reach the caller");
     disk.fail_at(disk.io_count(), Fault::Flip, true);
     file.read_at(0, &mut buffer).unwrap();
     assert_eq!(buffer.iter().map(|byte| (byte ^ 7).count_ones()).sum::<u32>(), 1);
@@ -505,7 +507,7 @@ fn faults_fire_where_they_are_armed_and_are_counted() {
     ];
     assert_eq!(by, wanted);
     disk.clear_faults();
-    // There is no time here.
+    // The simulated disk ignores delays.
     disk.fail_at(0, Fault::Delay(std::time::Duration::from_secs(1)), false);
     file.size().unwrap();
     assert_eq!(disk.fired(), 6);
@@ -576,9 +578,9 @@ fn equal_runs_give_equal_traces_and_images_and_unequal_ones_do_not() {
         (disk.trace(), order, read(&image, "/f"))
     };
     assert_eq!(run(3, 1), run(3, 1));
-    assert_ne!(run(3, 1).0, run(3, 2).0, "the trace sees the bytes");
-    assert_ne!(run(3, 1).1, run(4, 1).1, "the seed decides the order");
-    assert_ne!(run(3, 1).1, (0..20).collect::<Vec<_>>(), "completions come out of order");
+    assert_ne!(run(3, 1).0, run(3, 2).0, "the trace must depend on the written data");
+    assert_ne!(run(3, 1).1, run(4, 1).1, "the completion order must depend on the seed");
+    assert_ne!(run(3, 1).1, (0..20).collect::<Vec<_>>(), "completions must be reordered");
 }
 
 #[test]
@@ -592,7 +594,7 @@ fn files_that_nobody_can_reach_are_forgotten() {
     }
     assert_eq!(disk.state.lock().inodes.len(), 1);
     disk.remove(Path::new("/f")).unwrap();
-    assert_eq!(disk.state.lock().inodes.len(), 1, "the durable name may come back");
+    assert_eq!(disk.state.lock().inodes.len(), 1, "a power cut could still restore the name");
     disk.sync_directory(Path::new("/")).unwrap();
     assert_eq!(disk.state.lock().inodes.len(), 0);
 }

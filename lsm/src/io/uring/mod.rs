@@ -1,19 +1,25 @@
-//! The `uring` body: real files; queued requests go through an io_uring.
+//! The `uring` backend: real files, with queued requests submitted to an io_uring.
 //!
-//! A single blocking call is the plain system call of the `posix` body, which beats the ring at depth 1; so is a queued request
-//! that is alone. Buffered writes never go through the ring: ext4 punts each to a kernel worker, 68 us instead of 1.
+//! Blocking calls use the system calls of the `posix` backend, which are faster than io_uring at
+//! queue depth 1. So does a queued request if it is the only one. Buffered writes never use
+//! io_uring, because ext4 hands each one to a kernel worker, which takes 68 us instead of 1 us.
 //!
-//! Promises beyond those of the trait:
-//! 1. A ring belongs to the thread that made it (SINGLE_ISSUER and DEFER_TASKRUN bind it) and is used again by that
-//!    thread's next queue; it never crosses threads.
-//! 2. Requests in flight never exceed the ring's entries, so the completion queue, twice as long, cannot overflow.
-//! 3. The kernel never writes into freed memory: a request in flight is owned by its ring's slab. If the ring itself fails, the
-//!    buffers in flight are leaked, and their requests complete with the error.
-//! 4. If a ring cannot be made later (memory lock limit, share of descriptors), that
-//!    queue is a `posix` one.
+//! Guarantees in addition to those of [`Disk`]:
+//! 1. A ring belongs to the thread that created it, as `SINGLE_ISSUER` and `DEFER_TASKRUN` require.
+//!    That thread's next queue reuses it, and it never moves to another thread.
+//! 2. The number of requests in flight never exceeds the ring's entry count, so the completion
+//!    queue, which is twice as large, cannot overflow.
+//! 3. The kernel never writes to freed memory, because the queue's slab owns every request in
+//!    flight. If the ring itself fails, the buffers in flight are leaked and their requests
+//!    complete with the error.
+//! 4. If a ring cannot be created later (because of the locked memory limit or the descriptor
+//!    budget), that queue falls back to `posix`.
 //!
-//! Left out: SQPOLL (burns a core), linked write and fsync (a short write breaks the chain), registered files and buffers (others
-//! report gains of 0 to 2 % for most loads; not measured here, and they would need the plain path as well).
+//! Features that are deliberately not used:
+//! - `SQPOLL`, which occupies a core.
+//! - Linked write and fsync, because a short write breaks the chain.
+//! - Registered files and buffers. Others report gains of 0 to 2% for most workloads (not measured
+//!   here), and the unregistered path would still be needed.
 
 pub mod contract;
 mod queue;
@@ -29,17 +35,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Real files, with an io_uring for what is queued.
+/// A [`Disk`] that accesses real files and uses io_uring for queued requests.
 #[derive(Debug)]
 pub struct UringDisk {
     posix: PosixDisk,
 }
 
 impl UringDisk {
-    /// Makes a ring and reads through it, so that a refusal shows now.
+    /// Creates the disk after checking that io_uring works, by creating a ring and reading through
+    /// it.
     ///
     /// # Errors
-    /// EPERM (seccomp, `kernel.io_uring_disabled`), ENOSYS, ENOMEM (memory lock limit), EINVAL (kernel too old), as they came.
+    /// Returns the kernel's error unchanged: EPERM (seccomp or `kernel.io_uring_disabled`), ENOSYS,
+    /// ENOMEM (locked memory limit) or EINVAL (kernel too old).
     pub fn probe() -> io::Result<UringDisk> {
         let mut ring = Ring::take_if(1, || true)?;
         ring.probe()?;

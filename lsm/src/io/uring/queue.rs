@@ -1,22 +1,25 @@
-//! The queue of the `uring` body: requests in a slab, addressed by their slot, until the ring gives them back.
+//! The [`Queue`] of the `uring` backend. A slab owns each request, indexed by slot, until the ring
+//! completes it.
 //!
 //! ```text
 //!   push ──> staged ──> (submit, wait) ──> ring ──> ready ──> wait
-//!              └── alone at wait, or a buffered write: plain system call ──┘
+//!              └── blocking call ────────────────────┘
 //! ```
 //!
-//! What the ring may say of a transfer, and what becomes of it:
+//! Buffered writes use a blocking call, as does a request that is the only one in flight at `wait`.
+//! Results from the ring are handled as follows:
 //!
-//! | result | meaning | done |
+//! | result | meaning | action |
 //! | --- | --- | --- |
-//! | all bytes | | completes |
-//! | some bytes | interrupted, or the end of the file | the rest goes into the ring again |
-//! | 0, or less than a unit | the end of the file, or nothing moved | one plain call decides |
-//! | EAGAIN, EINTR, ECANCELED | not carried out: it would block, or its worker is going | one plain call decides |
-//! | any other error | | completes with it |
+//! | all bytes | success | complete the request |
+//! | some bytes | interrupted, or end of file | resubmit the rest |
+//! | 0, or less than an alignment unit | end of file, or no progress | blocking call |
+//! | EAGAIN, EINTR, ECANCELED | not executed: would block, or its worker exited | blocking call |
+//! | any other error | failure | complete with the error |
 //!
-//! A plain call is `carry_out`: it is bounded, and reads and writes at offsets may be repeated without harm. A failure of the
-//! ring itself ends every request in it with that error.
+//! The blocking call is `execute_blocking`, and its result is final. Its retries are bounded, and
+//! repeating a positional read or write is harmless. If the ring itself fails, every request in it
+//! completes with that error.
 
 use super::ring::{ENTRY_COUNT_MAX, Kernel, Transfer};
 use crate::base::planted::{Bug, planted};
@@ -29,18 +32,18 @@ use std::io;
 /// A request in the ring.
 struct InFlight {
     request: Request,
-    /// Bytes of it that are done.
+    /// The number of bytes already transferred.
     done: usize,
 }
 
 pub(super) struct UringQueue<K: Kernel> {
-    /// `None` once it has failed; everything is then a plain system call.
+    /// `None` after the ring has failed. All requests then use blocking calls.
     ring: Option<K>,
     depth: usize,
     staged: VecDeque<Request>,
     slots: Vec<Option<InFlight>>,
     free_slots: Vec<usize>,
-    /// Requests that the kernel has, or that are in the submission queue.
+    /// The number of requests in the submission queue or in the kernel.
     in_ring: usize,
     ready: VecDeque<Completion>,
 }
@@ -59,13 +62,14 @@ impl<K: Kernel> UringQueue<K> {
         }
     }
 
-    /// Carries a request out here and now.
+    /// Executes a request immediately with blocking calls.
     fn block_on(&mut self, mut request: Request) {
         let result = carry_out(&mut request, 0);
         self.ready.push_back(Completion::of(request, result));
     }
 
-    /// Moves everything staged into the submission queue. `staged` and the ring together never exceed the depth.
+    /// Moves all staged requests into the submission queue. Staged requests and those in the ring
+    /// together never exceed `depth`.
     fn move_staged(&mut self) {
         while let Some(request) = self.staged.pop_front() {
             if self.ring.is_none() {
@@ -81,17 +85,18 @@ impl<K: Kernel> UringQueue<K> {
         }
     }
 
-    /// Puts a request, or what is left of it, into the submission queue under its slot.
+    /// Adds the remainder of a request to the submission queue, tagged with its slot.
     fn put(&mut self, slot: usize, mut in_flight: InFlight) {
         let Some(ring) = &mut self.ring else { return };
         let transfer = transfer::<K>(slot, &mut in_flight);
         self.slots[slot] = Some(in_flight);
-        // SAFETY: the slab owns the buffer and keeps the file open until the completion, or leaks both; one entry is in
-        // flight for each occupied slot, of which there are at most `depth`, which is at most the ring's entries.
+        // SAFETY: the slab owns the buffer and keeps the file open until the completion, or else
+        // leaks both. Each occupied slot has one entry in flight. At most `depth` slots are
+        // occupied, and `depth` is at most the ring's entry count.
         unsafe { ring.push(&transfer) };
     }
 
-    /// Enters the kernel; if the ring fails, ends all its requests.
+    /// Calls `io_uring_enter`. If the ring fails, completes all of its requests with the error.
     fn enter(&mut self, wanted: usize) {
         let Some(ring) = &mut self.ring else { return };
         if let Err(error) = ring.enter(wanted) {
@@ -99,17 +104,17 @@ impl<K: Kernel> UringQueue<K> {
         }
     }
 
-    /// Takes every completion that is there.
+    /// Processes all available completions.
     fn reap(&mut self) {
         while let Some((slot, result)) = self.ring.as_mut().and_then(K::pop) {
             let slot = slot as usize;
             let in_flight = self.slots.get_mut(slot).and_then(Option::take);
-            let in_flight = in_flight.expect("the kernel answers each entry once");
+            let in_flight = in_flight.expect("the kernel completes each entry exactly once");
             self.advance(slot, in_flight, result);
         }
     }
 
-    /// Ends a request or carries on with it, after one transfer.
+    /// Handles the result of one transfer by completing the request or resubmitting the rest.
     fn advance(&mut self, slot: usize, mut in_flight: InFlight, result: i32) {
         let InFlight { request, done } = &mut in_flight;
         let (length, operation, offset) = (request.buffer.len(), request.operation, request.offset);
@@ -139,7 +144,8 @@ impl<K: Kernel> UringQueue<K> {
         self.ready.push_back(Completion::of(in_flight.request, result));
     }
 
-    /// The ring failed. The kernel may still write into the buffers that it has, so they are leaked, with the ring.
+    /// Handles a ring failure. The kernel may still write to the buffers in flight, so they are
+    /// leaked together with the ring.
     fn abandon(&mut self, error: &io::Error) {
         std::mem::forget(self.ring.take());
         for slot in &mut self.slots {
@@ -161,10 +167,10 @@ impl<K: Kernel> UringQueue<K> {
         self.abandon(error);
     }
 
-    /// Blocks until something is ready, if anything is in flight.
+    /// Blocks until a completion is ready, unless nothing is in flight.
     fn finish_one(&mut self) {
         if self.in_ring == 0 && self.staged.len() == 1 {
-            // Alone, a plain system call is faster.
+            // A blocking call is faster for a single request.
             if let Some(request) = self.staged.pop_front() {
                 self.block_on(request);
             }
@@ -179,10 +185,10 @@ impl<K: Kernel> UringQueue<K> {
     }
 }
 
-/// The transfer of what is left of a request.
+/// Builds the transfer for the remainder of a request.
 fn transfer<K: Kernel>(slot: usize, in_flight: &mut InFlight) -> Transfer {
     let InFlight { request, done } = in_flight;
-    let descriptor = request.file.descriptor().expect("push turned other files away");
+    let descriptor = request.file.descriptor().expect("push stages only files that have a descriptor");
     let offset = request.offset + *done as u64;
     let rest = &mut request.buffer[*done..];
     let length = rest.len().min(K::TRANSFER_BYTES_MAX) as u32;

@@ -1,7 +1,9 @@
-//! One io_uring, made with the best flags that the kernel takes, and the idle rings of this thread.
+//! Creates io_uring instances with the best flags that the kernel supports, and caches idle ones
+//! per thread.
 //!
-//! The queue sees it through [`Kernel`], so that `contract` can put a ring in its place that answers as badly as a kernel may.
-//! The queue is monomorphised over it; the real one costs no indirection.
+//! The queue uses a ring through the [`Kernel`] trait, so that the `contract` tests can substitute
+//! a fake that injects faults. The queue is generic over the trait, so the real ring incurs no
+//! dynamic dispatch.
 
 use crate::base::process::ProcessLocal;
 use crate::io::{Operation, descriptor_limit};
@@ -11,18 +13,19 @@ use std::io;
 use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Entries of the largest ring; deeper queues wait inside `push`.
+/// The maximum number of entries in a ring. A deeper queue blocks in `push` at this limit.
 pub(super) const ENTRY_COUNT_MAX: usize = 256;
-/// Entries of the smallest ring, so that most queues fit the ring that is there.
+/// The minimum number of entries in a ring, so that most queues can reuse a cached one.
 const ENTRY_COUNT_MIN: usize = 64;
-/// Idle rings that a thread keeps.
+/// The maximum number of idle rings cached per thread.
 const IDLE_RINGS_MAX: usize = 3;
-/// Tries of an enter that the kernel answers with "busy" or "no memory now" before the ring counts as failed.
+/// The maximum number of `io_uring_enter` attempts while the kernel returns EBUSY or EAGAIN. After
+/// that, the ring is treated as failed.
 pub(super) const BUSY_TRIES_MAX: usize = 10_000;
 
-/// One transfer, as a ring is asked for it.
+/// One read or write to submit to a ring.
 pub(super) struct Transfer {
-    /// Comes back with the completion.
+    /// Returned with the completion.
     pub(super) slot: u64,
     pub(super) operation: Operation,
     pub(super) descriptor: RawFd,
@@ -31,43 +34,46 @@ pub(super) struct Transfer {
     pub(super) length: u32,
 }
 
-/// The kernel's side of a queue: a submission queue, a completion queue, and the call that moves them.
+/// The kernel interface of a queue: a submission queue, a completion queue and `io_uring_enter`.
 pub(super) trait Kernel: Send + Sized {
-    /// Longest transfer of one entry, a multiple of `IO_ALIGN`; the rest follows in another.
+    /// The maximum length of one transfer, a multiple of `IO_ALIGN`. Longer requests are split.
     const TRANSFER_BYTES_MAX: usize;
 
-    /// Requests that may be in flight.
+    /// Returns the maximum number of requests in flight.
     fn entries(&self) -> usize;
 
     /// Queues an entry for the next [`enter`](Kernel::enter).
     ///
     /// # Safety
-    /// What the entry points to must live until its completion was seen, or for ever. No more entries are in flight than
-    /// [`entries`](Kernel::entries).
+    /// The buffer and file that the entry refers to must stay valid until its completion has been
+    /// popped, or forever if it never is. At most [`entries`](Kernel::entries) entries may be in
+    /// flight.
     unsafe fn push(&mut self, transfer: &Transfer);
 
-    /// One system call that submits what was pushed and waits for `wanted` completions. It may submit a part only.
+    /// Makes one system call that submits the pushed entries and waits for `min_complete`
+    /// completions. It may submit only some of the entries.
     fn enter_once(&mut self, wanted: usize) -> io::Result<()>;
 
-    /// Whether something was pushed and is not submitted.
+    /// Returns true if some pushed entries have not been submitted.
     fn has_unsubmitted(&mut self) -> bool;
 
-    /// Whether [`pop`](Kernel::pop) has something.
+    /// Returns true if [`pop`](Kernel::pop) would return a completion.
     fn has_completion(&mut self) -> bool;
 
-    /// The next completion that is there: its slot and result.
+    /// Returns the slot and result of the next available completion.
     fn pop(&mut self) -> Option<(u64, i32)>;
 
-    /// Lets others run before the next try.
+    /// Yields to other threads before a retry.
     fn pause(&mut self);
 
-    /// Takes the ring back for the next queue. Nothing may be in flight or unsubmitted.
+    /// Releases the ring for reuse by the next queue. No entry may be in flight or unsubmitted.
     fn give_back(self);
 
-    /// Submits what was pushed and waits for `wanted` completions. It may leave both to the next call, if completions are there to be taken.
+    /// Submits the pushed entries and waits for `min_complete` completions. It may return before
+    /// doing either if the caller must first pop available completions.
     ///
     /// # Errors
-    /// The ring is unusable, and what becomes of the requests in flight is unknown.
+    /// After an error the ring is unusable, and the outcome of the requests in flight is unknown.
     fn enter(&mut self, wanted: usize) -> io::Result<()> {
         for _ in 0..BUSY_TRIES_MAX {
             match self.enter_once(wanted) {
@@ -75,7 +81,8 @@ pub(super) trait Kernel: Send + Sized {
                 Ok(()) => {}
                 Err(error) => match error.raw_os_error() {
                     Some(libc::EINTR) => {}
-                    // Completions are waiting to be taken, or memory is short for a moment.
+                    // Completions must be popped first, or the kernel is temporarily short of
+                    // memory.
                     Some(libc::EBUSY | libc::EAGAIN) if self.has_completion() => return Ok(()),
                     Some(libc::EBUSY | libc::EAGAIN) => self.pause(),
                     _ => return Err(error),
@@ -86,26 +93,27 @@ pub(super) trait Kernel: Send + Sized {
     }
 }
 
-/// How a ring is set up, best first.
+/// The setup flags of a ring, in order of preference.
 #[derive(Clone, Copy, Debug)]
 enum Flavour {
-    /// Completions are worked off when the owner asks: no interrupts of its own work. Linux 6.1.
+    /// Completion work runs only when the owner enters the ring, so it never interrupts the owner.
+    /// Requires Linux 6.1.
     DeferTaskrun,
-    /// Completions wait for the next system call. Linux 5.19.
+    /// Completion work is deferred until the owner's next system call. Requires Linux 5.19.
     CoopTaskrun,
     Plain,
 }
 
 const FLAVOURS: [Flavour; 3] = [Flavour::DeferTaskrun, Flavour::CoopTaskrun, Flavour::Plain];
 
-/// Index of the first flavour that this kernel has not refused.
+/// The index in `SETUP_MODES` of the first mode that this kernel has not rejected.
 static FLAVOUR: AtomicUsize = AtomicUsize::new(0);
 
-/// The rings of the process may use the soft `RLIMIT_NOFILE` divided by this. Each thread and each
-/// input of a compaction may have one.
+/// Rings may use at most the soft `RLIMIT_NOFILE` divided by this. Each thread and each compaction
+/// input may have its own ring.
 const LIMIT_DIVISOR: usize = 8;
 
-/// Rings that exist in this process, idle or in use.
+/// The number of rings in this process, idle or in use.
 static RING_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// Counts one ring in [`RING_COUNT`].
@@ -128,16 +136,16 @@ thread_local! {
     static IDLE: RefCell<Vec<Ring>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A ring of this thread, with nothing in flight while it is idle.
+/// An io_uring that belongs to the current thread. An idle ring has no requests in flight.
 pub(super) struct Ring {
-    /// Its memory is not mapped in a forked child.
+    /// The ring's memory is not mapped in a forked child.
     ring: ProcessLocal<IoUring>,
     _counted: Counted,
 }
 
 impl Ring {
-    /// An idle ring of this thread with room for `depth` requests, or a new one.
-    /// Fails with EMFILE if rings have used up their share of the descriptors.
+    /// Returns an idle ring of this thread that is large enough for `depth` requests, or creates
+    /// one. Fails with EMFILE if rings have used up their share of the descriptor limit.
     pub(super) fn take(depth: usize) -> io::Result<Ring> {
         Ring::take_if(depth, || {
             RING_COUNT.load(Ordering::Relaxed) < descriptor_limit() / LIMIT_DIVISOR
@@ -176,7 +184,7 @@ impl Ring {
                     FLAVOUR.store(index, Ordering::Relaxed);
                     return Ok(Ring { ring: ProcessLocal::new(ring), _counted: Counted::new() });
                 }
-                // The kernel does not know the flags.
+                // The kernel does not support these flags.
                 Err(error) if error.raw_os_error() == Some(libc::EINVAL) => refusal = error,
                 Err(error) => return Err(error),
             }
@@ -184,11 +192,11 @@ impl Ring {
         Err(refusal)
     }
 
-    /// Reads through the ring from a file in memory.
+    /// Checks that the ring works by reading from an in-memory file.
     pub(super) fn probe(&mut self) -> io::Result<()> {
         const WORD: &[u8; 8] = b"treering";
         let file = memory_file(WORD)?;
-        // The buffer is leaked if the ring fails under it.
+        // The buffer must be leaked if the ring fails while the read is in flight.
         let mut target = std::mem::ManuallyDrop::new(Box::new([0u8; 8]));
         let transfer = Transfer {
             slot: 0,
@@ -198,7 +206,8 @@ impl Ring {
             pointer: target.as_mut_ptr(),
             length: 8,
         };
-        // SAFETY: the target is leaked unless the completion was seen; the ring is empty.
+        // SAFETY: `target` is freed only after the completion has been popped, and is leaked
+        // otherwise. The ring is empty, so it has a free entry.
         unsafe { self.push(&transfer) };
         let result = loop {
             self.enter(1)?;
@@ -210,7 +219,7 @@ impl Ring {
         match result {
             8 if *target == *WORD => Ok(()),
             code if code < 0 => Err(io::Error::from_raw_os_error(-code)),
-            _ => Err(io::Error::other("the ring read other bytes than were written")),
+            _ => Err(io::Error::other("the io_uring probe read returned incorrect data")),
         }
     }
 }
@@ -233,9 +242,10 @@ impl Kernel for Ring {
                 opcode::Write::new(descriptor, pointer, length).offset(offset).build()
             }
         };
-        // SAFETY: the caller answers for what the entry points to.
+        // SAFETY: the caller guarantees that the entry's buffer and file stay valid until its
+        // completion.
         unsafe { self.ring.submission().push(&entry.user_data(slot)) }
-            .expect("no more than `entries` are in flight, so one is free");
+            .expect("the submission queue has room because at most `entries` requests are in flight");
     }
 
     fn enter_once(&mut self, wanted: usize) -> io::Result<()> {
@@ -258,9 +268,9 @@ impl Kernel for Ring {
         std::thread::yield_now();
     }
 
-    /// Keeps the ring for this thread's next queue.
+    /// Caches the ring for this thread's next queue.
     fn give_back(self) {
-        // While the thread is ending there is no next queue; the ring is closed.
+        // If the thread is exiting, the cache no longer exists and the ring is closed.
         let _ending = IDLE.try_with(|idle| {
             let mut idle = idle.borrow_mut();
             if idle.len() < IDLE_RINGS_MAX {
@@ -270,16 +280,16 @@ impl Kernel for Ring {
     }
 }
 
-/// A file without a name that holds `bytes`.
+/// Creates an anonymous in-memory file that contains `bytes`.
 fn memory_file(bytes: &[u8]) -> io::Result<std::fs::File> {
     use std::os::fd::FromRawFd;
     use std::os::unix::fs::FileExt;
-    // SAFETY: a NUL-terminated name and a flag.
+    // SAFETY: the name is a NUL-terminated string, and the call takes no other pointers.
     let descriptor = unsafe { libc::memfd_create(c"treering-probe".as_ptr(), libc::MFD_CLOEXEC) };
     if descriptor < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: a new descriptor that nobody else has.
+    // SAFETY: the descriptor was just created, so it is open and has no other owner.
     let file = unsafe { std::fs::File::from_raw_fd(descriptor) };
     file.write_all_at(bytes, 0)?;
     Ok(file)

@@ -1,11 +1,11 @@
-//! What only the ring can show; the rest is in `tests/io_conformance.rs`. On a machine that refuses io_uring there is nothing
-//! to show, and the tests say so.
+//! Tests specific to the `uring` backend. The `io_conformance` tests cover behaviour common to all
+//! backends. Where io_uring is unavailable, these tests print a notice and pass.
 
 use super::*;
 use crate::io::{AlignedBuffer, Operation, Request};
 
 fn disk() -> Option<UringDisk> {
-    UringDisk::probe().map_err(|error| eprintln!("io_uring refused: {error}")).ok()
+    UringDisk::probe().map_err(|error| eprintln!("skipped: io_uring is unavailable: {error}")).ok()
 }
 
 fn read(file: &Arc<dyn File>, token: u64) -> Request {
@@ -14,7 +14,7 @@ fn read(file: &Arc<dyn File>, token: u64) -> Request {
     Request { token, file: file.clone(), operation, offset, buffer }
 }
 
-/// A direct file of `pages` pages, each full of its number.
+/// Creates a direct I/O file of `pages` pages, each filled with its page number.
 fn numbered(disk: &UringDisk, path: &Path, pages: u64) -> Arc<dyn File> {
     let file = disk.open(path, OpenMode::CREATE_DIRECT).unwrap();
     let mut queue = disk.queue(16);
@@ -40,7 +40,7 @@ fn a_ring_serves_one_queue_after_another_and_several_at_once() {
             (0..64).for_each(|token| queue.push(read(&file, (token + round) % 64)));
             queue.submit();
         }
-        // The first is dropped with its requests in flight; the others hand back the right bytes.
+        // Drop the first queue with requests in flight. The others must still return correct data.
         drop(queues.remove(0));
         for queue in &mut queues {
             let mut count = 0;
@@ -69,7 +69,7 @@ fn a_ring_that_fails_ends_its_requests_with_the_error_and_goes_on_without() {
         assert_eq!(completion.buffer.len(), 4096);
         match completion.result {
             Ok(4096) => good += 1,
-            Ok(count) => panic!("{count} bytes"),
+            Ok(count) => panic!("unexpected short read of {count} bytes"),
             Err(error) => assert_eq!(error.raw_os_error(), Some(libc::ENXIO)),
         }
     }

@@ -1,9 +1,12 @@
-//! The memory of blocks whose table has died, kept for the next blocks of any thread (the depot of Bonwick and Adams, Magazines and Vmem, 2001).
+//! A pool of block buffers that all threads share. It receives the buffers of blocks whose table
+//! was deleted. (This is the "depot" of Bonwick and Adams, Magazines and Vmem, 2001.)
 //!
-//! glibc's allocator gives each thread an arena, and what is freed goes back to the arena that it came from. Readers, flushes and compactions
-//! fill the cache by turns, so each of their arenas would grow to the size of the whole cache.
+//! glibc's allocator gives each thread an arena, and freed memory returns to the arena that it came
+//! from. Readers, flushes and compactions fill the cache in turn, so without this pool each of
+//! their arenas would grow to the size of the whole cache.
 //!
-//! Promise: after [`Depot::trim`] it holds no more than it was told; the cache tells it what its blocks leave of its capacity.
+//! Guarantee: after [`SharedBufferPool::trim`], the pool is within the given limit. The cache sets
+//! that limit to the capacity that its blocks leave unused.
 
 use super::{allocated, spares};
 use crate::base::sync::Mutex;
@@ -11,22 +14,23 @@ use crate::format::block::Block;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// See the head of the file.
+/// A stack of free block buffers that any thread can reuse.
 #[derive(Debug, Default)]
 pub(super) struct Depot {
     memory: Mutex<Vec<Vec<u8>>>,
-    /// Changed under the lock, so that an empty depot is passed without it.
+    /// The total heap size of the buffers. It is modified under the lock, and read without it to
+    /// skip an empty pool.
     bytes: AtomicU64,
 }
 
 impl Depot {
-    /// Heap bytes of what it holds.
+    /// Returns the total heap size of the pooled buffers.
     #[inline]
     pub(super) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Keeps the memory of a block, unless somebody still reads it.
+    /// Adds the buffer of `block` to the pool, unless the block is large or still referenced.
     pub(super) fn keep(&self, block: Arc<Block>) {
         let Some(memory) = spares::memory_of(block) else { return };
         let mut kept = self.memory.lock();
@@ -34,7 +38,7 @@ impl Depot {
         kept.push(memory);
     }
 
-    /// The memory that came last.
+    /// Removes and returns the most recently added buffer.
     #[inline]
     pub(super) fn take(&self) -> Option<Vec<u8>> {
         if self.bytes() == 0 {
@@ -46,7 +50,7 @@ impl Depot {
         Some(memory)
     }
 
-    /// Frees what is more than `bytes_max`.
+    /// Frees buffers until the pool holds at most `bytes_max`.
     #[inline]
     pub(super) fn trim(&self, bytes_max: u64) {
         while self.bytes() > bytes_max && self.take().is_some() {}

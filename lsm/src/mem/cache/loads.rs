@@ -1,8 +1,9 @@
-//! Loads that are running: a missing block is loaded by one thread, and the others who want it wait.
+//! Deduplicates concurrent cache misses: one thread loads a missing block while the others wait for
+//! it.
 
 use crate::base::sync::{Condvar, Mutex};
 
-/// Loads are spread over this many locks.
+/// The number of lock stripes.
 const STRIPES: usize = 16;
 
 #[derive(Default)]
@@ -11,20 +12,21 @@ struct Stripe {
     ended: Condvar,
 }
 
-/// See the head of the file.
+/// The keys of the blocks that are being loaded.
 #[derive(Default)]
 pub(super) struct Loads {
     stripes: [Stripe; STRIPES],
 }
 
-/// A load that this thread is to carry out; its end is told when this is dropped.
+/// The exclusive right to load one block. Dropping it wakes the waiting threads.
 pub(super) struct Load<'a> {
     stripe: &'a Stripe,
     key: u64,
 }
 
 impl Loads {
-    /// The load of `key`; `None` after waiting for the end of the one that was running.
+    /// Starts a load of `key`. If another thread is already loading it, waits for that load to
+    /// finish and returns `None`.
     pub(super) fn begin(&self, key: u64) -> Option<Load<'_>> {
         let stripe = &self.stripes[(key ^ key >> 12) as usize % STRIPES];
         let mut running = stripe.running.lock();

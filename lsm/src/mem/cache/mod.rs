@@ -1,21 +1,25 @@
-//! The block cache: parsed, uncompressed blocks by table and offset.
+//! The block cache. It holds parsed, uncompressed blocks, keyed by table id and offset.
 //!
-//! A hash table of small sets that readers use without a lock (sets.rs), and a list of the loads that are running (loads.rs).
-//! Own code, for the look-up was the largest single part of a cached point read: the crate `quick_cache`, which stood here before, takes a
-//! shared lock, a hash table and an entry, where this takes one pair of cache lines. The two were compared in whole workloads only;
-//! a look-up among 150,000 blocks takes about 250 ns here, nearly all of it waiting for memory (bench/PROFILE.md).
+//! The cache is a set-associative hash table with lock-free reads (`sets`) plus a list of the loads
+//! in flight (`loads`). It is a custom implementation because the lookup is the largest part of a
+//! cached point read. A general-purpose cache such as `quick_cache` touches a shared lock, a hash
+//! table and an entry, whereas this one touches one pair of cache lines.
 //!
-//! Promises:
-//! 1. The weight of a block is the heap memory that it really takes: buffer and `Arc` rounded up as an allocator does, and
-//!    the cache's own places. So the sum, with the memory that is kept of dead tables (depot.rs), stays inside the budget's capacity, and follows when that shrinks.
-//! 2. A missing block is loaded once: others who want it wait for that load. A failed load inserts nothing, and one of the
-//!    waiters tries again.
-//! 3. Table ids are never used twice, so blocks of deleted tables are never found; they age out.
+//! Guarantees:
+//! 1. A block's weight is its real heap usage: its buffer and `Arc`, rounded up as an allocator
+//!    would, plus its slots in the cache. The total weight, including the buffers in the shared
+//!    pool (`shared_pool`), stays within the capacity set by the memory budget, also when that
+//!    capacity shrinks.
+//! 2. Only one thread loads a missing block, and concurrent readers wait for it. A failed load
+//!    inserts nothing, and one of the waiters retries.
+//! 3. Table ids are never reused, so lookups never return blocks of deleted tables. Such blocks are
+//!    eventually evicted.
 //!
-//! Blocks above a sixteenth of the memory limit (and above 1 MiB) are not cached, only shared among
-//! their current readers (oversized.rs).
+//! Blocks larger than both 1/16 of the memory limit and 1 MiB are not cached, only shared among
+//! their current readers (`oversized`).
 //!
-//! Partitions of large indexes live in the same cache, under their own offsets. Tables with numbers from 2^32 on are not cached.
+//! Partitions of large indexes are stored in the same cache, under their own offsets. Tables with
+//! ids of 2^32 or more are not cached.
 
 mod depot;
 mod loads;
@@ -33,15 +37,17 @@ use sets::{PLACE_BYTES, Sets, Value};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-/// Bytes of the cache's own for a value: half of the places are empty.
+/// The cache's overhead per value: two slots, because half of the slots are empty.
 const ENTRY_BYTES: usize = 2 * PLACE_BYTES;
-/// Typical block, for the number of places.
+/// The typical block size, used to choose the number of slots.
 const BLOCK_BYTES_TYPICAL: u64 = 4 << 10;
-/// Counters are spread over this many cache lines, so that threads rarely share one.
+/// Hit and miss counters are striped over this many cache lines to reduce contention.
 const COUNTER_STRIPES: usize = 16;
-/// Sets that are swept ahead for one block: other threads may take the room as fast as it is made.
+/// The maximum number of sets that `make_room` sweeps per block. A bound is needed because other
+/// threads may use the space as fast as it is freed.
 const ROOM_STEPS_MAX: usize = 4;
-/// Loads of others that one read waits for before it loads past the cache.
+/// The maximum number of times that a read waits for another thread's load before it bypasses the
+/// cache.
 const WAITS_MAX: usize = 4;
 
 #[derive(Debug, Default)]
@@ -51,7 +57,7 @@ struct Stripe {
     misses: AtomicU64,
 }
 
-/// Uncompressed blocks in memory, shared by all tables of a database.
+/// A cache of uncompressed blocks, shared by all tables of a database.
 pub struct BlockCache {
     sets: Sets,
     loads: Loads,
@@ -62,14 +68,14 @@ pub struct BlockCache {
     stripes: [Stripe; COUNTER_STRIPES],
 }
 
-/// Both numbers in one; `None` for a table that is not cached.
+/// Packs a table id and an offset into a cache key. Returns `None` if the id is too large to cache.
 #[inline]
 fn key_of(table_id: u64, offset: u32) -> Option<u64> {
     (table_id <= u64::from(u32::MAX)).then_some(table_id << 32 | u64::from(offset))
 }
 
 impl BlockCache {
-    /// A cache that takes what `budget` has left, and follows it.
+    /// Creates a cache whose capacity tracks the memory left in `budget`.
     pub fn new(budget: Arc<MemoryBudget>) -> Arc<BlockCache> {
         let cache = Arc::new(BlockCache {
             sets: Sets::new(budget.limit() / BLOCK_BYTES_TYPICAL, weigh),
@@ -85,7 +91,7 @@ impl BlockCache {
         cache
     }
 
-    /// Asks the CPU for what [`get`](Self::get) will look at.
+    /// Prefetches the hash set that [`get`](Self::get) will search.
     #[inline]
     pub fn prefetch(&self, table_id: u64, offset: u32) {
         if let Some(key) = key_of(table_id, offset) {
@@ -93,7 +99,7 @@ impl BlockCache {
         }
     }
 
-    /// Asks the CPU for the head of what [`get`](Self::get) will find, if it is here.
+    /// Prefetches the header of the value that [`get`](Self::get) will return, if it is cached.
     #[inline]
     pub fn prefetch_value(&self, table_id: u64, offset: u32) {
         if let Some(key) = key_of(table_id, offset) {
@@ -101,7 +107,7 @@ impl BlockCache {
         }
     }
 
-    /// The block at `offset` of a table, if it is here.
+    /// Returns the cached block at `offset` of a table, and counts a hit or a miss.
     #[inline]
     pub fn get(&self, table_id: u64, offset: u32) -> Option<Arc<Block>> {
         let found = self.peek(table_id, offset);
@@ -121,12 +127,12 @@ impl BlockCache {
         }
     }
 
-    /// True if the block is here; does not count as a use.
+    /// Returns true if the block is cached. Does not affect eviction order or statistics.
     pub fn contains(&self, table_id: u64, offset: u32) -> bool {
         key_of(table_id, offset).is_some_and(|key| self.sets.contains(key))
     }
 
-    /// Keeps a block.
+    /// Inserts a block.
     pub fn insert(&self, table_id: u64, offset: u32, block: Arc<Block>) {
         self.keep(table_id, offset, Value::Block(block));
     }
@@ -143,18 +149,20 @@ impl BlockCache {
         }
     }
 
-    /// The depot may have what the blocks leave of the capacity.
+    /// Limits the shared buffer pool to the capacity that cached blocks leave unused.
     fn trim_depot(&self) {
         self.depot.trim(self.capacity().saturating_sub(self.used_bytes()));
     }
 
-    /// Memory for a block of so many bytes, where possible that of one which has left the cache. What is in it means nothing. None for a large block.
+    /// Returns a buffer for a block of `length` bytes, reusing that of an evicted block if
+    /// possible. Its contents are unspecified. For a large block, returns an empty `Vec`.
     #[inline]
     pub(crate) fn memory_for(&self, length: usize) -> Vec<u8> {
         spares::take(length, || self.depot.take())
     }
 
-    /// Evicts for so many blocks that this thread is about to keep, a sixteenth of the cache at most: work for the time in which the device reads them.
+    /// Evicts enough for `block_count` blocks that this thread is about to insert, but at most 1/16
+    /// of the cache. Call it while the reads are in flight, to overlap eviction with I/O.
     pub(crate) fn make_room(&self, block_count: usize) {
         let capacity = self.capacity();
         let bytes = block_count * allocated(BLOCK_BYTES_TYPICAL as usize);
@@ -163,7 +171,7 @@ impl BlockCache {
         spares::prefetch(block_count);
     }
 
-    /// Forgets a block (or a partition).
+    /// Removes a block or an index partition.
     pub fn remove(&self, table_id: u64, offset: u32) {
         let removed = key_of(table_id, offset).and_then(|key| self.sets.remove(key));
         if let Some(Value::Block(block)) = removed {
@@ -171,10 +179,11 @@ impl BlockCache {
         }
     }
 
-    /// The block, loaded by `load` if it is not here. One thread loads, others wait for it.
+    /// Returns the cached block, or calls `load` and caches the result. If several threads miss on
+    /// the same block, one loads it and the others wait.
     ///
     /// # Errors
-    /// Those of `load`; nothing is kept then.
+    /// Returns the error from `load`, in which case nothing is cached.
     #[inline]
     pub fn get_or_load<E>(
         &self,
@@ -191,10 +200,10 @@ impl BlockCache {
         }
     }
 
-    /// As [`get_or_load`](Self::get_or_load), for a partition of an index.
+    /// Like [`get_or_load`](Self::get_or_load), but for an index partition.
     ///
     /// # Errors
-    /// Those of `load`; nothing is kept then.
+    /// Returns the error from `load`, in which case nothing is cached.
     pub fn partition<E>(
         &self,
         table_id: u64,
@@ -208,7 +217,8 @@ impl BlockCache {
         }
     }
 
-    /// Loads what `look` does not find, unless another thread is at it: then that one is waited for.
+    /// Handles a miss. Calls `load`, or waits if another thread is already loading the value and
+    /// then retries `lookup`.
     #[cold]
     fn load_once<T, E>(
         &self,
@@ -233,7 +243,7 @@ impl BlockCache {
         load()
     }
 
-    /// A partition of an index, if it is here.
+    /// Returns an index partition if it is cached.
     pub fn peek_partition(&self, table_id: u64, offset: u32) -> Option<Arc<Index>> {
         match self.sets.get(key_of(table_id, offset)?) {
             Some(Value::Partition(index)) => Some(index),
@@ -241,32 +251,32 @@ impl BlockCache {
         }
     }
 
-    /// Block reads that found their block.
+    /// Returns the number of block lookups that hit.
     pub fn hits(&self) -> u64 {
         self.stripes.iter().map(|stripe| stripe.hits.load(Ordering::Relaxed)).sum()
     }
 
-    /// Block reads that did not.
+    /// Returns the number of block lookups that missed.
     pub fn misses(&self) -> u64 {
         self.stripes.iter().map(|stripe| stripe.misses.load(Ordering::Relaxed)).sum()
     }
 
-    /// Heap bytes of everything kept.
+    /// Returns the heap usage of all cached values in bytes.
     pub fn used_bytes(&self) -> u64 {
         self.sets.used()
     }
 
-    /// Heap bytes that blocks of dead tables have left for the next ones.
+    /// Returns the heap usage of the pooled buffers from deleted tables in bytes.
     pub fn depot_bytes(&self) -> u64 {
         self.depot.bytes()
     }
 
-    /// Returns the budget that the cache follows.
+    /// Returns the budget that determines the cache's capacity.
     pub(crate) fn budget(&self) -> &Arc<MemoryBudget> {
         &self.budget
     }
 
-    /// Most bytes that it may keep now.
+    /// Returns the current capacity in bytes.
     pub fn capacity(&self) -> u64 {
         self.capacity.load(Ordering::Relaxed)
     }
@@ -295,7 +305,7 @@ impl std::fmt::Debug for BlockCache {
     }
 }
 
-/// Heap bytes of a value.
+/// Returns the heap usage of a value in bytes.
 fn weigh(value: &Value) -> u64 {
     let bytes = match value {
         Value::Block(block) => {
@@ -308,9 +318,9 @@ fn weigh(value: &Value) -> u64 {
     bytes as u64
 }
 
-/// What an allocator takes for `bytes` in the long run: rounding to a size class (an eighth of a power of two), and an eighth for
-/// the holes that replacing blocks of different sizes leaves. Measured with mimalloc over a full 1 GiB cache: 10 to 13 % above the bytes
-/// asked for.
+/// Estimates the allocator's long-term cost of `bytes`. The size is rounded up to a size class (1/8
+/// of a power of two), and 1/8 is added for the fragmentation caused by replacing blocks of
+/// different sizes. With mimalloc and a full 1 GiB cache, the measured overhead is 10 to 13%.
 fn allocated(bytes: usize) -> usize {
     let grain = (bytes.next_power_of_two() / 16).clamp(16, 4096);
     let rounded = (bytes + 8).next_multiple_of(grain);
@@ -360,10 +370,10 @@ mod tests {
         fill(1, 4000, 200);
         let (read, length) = (cache.get(1, 199).expect("fits"), block(4000).byte_length());
         bury(1);
-        assert_eq!(cache.depot.bytes(), 199 * allocated(length) as u64, "but the one that is read");
+        assert_eq!(cache.depot.bytes(), 199 * allocated(length) as u64, "all buffers except the one in use must be pooled");
         let taken = std::thread::scope(|scope| scope.spawn(|| cache.memory_for(length)).join());
-        assert_eq!(taken.expect("ends").len(), read.byte_length(), "not new memory");
-        // Blocks that are too large for it push it out.
+        assert_eq!(taken.expect("ends").len(), read.byte_length(), "the buffer must come from the pool");
+        // Blocks that are too large to reuse the pooled buffers displace them.
         fill(2, 100_000, 20);
         assert!(cache.depot.bytes() < 200_000);
         bury(2);

@@ -13,7 +13,7 @@ const COUNT_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Oversized {
     blocks: Mutex<Vec<(u64, Weak<Block>)>>,
-    /// Changed under the lock. Cache misses skip the lock while the list is empty.
+    /// Modified under the lock. Cache misses skip the lock while the list is empty.
     has_blocks: AtomicBool,
 }
 

@@ -1,28 +1,36 @@
-//! The places of the block cache: a hash table of small sets, read without a lock.
+//! The hash table of the block cache: set-associative, with lock-free reads and CLOCK eviction.
+//!
+//! Each set has 8 slots (ways). A slot consists of a key and a word, which packs a pin count, a use
+//! count and a pointer to the value.
 //!
 //! ```text
 //! set, 128 bytes:  | key u64 x 8 | word u64 x 8 |
 //! key:             | table 32 | offset 32 |
-//! word:            | pins 14 | uses 2 | address of the value 47, its lowest bit says which kind |     0: empty
+//! word:            | pins 14 | uses 2 | value address 47 | value kind 1 |     address 0: empty
 //! ```
 //!
-//! A key has two sets, chosen by its hash; it stands in the first unless that was full when it came. Both lines of a set are asked
-//! for together, so that a hit costs one miss of the CPU's caches, where a table of pointers to entries costs two or three.
+//! A key hashes to two sets. It is stored in the first unless that set was full at insertion. Both
+//! cache lines of a set are fetched together, so a hit costs one CPU cache miss, where a table of
+//! pointers to entries costs two or three.
 //!
-//! A reader pins the word (one addition), looks at the key again, takes a reference on the value and lets the word go. A word with pins is
-//! never taken away. Whoever changes a set holds the locks of the stripes of both of its key's sets; readers know no lock.
+//! A reader pins the word with one atomic add, rechecks the key, clones the value's `Arc` and
+//! unpins the word. A pinned word is never cleared. Readers take no locks. A thread that inserts or
+//! removes a key holds the stripe locks of both of the key's sets.
 //!
-//! Eviction is a clock with a count: a hit raises `uses` up to three, the hand lowers it, and takes what has none left. What was read only
-//! once goes at the first round, so a scan does not wash out what is read again and again.
+//! Eviction uses CLOCK with a counter. A hit increments `uses`, up to 3. The clock hand decrements
+//! it, and evicts values whose count is 0. Values that were read only once are evicted on the first
+//! pass, so a scan does not displace frequently read blocks.
 //!
-//! Promises:
-//! 1. A value that was found was put there under that key, and lives as long as the reference.
-//! 2. The sum of the weights never exceeds the capacity that `insert` was told.
-//! 3. A reference is given back for each that was taken (a model of loom counts them).
+//! Invariants:
+//! 1. A lookup returns only a value that was inserted under that key. The value lives as long as
+//!    the returned reference.
+//! 2. The total weight never exceeds the capacity passed to `insert`.
+//! 3. Every reference that is acquired is released (a loom model checks the counts).
 //!
-//! Limit: 16,383 threads inside one lookup of one block at the same moment.
+//! Limit: at most 16,383 threads may be looking up the same block at the same instant.
 //!
-//! Concurrent clock caches: Fan et al., MemC3 (2013), for sets and a clock beside them; RocksDB's HyperClockCache for counters in the word.
+//! References: Fan et al., MemC3 (2013), for a set-associative table with CLOCK; RocksDB's
+//! HyperClockCache for packing counters into the word.
 
 use super::spares;
 use crate::base::prefetch::prefetch;
@@ -34,11 +42,11 @@ use crate::format::index::Index;
 use crate::{base::limits::IO_ALIGN, io::AlignedBuffer};
 use std::sync::Arc;
 
-/// Places in a set.
+/// The number of slots per set.
 const WAYS: usize = if cfg!(loom) { 2 } else { 8 };
-/// Bytes of a set's place beside the value.
+/// The size of a slot (key and word), excluding the value.
 pub(super) const PLACE_BYTES: usize = 16;
-/// Locks of those who change sets.
+/// The number of lock stripes for modifying sets.
 const STRIPES: usize = if cfg!(loom) { 1 } else { 64 };
 
 const KIND: u64 = 1;
@@ -46,13 +54,13 @@ const ADDRESS: u64 = (1 << 48) - 1;
 const USE: u64 = 1 << 48;
 const USES: u64 = 3 << 48;
 const PIN: u64 = 1 << 50;
-/// Rounds of the hand after which everything that is not pinned has been taken.
+/// The number of full passes of the clock hand after which every unpinned value has been evicted.
 const ROUNDS: usize = 5;
 
-/// Sets of the largest cache: enough for 256 GiB of blocks.
+/// The maximum number of sets, enough for 256 GiB of blocks.
 const SETS_MAX: u64 = 1 << 24;
 
-/// What the cache keeps.
+/// A cached value.
 #[derive(Clone, Debug)]
 pub(super) enum Value {
     Block(Arc<Block>),
@@ -60,23 +68,24 @@ pub(super) enum Value {
 }
 
 impl Value {
-    /// Gives the reference to a word.
+    /// Converts the value into a word that owns its reference.
     fn into_word(self) -> u64 {
         let word = match self {
             Value::Block(block) => Arc::into_raw(block).expose_provenance() as u64,
             Value::Partition(index) => Arc::into_raw(index).expose_provenance() as u64 | KIND,
         };
-        assert!(word & !ADDRESS == 0, "addresses of this system have 48 bits");
+        assert!(word & !ADDRESS == 0, "the block cache requires addresses that fit in 48 bits");
         word
     }
 
-    /// Takes the reference that a word holds.
+    /// Takes ownership of the reference in `word`.
     ///
     /// # Safety
-    /// The word holds a reference and gives it up.
+    /// `word` must own a reference from `into_word`, and that reference must not be released again.
     unsafe fn from_word(word: u64) -> Value {
         let address = (word & ADDRESS & !KIND) as usize;
-        // SAFETY: `into_word` made the address out of an Arc of this type.
+        // SAFETY: `into_word` produced the address from an `Arc` of the type that the kind bit
+        // indicates.
         unsafe {
             if word & KIND == 0 {
                 Value::Block(Arc::from_raw(std::ptr::with_exposed_provenance(address)))
@@ -86,13 +95,14 @@ impl Value {
         }
     }
 
-    /// One more reference on what a word holds.
+    /// Returns a new reference to the value in `word`.
     ///
     /// # Safety
-    /// The word holds a reference and keeps it during the call.
+    /// `word` must own a reference from `into_word` for the duration of the call.
     #[inline]
     unsafe fn of_word(word: u64) -> Value {
-        // SAFETY: as in `from_word`; the reference of the word is not given up.
+        // SAFETY: the caller guarantees that the word owns a reference, and `ManuallyDrop` prevents
+        // that reference from being released.
         let own = std::mem::ManuallyDrop::new(unsafe { Value::from_word(word) });
         Value::clone(&own)
     }
@@ -114,7 +124,7 @@ impl Set {
         })
     }
 
-    /// The value of a place, if it still holds `key`.
+    /// Returns the value in slot `way` if the slot still holds `key`.
     #[inline]
     fn take(&self, way: usize, key: u64) -> Option<Value> {
         let word = &self.words[way];
@@ -124,9 +134,9 @@ impl Set {
         let seen = word.fetch_add(PIN, Ordering::Acquire);
         let mut found = None;
         if seen & ADDRESS != 0 && self.keys[way].load(Ordering::Relaxed) == key {
-            // SAFETY: the pin keeps the word, and so its reference, in place.
+            // SAFETY: the pin prevents the word from being cleared, so it keeps its reference.
             found = Some(unsafe { Value::of_word(seen) });
-            // Lets go and counts the use at once, if nobody else came by.
+            // Unpin and count the use in one step. If the word changed concurrently, only unpin.
             let counted = seen & USES != USES
                 && word
                     .compare_exchange(seen + PIN, seen + USE, Ordering::Release, Ordering::Relaxed)
@@ -139,11 +149,11 @@ impl Set {
         found
     }
 
-    /// Puts a value into an empty place. The caller holds the set's lock.
+    /// Stores a value in an empty slot. The caller must hold the set's lock.
     fn fill(&self, way: usize, key: u64, value: Value) {
         self.keys[way].store(key, Ordering::Relaxed);
         let word = value.into_word();
-        // A reader that came for the key before may hold a pin on the empty word for a moment.
+        // A reader that was looking for the slot's previous key may briefly pin the empty word.
         while self.words[way]
             .compare_exchange(0, word, Ordering::Release, Ordering::Relaxed)
             .is_err()
@@ -152,18 +162,20 @@ impl Set {
         }
     }
 
-    /// Empties a place, unless a reader is at it. The caller holds the set's lock.
+    /// Empties a slot and returns its value. Returns `None` if the slot is empty, is pinned, or no
+    /// longer equals `observed`. The caller must hold the set's lock.
     fn clear(&self, way: usize, seen: u64) -> Option<Value> {
         if seen & ADDRESS == 0 || seen >= PIN {
             return None;
         }
         let cleared =
             self.words[way].compare_exchange(seen, 0, Ordering::Acquire, Ordering::Relaxed);
-        // SAFETY: the word held a reference, nobody was pinning it, and now it is ours.
+        // SAFETY: the word owned a reference and had no pins. The successful compare-exchange
+        // transferred that reference to this thread.
         cleared.is_ok().then(|| unsafe { Value::from_word(seen) })
     }
 
-    /// The place of `key`, if it is here.
+    /// Returns the slot that holds `key`, if any.
     fn place_of(&self, key: u64) -> Option<usize> {
         (0..WAYS).find(|&way| {
             self.keys[way].load(Ordering::Relaxed) == key
@@ -171,7 +183,7 @@ impl Set {
         })
     }
 
-    /// Asks the CPU for the value of a place, with its counts of references.
+    /// Prefetches the value in a slot, including its `Arc` reference counts.
     #[inline]
     fn prefetch_value(&self, way: usize) {
         let address = self.words[way].load(Ordering::Relaxed) & ADDRESS & !KIND;
@@ -187,19 +199,20 @@ impl Set {
     }
 }
 
-/// See the head of the file.
+/// A set-associative table of cached values, bounded by their total weight.
 pub(super) struct Sets {
     sets: Places,
     locks: [Mutex<()>; STRIPES],
-    /// Sum of the weights.
+    /// The total weight of the cached values.
     used: AtomicU64,
     hand: AtomicUsize,
-    /// What a value weighs; the same at every call.
+    /// Returns the weight of a value. It must always return the same weight for the same value.
     weigh: fn(&Value) -> u64,
 }
 
 impl Sets {
-    /// Places for about `values` values; twice as many, so that few sets are ever full.
+    /// Creates a table for about `values` values. It has twice as many slots, so that sets are
+    /// rarely full.
     pub(super) fn new(values: u64, weigh: fn(&Value) -> u64) -> Sets {
         let count = (values / (WAYS as u64 / 2)).clamp(1, SETS_MAX).next_power_of_two();
         Sets {
@@ -223,7 +236,7 @@ impl Sets {
         (hash as usize & mask, (hash >> 32) as usize & mask)
     }
 
-    /// Asks the CPU for the set of a key.
+    /// Prefetches the first set of `key`.
     #[inline]
     pub(super) fn prefetch(&self, key: u64) {
         let set = &self.sets[self.homes(key).0];
@@ -231,7 +244,8 @@ impl Sets {
         prefetch(set.words.as_ptr().cast());
     }
 
-    /// Asks the CPU for the value of a key, if it is here. The address is only a hint: the value may be gone by then.
+    /// Prefetches the value of `key`, if present. The address is never dereferenced, so the value
+    /// may be evicted concurrently.
     #[inline]
     pub(super) fn prefetch_value(&self, key: u64) {
         let (first, second) = self.homes(key);
@@ -242,20 +256,21 @@ impl Sets {
         }
     }
 
-    /// The value of a key, and one use counted.
+    /// Returns the value of `key` and counts a use.
     #[inline]
     pub(super) fn get(&self, key: u64) -> Option<Value> {
         let (first, second) = self.homes(key);
         self.sets[first].find(key).or_else(|| self.sets[second].find(key))
     }
 
-    /// True if the key is here; does not count as a use.
+    /// Returns true if `key` is present. Does not count as a use.
     pub(super) fn contains(&self, key: u64) -> bool {
         let (first, second) = self.homes(key);
         [first, second].iter().any(|&set| self.sets[set].place_of(key).is_some())
     }
 
-    /// Keeps a value, unless its key is here already or it is larger than `capacity`. Others go to make room.
+    /// Inserts a value, evicting others to make room. Does nothing if the key is already present or
+    /// the value's weight exceeds `capacity`.
     pub(super) fn insert(&self, key: u64, value: Value, capacity: u64) {
         let weight = (self.weigh)(&value);
         if !self.reserve(weight, capacity) {
@@ -276,14 +291,14 @@ impl Sets {
                 freed = (self.weigh)(&old);
                 set.fill(way, key, value);
             } else {
-                // Every place of both sets is being read at this moment.
+                // Concurrent readers prevented an eviction, so skip the insert.
                 freed = weight;
             }
         }
         self.used.fetch_sub(freed, Ordering::Relaxed);
     }
 
-    /// Forgets a key, and gives what it had.
+    /// Removes `key` and returns its value.
     pub(super) fn remove(&self, key: u64) -> Option<Value> {
         let (first, second) = self.homes(key);
         if !self.contains(key) {
@@ -304,7 +319,8 @@ impl Sets {
         None
     }
 
-    /// Lets values go until the sum of the weights is at most `capacity`, or the hand has passed so many sets.
+    /// Evicts values until the total weight is at most `capacity` or `steps_max` sets have been
+    /// swept.
     pub(super) fn shrink(&self, capacity: u64, steps_max: usize) {
         let mut steps = steps_max.min(self.sets.len() * ROUNDS);
         while self.used() > capacity && steps > 0 {
@@ -313,7 +329,7 @@ impl Sets {
         }
     }
 
-    /// Adds a weight to the sum; false if no room could be made for it.
+    /// Adds `weight` to the total, evicting as needed. Returns false if there is no room for it.
     fn reserve(&self, weight: u64, capacity: u64) -> bool {
         if weight > capacity {
             return false;
@@ -340,7 +356,7 @@ impl Sets {
         }
     }
 
-    /// Moves the hand over one set.
+    /// Advances the clock hand over one set.
     fn sweep(&self) {
         let at = self.hand.fetch_add(1, Ordering::Relaxed) & (self.sets.len() - 1);
         let set = &self.sets[at];
@@ -350,7 +366,7 @@ impl Sets {
             for (way, gone) in gone.iter_mut().enumerate() {
                 let seen = set.words[way].load(Ordering::Relaxed);
                 if seen & ADDRESS != 0 && seen & USES != 0 {
-                    // Lost to a reader, who has used it again.
+                    // If this fails, a reader has just used the value, so the count can stay.
                     let _ = set.words[way].compare_exchange(
                         seen,
                         seen - USE,
@@ -369,14 +385,16 @@ impl Sets {
                 spares::keep(block);
             }
         }
-        // What goes next will be weighed. In a model each look multiplies the orders.
+        // Prefetch the next set's values, which the next sweep will weigh. Skip this under loom,
+        // where every atomic load multiplies the interleavings.
         if !cfg!(loom) {
             let next = &self.sets[(at + 1) & (self.sets.len() - 1)];
             (0..WAYS).for_each(|way| next.prefetch_value(way));
         }
     }
 
-    /// Empties the place with the fewest uses in two full sets.
+    /// Evicts the unpinned value with the fewest uses from two full sets. Returns its slot and the
+    /// value.
     fn least_used<'a>(&self, first: &'a Set, second: &'a Set) -> Option<(&'a Set, usize, Value)> {
         let mut best: Option<(u64, &Set, usize, u64)> = None;
         for set in [first, second] {
@@ -392,7 +410,7 @@ impl Sets {
         set.clear(way, seen).map(|value| (set, way, value))
     }
 
-    /// The locks of two sets, always in the same order.
+    /// Locks the stripes of two sets, in ascending order to avoid deadlock.
     fn lock_both(&self, first: usize, second: usize) -> Locks<'_> {
         let (first, second) = (first % STRIPES, second % STRIPES);
         let low = self.locks[first.min(second)].lock();
@@ -401,10 +419,10 @@ impl Sets {
     }
 }
 
-/// Sets whose memory is not touched before it is used: those of a large cache are many.
+/// The array of sets. It can be large, so its pages are not touched until they are used.
 #[cfg(not(loom))]
 struct Places {
-    /// Zeros that the system gives as they are touched; empty sets are nothing else.
+    /// Zeroed memory that the kernel provides on demand. An all-zero set is empty.
     memory: AlignedBuffer,
     count: usize,
 }
@@ -423,8 +441,9 @@ impl std::ops::Deref for Places {
     #[inline]
     fn deref(&self) -> &[Set] {
         const { assert!(IO_ALIGN.is_multiple_of(align_of::<Set>())) };
-        // SAFETY: the buffer is ours, aligned for sets and large enough for so many, and nobody uses its bytes in another way. Sets are atomic
-        // numbers, for which zeros and whatever was stored are good.
+        // SAFETY: `self` owns the buffer, which is aligned for `Set`, holds `count` sets, and is
+        // accessed in no other way. A set consists only of atomic integers, so every bit pattern is
+        // valid and shared mutation is allowed.
         unsafe { std::slice::from_raw_parts(self.memory.start().cast().as_ptr(), self.count) }
     }
 }
@@ -463,7 +482,7 @@ impl Drop for Sets {
     }
 }
 
-/// The cache under every order of two threads. See base/sync.rs for how to run it.
+/// Loom models of the table with two threads. The `base::sync` module explains how to run them.
 #[cfg(all(test, loom))]
 mod loom_models {
     use super::*;
@@ -478,8 +497,9 @@ mod loom_models {
         Arc::new(Block::parse(builder.finish(&[byte], &[byte]).to_vec()).expect("parses"))
     }
 
-    /// A found block is the one that was put there, and all references are given back. Fails if a reader does not look at the key
-    /// again under its pin, or if a pinned word is cleared.
+    /// Checks that a lookup returns the block that was inserted under its key, and that all
+    /// references are released. Fails if a reader does not recheck the key while pinned, or if a
+    /// pinned word is cleared.
     #[test]
     fn loom_readers_and_an_eviction_leave_no_reference() {
         let (old, new) = (block(1), block(2));
@@ -494,17 +514,18 @@ mod loom_models {
                     for (key, block) in [(1, &old), (2, &new)] {
                         match sets.get(key) {
                             Some(Value::Block(found)) => assert!(Arc::ptr_eq(&found, block)),
-                            Some(Value::Partition(_)) => panic!("no partition was put there"),
+                            Some(Value::Partition(_)) => panic!("no partition was inserted"),
                             None => {}
                         }
                     }
                 })
             };
             sets.insert(2, Value::Block(Arc::clone(&new)), 1);
-            reader.join().expect("the reader ends");
+            reader.join().expect("the reader thread panicked");
             assert!(sets.used() <= 1);
             drop(sets);
-            // The models' own, and the two of this run.
+            // One reference in the test function, one in the model closure and one in this
+            // execution.
             assert_eq!((Arc::strong_count(&old), Arc::strong_count(&new)), (3, 3));
         });
     }

@@ -1,9 +1,12 @@
-//! Blocks that a thread has evicted, kept for their memory: the next blocks that it reads go there.
+//! A per-thread pool of buffers from evicted blocks, reused for the next blocks that the thread
+//! reads.
 //!
-//! What is evicted was not touched for long. An allocator that takes it back looks at its neighbours, which are as cold, and hands it out again
-//! to be written line by line. Here the next spare is on its way into the CPU's cache while this one is filled.
+//! Evicted memory is cold. Freeing it makes the allocator inspect its equally cold neighbours, and
+//! refilling it then misses the CPU cache on every line. This pool instead prefetches the next
+//! buffer while the current one is being filled.
 //!
-//! A thread keeps at most [`COUNT_MAX`] of at most [`BYTES_MAX`], beside the memory limit.
+//! Each thread keeps at most [`COUNT_MAX`] buffers of at most [`BYTES_MAX`] each. They do not count
+//! towards the memory limit.
 
 use crate::base::prefetch::prefetch_all;
 use crate::format::block::Block;
@@ -11,25 +14,27 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// As many as a multi_get has in flight.
+/// The maximum number of buffers per thread, equal to the reads that a `multi_get` has in flight.
 const COUNT_MAX: usize = 64;
 const BYTES_MAX: usize = 8 << 10;
-/// Blocks of a table differ by a few bytes; with their memory in such steps one fits that of another.
+/// Capacities are rounded up to a multiple of this. The blocks of a table differ in size by a few
+/// bytes, and rounding makes their buffers interchangeable.
 const STEP_BYTES: usize = 64;
 
 thread_local! {
     static SPARES: RefCell<VecDeque<Vec<u8>>> = const { RefCell::new(VecDeque::new()) };
 }
 
-/// The memory of a block that is not large, and that nobody reads any more.
+/// Returns the buffer of `block` if this is the last reference and the buffer is small enough to
+/// pool.
 pub(super) fn memory_of(block: Arc<Block>) -> Option<Vec<u8>> {
     Arc::into_inner(block).map(Block::into_bytes).filter(|memory| memory.capacity() <= BYTES_MAX)
 }
 
-/// Keeps the memory of a block, unless somebody still reads it.
+/// Adds the buffer of `block` to this thread's pool, unless the block is large or still referenced.
 pub(super) fn keep(block: Arc<Block>) {
     let Some(memory) = memory_of(block) else { return };
-    // A thread that is ending reads no more.
+    // An exiting thread has no pool and needs no more buffers.
     let _ending = SPARES.try_with(|spares| {
         let mut spares = spares.borrow_mut();
         if spares.len() < COUNT_MAX {
@@ -38,14 +43,15 @@ pub(super) fn keep(block: Arc<Block>) {
     });
 }
 
-/// Asks the CPU for the memory of so many blocks that come next.
+/// Prefetches the next `count` buffers.
 pub(super) fn prefetch(count: usize) {
     let _ending = SPARES
         .try_with(|spares| spares.borrow().iter().take(count).for_each(|it| prefetch_all(it)));
 }
 
-/// Memory for a block of so many bytes, and at most a sixteenth more than that needs. What is in it means nothing. None for a large one.
-/// `elsewhere` is asked where the thread has no spare.
+/// Returns a buffer for a block of `length` bytes, at most 1/16 larger than the rounded length. Its
+/// contents are unspecified. For a large block, returns an empty `Vec`. Calls `fallback` if this
+/// thread has no buffer available.
 pub(super) fn take(length: usize, elsewhere: impl FnOnce() -> Option<Vec<u8>>) -> Vec<u8> {
     if length > BYTES_MAX {
         return Vec::new();
@@ -53,7 +59,7 @@ pub(super) fn take(length: usize, elsewhere: impl FnOnce() -> Option<Vec<u8>>) -
     let capacity = length.next_multiple_of(STEP_BYTES);
     let spare = SPARES.try_with(|spares| {
         let mut spares = spares.borrow_mut();
-        // One is left to arrive.
+        // Always leave one buffer in the pool, so that its prefetch has time to complete.
         prefetch_all(spares.get(1)?);
         spares.pop_front()
     });
@@ -68,12 +74,13 @@ mod tests {
 
     #[test]
     fn a_small_block_does_not_get_the_memory_of_a_large_one() {
-        // Guards: a cache that weighs blocks by their memory holds ever fewer of them.
+        // The cache weighs blocks by capacity, so reusing larger buffers would reduce the number of
+        // blocks that it can hold.
         let take = |length| take(length, || None);
         SPARES.set([(); 4].map(|()| vec![7; 4096]).into());
         assert_eq!(take(4000)[..], [7; 4096]);
         assert_eq!(take(1000).capacity(), 1024);
         assert!(take(4097).capacity() >= 4097);
-        assert_eq!(take(usize::MAX).capacity(), 0, "the length may be that of a damaged block");
+        assert_eq!(take(usize::MAX).capacity(), 0, "a corrupt block length must not cause a huge allocation");
     }
 }

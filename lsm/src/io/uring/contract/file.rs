@@ -1,4 +1,4 @@
-//! The file of one request: in memory, with a descriptor that only the fake ring understands.
+//! The in-memory file of one request. Its descriptor is meaningful only to the fake ring.
 
 use super::world::{Fate, World, pattern};
 use crate::io::{File, Operation};
@@ -9,10 +9,10 @@ use std::os::fd::RawFd;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Descriptors start here: far above what any process has.
+/// The first fake descriptor, far above any real one.
 const DESCRIPTOR_BASE: RawFd = 1 << 30;
 
-/// The request whose file has this descriptor.
+/// Returns the index of the request whose file has this descriptor.
 pub(super) fn descriptor_sheet(descriptor: RawFd) -> usize {
     (descriptor - DESCRIPTOR_BASE) as usize
 }
@@ -28,7 +28,7 @@ impl FakeFile {
         FakeFile { world, sheet, unit }
     }
 
-    /// Bytes that a plain call moves.
+    /// Simulates a blocking call and returns the number of bytes that it transfers.
     fn transfer(
         &self,
         world: &mut World,
@@ -67,13 +67,13 @@ impl File for FakeFile {
         let (pointer, length) = (bytes.as_ptr(), bytes.len());
         let count = self.transfer(world, Operation::Write, offset, pointer, length)?;
         if durable || bytes != pattern(world.sheets[self.sheet].shift, offset, length) {
-            world.blame(format!("request {}: other bytes are written", self.sheet));
+            world.blame(format!("request {}: wrong data or durability flag in a write", self.sheet));
         }
         Ok(count)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.world.lock().blame("a queue does not sync");
+        self.world.lock().blame("the queue must not sync a file");
         Ok(())
     }
 
@@ -82,7 +82,7 @@ impl File for FakeFile {
     }
 
     fn set_size(&self, _size: u64) -> io::Result<()> {
-        self.world.lock().blame("a queue does not set sizes");
+        self.world.lock().blame("the queue must not resize a file");
         Ok(())
     }
 
@@ -101,12 +101,12 @@ impl File for FakeFile {
 
 impl Drop for FakeFile {
     fn drop(&mut self) {
-        // The driver holds the world while it frees what was leaked, when there is nothing left to blame.
+        // The driver holds this lock while it frees leaked requests, after all checks are done.
         let Some(mut world) = self.world.try_lock() else { return };
         let sheet = &mut world.sheets[self.sheet];
         sheet.closed = true;
         if sheet.in_ring {
-            world.blame(format!("request {}: closed while the ring has it", self.sheet));
+            world.blame(format!("request {}: file closed while in the ring", self.sheet));
         }
     }
 }

@@ -1,23 +1,34 @@
-//! The contract between the queue and the ring, tried against a ring that answers as badly as a kernel may.
+//! Randomized tests of the io_uring queue against a fake ring that behaves as badly as a kernel is
+//! allowed to.
 //!
-//! One seed is one small world: a queue over a fake ring, up to a dozen requests, each with a file of its own in memory. What
-//! the ring does comes from the seed: completions out of order and late, transfers that are short, stop inside a unit or move nothing,
-//! EAGAIN, EINTR, ECANCELED and EIO for requests, EINTR, EBUSY and EAGAIN for the enter, half-submitted entries, completions
-//! held back while more is submitted, and a ring that dies or is busy for ever with requests in flight. The queue is drained, or
-//! dropped with requests in flight; whoever pushed has let go of the files at once.
+//! Each seed defines one scenario: a queue over a fake ring, and up to 12 requests, each with its
+//! own in-memory file. The seed selects among these behaviours:
+//! - Late and out-of-order completions, and completions that are held back while more entries are
+//!   submitted.
+//! - Transfers that are short, stop inside an alignment unit, or transfer nothing.
+//! - EAGAIN, EINTR, ECANCELED or EIO for a request.
+//! - EINTR, EBUSY or EAGAIN from `io_uring_enter`, and partial submission.
+//! - A ring that fails permanently, or stays busy forever, with requests in flight.
 //!
-//! What must hold, and what turns it red (each was planted by hand, and seen within 100 seeds):
-//! 1. Every request comes back exactly once, with its token, its buffer, and the bytes, count or error that its transfers
-//!    ended with. Red: a short write taken for a whole one, ECANCELED taken for success or for an
-//!    error, 0 bytes taken for the end of the file, a transfer that goes on inside a unit, a wrong token.
-//! 2. A buffer in the ring is neither touched, freed nor used again: reads find the filling that the ring left, writes the bytes
-//!    that were pushed; no new buffer overlaps one in the ring; no file in the ring is closed. Red: a slot used again before its
-//!    completion, a byte stored into a buffer in the ring, a request that is dropped when the ring fails (its buffer alone: here,
-//!    or as a double free).
-//! 3. The ring is never overfull, is given back only when empty, and is not touched after it failed. Red: a depth above the
-//!    entries, a `drop` that does not wait, a ring that is kept after it failed.
-//! 4. Nobody waits for what will never come. Red: a completion that is dropped.
-//! 5. Buffers are leaked only by a ring that failed, and only those that it had.
+//! The queue is either drained or dropped with requests in flight. The test keeps no strong
+//! reference to a file after pushing its request.
+//!
+//! Invariants, each with example bugs that the test detected within 100 seeds when they were
+//! planted:
+//! 1. Every request completes exactly once, with its own token and buffer, and with the data, count
+//!    or error that its transfers produced. Bugs: treating a short write as complete, ECANCELED as
+//!    success or as an error, or 0 bytes as the end of the file; resuming inside an alignment unit;
+//!    returning the wrong token.
+//! 2. A buffer in the ring is not modified, freed or reused. Read buffers keep the ring's fill
+//!    byte, write buffers keep the pushed data, and no new buffer overlaps one in the ring. No file
+//!    in the ring is closed. Bugs: reusing a slot before its completion; storing into a buffer in
+//!    the ring; dropping a request when the ring fails (dropping only its buffer is detected either
+//!    here or as a double free).
+//! 3. The ring never overflows, is recycled only when empty, and is not used after it has failed.
+//!    Bugs: a depth above the ring's entry count; a `drop` that does not wait; keeping a failed
+//!    ring.
+//! 4. The queue never waits for a completion that cannot arrive. Bug: discarding a completion.
+//! 5. Buffers are leaked only when the ring fails, and only if they were in the ring.
 
 mod file;
 mod ring;
@@ -33,54 +44,56 @@ use crate::io::{AlignedBuffer, Completion, Operation, Queue, Request};
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 
-/// Requests of one world.
+/// The maximum number of requests per scenario.
 const REQUEST_COUNT_MAX: u64 = 12;
-/// Longest transfer through a page cache in bytes.
+/// The maximum length of a buffered transfer.
 const BUFFERED_BYTES_MAX: u64 = 200;
-/// Sector of a device that takes direct reads of less than a page.
+/// The sector size of a device that accepts direct reads smaller than a page.
 const SECTOR_BYTES: usize = 512;
-/// Longest transfer past it in units: longer than what fits one entry of the fake ring.
+/// The maximum length of a direct transfer, in `IO_ALIGN` units. It exceeds what one entry of the
+/// fake ring can transfer.
 const DIRECT_UNITS_MAX: u64 = 3;
-/// Buffers that are asked for to see whether one that was leaked has been freed.
+/// The number of allocations made per leaked buffer to detect whether it was freed.
 const PROBE_COUNT: usize = 4;
-/// Mixed into the tokens, so that they are no indexes.
+/// XORed into tokens so that they differ from slot indexes.
 const TOKEN_MASK: u64 = 0x7265_6570_7472_6565;
 
-/// What happened in one world, or in many of them.
+/// Event counts for one scenario, or summed over many.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Outcome {
     /// Requests that were pushed.
     pub requests: u64,
-    /// Transfers that the ring carried out, whole or not.
+    /// Transfers that the ring executed, fully or partially.
     pub transfers: u64,
-    /// Plain calls that the queue made instead.
+    /// Blocking calls that the queue made instead of using the ring.
     pub plain_calls: u64,
-    /// Transfers that moved less than was asked, by the ring or a plain call.
+    /// Short transfers, by the ring or a blocking call.
     pub short: u64,
-    /// Transfers that moved nothing.
+    /// Transfers of 0 bytes.
     pub nothing: u64,
-    /// EAGAIN for a request.
+    /// Requests that completed with EAGAIN.
     pub again: u64,
-    /// EINTR for a request.
+    /// Requests that completed with EINTR.
     pub interrupted: u64,
-    /// ECANCELED for a request.
+    /// Requests that completed with ECANCELED.
     pub cancelled: u64,
-    /// Errors that belong to a request for good.
+    /// Permanent request errors.
     pub errors: u64,
-    /// EINTR, EBUSY or EAGAIN for an enter.
+    /// Calls to `io_uring_enter` that failed with EINTR, EBUSY or EAGAIN.
     pub refused_enters: u64,
-    /// Enters that submitted a part.
+    /// Calls to `io_uring_enter` that submitted only some entries.
     pub partial_submits: u64,
-    /// Rings that failed.
+    /// Rings that failed permanently.
     pub deaths: u64,
-    /// Requests whose buffer such a ring kept.
+    /// Requests whose buffers were leaked because their ring failed.
     pub leaked: u64,
     /// Queues that were dropped with requests in flight.
     pub dropped: u64,
 }
 
 impl Outcome {
-    /// All that was not plain sailing. Many worlds without any have proved nothing.
+    /// Returns the total number of injected faults. A run in which this is 0 has tested no error
+    /// handling.
     pub fn fired(&self) -> u64 {
         self.short
             + self.nothing
@@ -94,7 +107,7 @@ impl Outcome {
             + self.dropped
     }
 
-    /// Adds the counts of another.
+    /// Adds the counts of `other`.
     pub fn add(&mut self, other: &Outcome) {
         self.requests += other.requests;
         self.transfers += other.transfers;
@@ -113,25 +126,25 @@ impl Outcome {
     }
 }
 
-/// Runs the world of `seed`. The same seed runs the same world.
+/// Runs the scenario for `seed`. The result is deterministic.
 ///
 /// # Errors
-/// What was broken, with the seed.
+/// Returns the seed and a description of the violated invariant.
 pub fn run(seed: u64) -> Result<Outcome, String> {
     let mut driver = Driver::new(seed);
     let result = driver.drive().and_then(|()| driver.settle());
     let mut world = driver.world.lock();
-    // What the ring saw explains what the driver saw.
+    // Prefer a violation found by the fake ring, which is the likely cause of any driver error.
     match world.wrong.take().map_or(result, Err) {
         Ok(()) => Ok(world.outcome),
         Err(what) => Err(format!("seed {seed}: {what}")),
     }
 }
 
-/// The user of the queue.
+/// Issues requests to the queue under test and checks its completions.
 struct Driver {
     world: Arc<Mutex<World>>,
-    /// `None` once it was dropped.
+    /// `None` after the queue has been dropped.
     queue: Option<UringQueue<FakeRing>>,
     random: Random,
     request_count: usize,
@@ -173,7 +186,7 @@ impl Driver {
                 self.check_in_flight()?;
             }
             if self.returned < self.files.len() {
-                return Err(format!("{} of {} came back", self.returned, self.files.len()));
+                return Err(format!("only {} of {} requests completed", self.returned, self.files.len()));
             }
         }
         if self.returned < self.files.len() {
@@ -190,7 +203,7 @@ impl Driver {
     fn check_in_flight(&mut self) -> Result<(), String> {
         let wanted = self.files.len() - self.returned;
         let found = self.queue()?.in_flight();
-        if found == wanted { Ok(()) } else { Err(format!("{found} in flight, {wanted} expected")) }
+        if found == wanted { Ok(()) } else { Err(format!("{found} requests in flight, expected {wanted}")) }
     }
 
     fn push(&mut self) -> Result<(), String> {
@@ -198,7 +211,7 @@ impl Driver {
         let index = self.files.len();
         let operation = if random.one_in(3) { Operation::Write } else { Operation::Read };
         let direct = random.one_in(3);
-        // Every other direct read is of a device with small sectors.
+        // Half of the direct reads use a device with small sectors.
         let unit = match (direct, operation) {
             (false, _) => 1,
             (true, Operation::Read) if index % 2 == 1 => SECTOR_BYTES,
@@ -210,7 +223,7 @@ impl Driver {
             random.below(BUFFERED_BYTES_MAX) as usize
         };
         let offset = random.below(3) * unit as u64;
-        // One read in four meets the end of its file, anywhere.
+        // One in 4 files ends at a random offset before the end of the request.
         let size = match random.below(4) {
             0 => random.below(offset + length as u64 + 1),
             _ => 1 << 40,
@@ -235,7 +248,7 @@ impl Driver {
         Ok(())
     }
 
-    /// False if nothing is in flight.
+    /// Waits for one completion and checks it. Returns false if nothing is in flight.
     fn wait(&mut self) -> Result<bool, String> {
         let Some(completion) = self.queue()?.wait() else { return Ok(false) };
         self.returned += 1;
@@ -251,17 +264,17 @@ impl Driver {
         };
         let fail = |what: &str| Err(format!("request {index}: {what}"));
         if std::mem::replace(&mut sheet.finished, true) {
-            return fail("came back twice");
+            return fail("completed twice");
         }
         if sheet.in_ring != sheet.leaked {
-            return fail("came back while the ring has it");
+            return fail("completed while still in the ring");
         }
         if !sheet.leaked && self.files[index].strong_count() > 0 {
-            return fail("came back before its file was let go of");
+            return fail("completed before its file was released");
         }
         let own_buffer = completion.buffer.as_ptr() == sheet.pointer.0.cast_const();
         if own_buffer == sheet.leaked || completion.buffer.len() != sheet.length {
-            return fail("came back with another buffer");
+            return fail("completed with the wrong buffer");
         }
         let wanted = sheet.expected();
         let found = match &completion.result {
@@ -269,16 +282,17 @@ impl Driver {
             Err(error) => Expected::Error(error.raw_os_error().unwrap_or(0)),
         };
         if found != wanted {
-            return fail(&format!("came back with {found:?}, {wanted:?} expected"));
+            return fail(&format!("completed with {found:?}, expected {wanted:?}"));
         }
         let Expected::Count(count) = found else { return Ok(()) };
         if completion.buffer[..count] != *pattern(sheet.shift, sheet.offset, count) {
-            return fail("came back with other bytes");
+            return fail("completed with the wrong data");
         }
         Ok(())
     }
 
-    /// After the queue is gone: who still has what, and did what was pushed happen?
+    /// Checks, after the queue is dropped, that every file and buffer was released or leaked as
+    /// required, and that every write was executed.
     fn settle(&mut self) -> Result<(), String> {
         let mut world = self.world.lock();
         let mut left = Ok(());
@@ -289,18 +303,18 @@ impl Driver {
                 || sheet.done == sheet.length;
             let what = match (sheet.leaked, held) {
                 (false, true) => "its file is still open",
-                (true, false) => "closed while the failed ring has it",
-                (false, false) if sheet.in_ring => "the ring has it after the queue is gone",
-                (false, false) if !written => "the queue was dropped without writing it",
+                (true, false) => "file closed while in the failed ring",
+                (false, false) if sheet.in_ring => "still in the ring after the queue was dropped",
+                (false, false) if !written => "the queue was dropped without executing the write",
                 _ => continue,
             };
             left = Err(format!("request {index}: {what}"));
         }
         if left.is_ok() && world.death.is_none() && !world.given_back {
-            left = Err("the ring was not given back".to_owned());
+            left = Err("the ring was not recycled".to_owned());
         }
         left?;
-        // Whoever asks the allocator now must not get memory that the failed ring may still write to.
+        // New allocations must not return memory that the failed ring may still write to.
         let leaked = world.sheets.iter().filter(|sheet| sheet.leaked);
         let probes = leaked.flat_map(|sheet| [sheet.length; PROBE_COUNT]);
         let probes: Vec<_> = probes.map(AlignedBuffer::zeroed).collect();
@@ -314,8 +328,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Frees what a failed ring made the queue leak, so that millions of worlds fit the memory. Only after everything was
-    /// found to be as it must.
+    /// Frees what the queue leaked when the ring failed, so that millions of scenarios fit in
+    /// memory. Must be called only after all checks have passed.
     fn reclaim(&self, world: &mut World) {
         if world.death.is_none() {
             return;
@@ -323,8 +337,9 @@ impl Driver {
         world.is_over = true;
         let leaked = world.sheets.iter().zip(&self.files).filter(|(sheet, _)| sheet.leaked);
         for (sheet, file) in leaked {
-            // SAFETY: the queue forgot this buffer and its one handle of the file (`settle` saw both alive), and nobody else
-            // has them: the fake ring of this world is never entered again.
+            // SAFETY: the queue leaked this buffer and its one reference to the file
+            // (`check_final_state` verified that both are alive). Nothing else can use them,
+            // because this scenario's fake ring is never entered again.
             unsafe {
                 drop(AlignedBuffer::reclaim(sheet.pointer.0, sheet.length));
                 if file.strong_count() == 1 {
@@ -332,7 +347,8 @@ impl Driver {
                 }
             }
         }
-        // SAFETY: the queue forgot the ring, and with it one handle of the world; the driver holds another.
+        // SAFETY: the queue leaked the ring, which holds one reference to the scenario. The driver
+        // holds another, so the count stays above 0.
         unsafe { Arc::decrement_strong_count(Arc::as_ptr(&self.world)) };
     }
 }
@@ -341,7 +357,8 @@ impl Driver {
 mod tests {
     use super::*;
 
-    /// Promise 1 of `io` and all of the contract above.
+    /// Checks guarantee 1 of the `io` module and all invariants listed in this module's
+    /// documentation.
     #[test]
     fn no_ring_however_bad_loses_repeats_or_spoils_a_request() {
         const SEEDS: u64 = 20_000;
@@ -366,7 +383,7 @@ mod tests {
             all.leaked,
             all.dropped,
         ];
-        assert!(counts.iter().all(|count| *count > 100), "some kind hardly fired: {all:?}");
+        assert!(counts.iter().all(|count| *count > 100), "some fault kinds fired too rarely: {all:?}");
         assert!(all.requests > 5 * SEEDS && all.transfers > all.requests / 2);
     }
 

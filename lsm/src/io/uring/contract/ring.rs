@@ -1,4 +1,5 @@
-//! A ring in memory that does what a kernel may do.
+//! An in-memory fake of an io_uring. It injects the faults that a kernel may produce, and reports
+//! misuse by the queue.
 
 use super::file::descriptor_sheet;
 use super::world::{Address, Fate, Sheet, World, pattern};
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
 
-/// A transfer that the ring has.
+/// A transfer that is in the ring.
 pub(super) struct Entry {
     slot: u64,
     pub(super) sheet: usize,
@@ -19,23 +20,24 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// What a read buffer holds while the ring has it.
+    /// Returns the byte that fills a read buffer while it is in the ring.
     fn filling(&self) -> u8 {
         0xa5 ^ self.sheet as u8
     }
 
-    /// Fills the buffer of a read, as the kernel might at any moment.
+    /// Overwrites the buffer of a read, as the kernel may do at any time.
     fn fill(&self) {
-        // SAFETY: the push promised the memory until the completion.
+        // SAFETY: the caller of `push` guarantees that the memory is valid until the completion.
         unsafe { self.pointer.0.write_bytes(self.filling(), self.length) };
     }
 
     fn bytes(&self) -> &[u8] {
-        // SAFETY: the push promised the memory until the completion, and nobody writes to it meanwhile but this thread.
+        // SAFETY: the caller of `push` guarantees that the memory is valid until the completion,
+        // and only this thread writes to it until then.
         unsafe { std::slice::from_raw_parts(self.pointer.0, self.length) }
     }
 
-    /// Whether nobody but the ring has written to the buffer.
+    /// Returns true if only the ring has written to the buffer.
     pub(super) fn is_untouched(&self, sheet: &Sheet) -> bool {
         match sheet.operation {
             Operation::Read => {
@@ -58,7 +60,7 @@ impl FakeRing {
 }
 
 impl Kernel for FakeRing {
-    /// Short, so that requests are split.
+    /// Small, so that requests are split into several transfers.
     const TRANSFER_BYTES_MAX: usize = 2 * IO_ALIGN;
 
     fn entries(&self) -> usize {
@@ -73,13 +75,13 @@ impl Kernel for FakeRing {
         let mut taken = world.submission.iter().chain(&world.kernel).map(|entry| entry.slot);
         let mut waiting = world.completion.iter().map(|(slot, _, _)| *slot);
         let what = if world.death.is_some() {
-            "a push into a ring that failed"
+            "push into a failed ring"
         } else if in_flight >= world.entries {
-            "a push into a full ring"
+            "push into a full ring"
         } else if taken.any(|taken| taken == slot) || waiting.any(|taken| taken == slot) {
-            "a slot that is still in flight"
+            "push with a slot that is still in flight"
         } else if length > Self::TRANSFER_BYTES_MAX || length == 0 {
-            "a transfer of a forbidden length"
+            "push with an invalid transfer length"
         } else {
             ""
         };
@@ -87,14 +89,15 @@ impl Kernel for FakeRing {
             world.blame(what);
         }
         if !world.check_transfer(sheet, operation, offset, pointer, length) {
-            // Never completes, so that the queue that does not know it ends by itself.
+            // Drop the invalid entry. It never completes, so the scenario ends when the queue waits
+            // on the empty ring.
             return;
         }
         let entry = Entry { slot, sheet, offset, pointer: Address(pointer), length };
         match operation {
             Operation::Read => entry.fill(),
             Operation::Write if !entry.is_untouched(&world.sheets[sheet]) => {
-                world.blame(format!("request {sheet}: other bytes are pushed than were given"));
+                world.blame(format!("request {sheet}: pushed data differs from the caller's data"));
             }
             Operation::Write => {}
         }
@@ -108,7 +111,8 @@ impl Kernel for FakeRing {
         if world.is_busy_for_ever() {
             if world.completion.is_empty() {
                 world.busy_count += 1;
-                // Some tries of the enter that gives up may have come before this ring became busy.
+                // Record the failure early: the queue may have used some of its retries before the
+                // ring became busy.
                 if world.busy_count == BUSY_TRIES_MAX / 2 {
                     world.die(libc::EBUSY);
                 }
@@ -116,7 +120,7 @@ impl Kernel for FakeRing {
             return Err(io::Error::from_raw_os_error(libc::EBUSY));
         }
         if world.death.is_some() {
-            world.blame("an enter of a ring that failed");
+            world.blame("enter on a failed ring");
             return Err(io::Error::from_raw_os_error(libc::EBADF));
         }
         if let Some((code, for_good)) = world.enter_error() {
@@ -139,10 +143,10 @@ impl Kernel for FakeRing {
                 }
             }
         }
-        // An enter that could not submit everything does not wait.
+        // `io_uring_enter` does not wait if it could not submit every entry.
         if wanted > 0 && world.completion.is_empty() && taken == pushed {
             if world.kernel.is_empty() {
-                world.blame("waits for ever: the ring has nothing");
+                world.blame("wait on an empty ring would block forever");
                 world.die(libc::EIO);
                 return Err(io::Error::from_raw_os_error(libc::EIO));
             }
@@ -176,27 +180,27 @@ impl Kernel for FakeRing {
     fn give_back(self) {
         let mut world = self.world.lock();
         if world.submission.len() + world.kernel.len() + world.completion.len() > 0 {
-            world.blame("the ring is given back with requests in it");
+            world.blame("ring recycled with requests in flight");
         }
         if world.death.is_some() {
-            world.blame("a ring that failed is given back");
+            world.blame("failed ring recycled");
         }
         world.given_back = true;
     }
 }
 
-/// Carries out the entry at this place of the kernel, or not, and posts what became of it.
+/// Executes or fails the submitted entry at index `at`, and posts its completion.
 fn complete(world: &mut World, at: usize) {
     let entry = world.kernel.swap_remove(at);
     let (index, slot) = (entry.sheet, entry.slot);
     world.outcome.transfers += 1;
     if world.sheets[index].closed {
-        world.blame(format!("request {index}: dropped while the ring has it"));
+        world.blame(format!("request {index}: dropped while in the ring"));
         world.completion.push_back((slot, -libc::EBADF, index));
         return;
     }
     if !entry.is_untouched(&world.sheets[index]) {
-        world.blame(format!("request {index}: its buffer was touched in the ring"));
+        world.blame(format!("request {index}: buffer modified while in the ring"));
     }
     let result = match world.fate(index, entry.offset, entry.length, false) {
         Fate::Fails(code) => -code,
@@ -204,7 +208,8 @@ fn complete(world: &mut World, at: usize) {
             let sheet = &world.sheets[index];
             if sheet.operation == Operation::Read {
                 let bytes = pattern(sheet.shift, entry.offset, count);
-                // SAFETY: the push promised the memory until the completion; `count` is at most its length.
+                // SAFETY: the caller of `push` guarantees that the memory is valid until the
+                // completion, and `count` is at most the entry's length.
                 unsafe { entry.pointer.0.copy_from_nonoverlapping(bytes.as_ptr(), count) };
             }
             count as i32

@@ -1,4 +1,5 @@
-//! What the fake ring and the fake files share: one sheet for each request, and what the seed lets happen.
+//! The state that the fake ring and the fake files share: a record of each request, and the fault
+//! probabilities derived from the seed.
 
 use super::Outcome;
 use super::ring::Entry;
@@ -8,54 +9,56 @@ use crate::io::{Operation, STALL_COUNT_MAX};
 use std::collections::VecDeque;
 use std::sync::LazyLock;
 
-/// Odds are out of so many.
+/// The denominator of all fault probabilities.
 const ODDS: u64 = 256;
-/// Plain calls that move nothing, in a row, of a file that is not stuck.
+/// The maximum number of consecutive blocking calls without progress on a file that is not `stuck`.
 const PLAIN_STALLS_MAX: usize = 3;
 
-/// The bytes of all files: each starts somewhere in them.
+/// The contents of all files. Each file starts at its own offset (`shift`) in this data.
 static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut random = Random::new(0);
     (0..1 << 13).flat_map(|_| random.next_u64().to_le_bytes()).collect()
 });
 
-/// What stands at `offset` of the file with this `shift`.
+/// Returns the `length` bytes at `offset` of the file with this `shift`.
 pub(super) fn pattern(shift: usize, offset: u64, length: usize) -> &'static [u8] {
     let start = shift + offset as usize;
     &PATTERN[start..start + length]
 }
 
-/// A pointer that may travel with its world; whoever follows it answers for it.
+/// A raw pointer that can be sent between threads with its scenario. Code that dereferences it must
+/// justify the access.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Address(pub(super) *mut u8);
 
-// SAFETY: an address is only a number until somebody follows it.
+// SAFETY: sending the pointer does not access the memory. Each dereference has its own safety
+// argument.
 unsafe impl Send for Address {}
 
-/// How a request must end.
+/// The expected result of a request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Expected {
     Count(usize),
-    /// With this errno; 0 for an error that has none.
+    /// An error with this errno, or 0 for an error that has none.
     Error(i32),
 }
 
-/// Everything about one request and its file.
+/// The model's record of one request and its file.
 pub(super) struct Sheet {
     pub(super) operation: Operation,
-    /// What its transfers must be multiples of.
+    /// The required alignment of the request's transfers.
     pub(super) unit: usize,
     pub(super) offset: u64,
     pub(super) pointer: Address,
     pub(super) length: usize,
-    /// Size of the file that is read.
+    /// The size of the file, which limits reads.
     pub(super) size: u64,
     pub(super) shift: usize,
-    /// Plain writes move nothing, for ever.
+    /// If set, blocking writes always transfer 0 bytes.
     pub(super) stuck: bool,
-    /// Bytes moved so far, from the start.
+    /// The length of the prefix transferred so far.
     pub(super) done: usize,
-    /// The error that ends it.
+    /// The errno with which the request must fail.
     pub(super) error: Option<i32>,
     pub(super) in_ring: bool,
     pub(super) closed: bool,
@@ -97,13 +100,14 @@ impl Sheet {
         match (self.error, self.operation) {
             (Some(code), _) => Expected::Error(code),
             (None, Operation::Read) => Expected::Count(self.available(self.offset, self.length)),
-            // Only if its bytes have all been taken; otherwise no count is right.
+            // A write may succeed only if all of its bytes were transferred.
             (None, Operation::Write) if self.done == self.length => Expected::Count(self.length),
             (None, Operation::Write) => Expected::Error(-1),
         }
     }
 
-    /// Bytes of such a transfer that the file has, or takes.
+    /// Returns how many bytes a transfer can move: all of a write, or a read up to the end of the
+    /// file.
     pub(super) fn available(&self, offset: u64, length: usize) -> usize {
         match self.operation {
             Operation::Read => self.size.saturating_sub(offset).min(length as u64) as usize,
@@ -111,20 +115,20 @@ impl Sheet {
         }
     }
 
-    /// Address range that belongs to its buffer, up to the next whole unit.
+    /// Returns the address range of the buffer's allocation, which is rounded up to `IO_ALIGN`.
     fn range(&self) -> std::ops::Range<usize> {
         let start = self.pointer.0 as usize;
         start..start + self.length.max(1).next_multiple_of(IO_ALIGN)
     }
 }
 
-/// How a transfer ends.
+/// The result of one transfer.
 pub(super) enum Fate {
     Moves(usize),
     Fails(i32),
 }
 
-/// Odds of each trouble in this world.
+/// The probability of each fault in one scenario, out of `ODDS_DENOMINATOR`.
 struct Mood {
     short: u64,
     nothing: u64,
@@ -133,11 +137,11 @@ struct Mood {
     refused: u64,
     partial: u64,
     death: u64,
-    /// Each entry in the ring completes at an enter, unless it is late.
+    /// The probability that a submitted entry does not complete during an enter.
     late: u64,
-    /// Completions are held back until somebody waits for one.
+    /// If set, completions are held back until the queue waits for one.
     holds_back: bool,
-    /// After so many enters the ring is busy for ever.
+    /// After this many enters, the ring returns EBUSY forever.
     busy_after: Option<u64>,
 }
 
@@ -182,20 +186,20 @@ pub(super) struct World {
     mood: Mood,
     pub(super) entries: usize,
     pub(super) sheets: Vec<Sheet>,
-    /// Pushed and not submitted.
+    /// Entries that were pushed but not submitted.
     pub(super) submission: Vec<Entry>,
-    /// Submitted and not completed.
+    /// Entries that were submitted but have not completed.
     pub(super) kernel: Vec<Entry>,
-    /// Completed and not popped: slot, result, sheet.
+    /// Completions that have not been popped, as (slot, result, request index).
     pub(super) completion: VecDeque<(u64, i32, usize)>,
     pub(super) enter_count: u64,
     pub(super) busy_count: usize,
-    /// The errno that it failed with.
+    /// The errno with which the ring failed permanently, if it did.
     pub(super) death: Option<i32>,
     pub(super) given_back: bool,
-    /// Everything was checked; what is dropped now may be.
+    /// Set once all checks have passed. Later drops are not violations.
     pub(super) is_over: bool,
-    /// The first thing that was not as it must be.
+    /// The first invariant violation.
     pub(super) wrong: Option<String>,
     pub(super) outcome: Outcome,
 }
@@ -244,7 +248,7 @@ impl World {
         self.mood.busy_after.is_some_and(|after| self.enter_count > after)
     }
 
-    /// How many of the pushed entries this enter takes.
+    /// Returns how many of the pushed entries this enter submits.
     pub(super) fn taken(&mut self) -> usize {
         let count = self.submission.len();
         let odds = self.mood.partial;
@@ -255,7 +259,7 @@ impl World {
         count
     }
 
-    /// The error of this enter, if it fails; true if for good.
+    /// Returns the errno of this enter if it fails, and whether the failure is permanent.
     pub(super) fn enter_error(&mut self) -> Option<(i32, bool)> {
         let odds = self.mood.death;
         if self.happens(odds) {
@@ -274,13 +278,13 @@ impl World {
         self.random.below(count as u64) as usize
     }
 
-    /// Draws how a transfer ends, and enters it into the sheet.
+    /// Randomly chooses the result of a transfer and records it in the request's state.
     pub(super) fn fate(&mut self, index: usize, offset: u64, length: usize, plain: bool) -> Fate {
         let (short, nothing) = (self.mood.short, self.mood.nothing);
         let (soft, hard) = (self.mood.soft, self.mood.hard);
         if self.happens(hard) {
             self.outcome.errors += 1;
-            // Said by a plain call, EAGAIN and ECANCELED leave the floor like any other.
+            // From a blocking call, EAGAIN and ECANCELED reach the caller like any other error.
             let code = [libc::EIO, libc::ENOSPC, libc::EAGAIN, libc::ECANCELED];
             let code = code[self.random.below(if plain { 4 } else { 2 }) as usize];
             self.sheets[index].error = Some(code);
@@ -311,7 +315,8 @@ impl World {
         Fate::Moves(self.moved(index, offset, count, available, plain))
     }
 
-    /// Notes that `count` bytes are moved, or more, should a plain call have stalled too often.
+    /// Records a transfer of `count` bytes and returns the count. If blocking calls have stalled
+    /// too often, transfers all `available` bytes instead.
     fn moved(
         &mut self,
         index: usize,
@@ -338,7 +343,8 @@ impl World {
         count
     }
 
-    /// Checks that a transfer belongs to its request, goes on where the last one stopped, and is not one too many.
+    /// Checks that a transfer matches its request, leaves no gap after the previous transfer, and
+    /// is allowed in the request's current state.
     pub(super) fn check_transfer(
         &mut self,
         index: usize,
@@ -348,27 +354,27 @@ impl World {
         length: usize,
     ) -> bool {
         let Some(sheet) = self.sheets.get(index) else {
-            self.blame(format!("file {index} is of no request"));
+            self.blame(format!("file {index} belongs to no request"));
             return false;
         };
         let start = (pointer as usize).wrapping_sub(sheet.pointer.0 as usize);
         let aligned = (pointer as usize | offset as usize | length).is_multiple_of(sheet.unit);
         let what = if sheet.in_ring {
-            "a second transfer while the ring has it"
+            "second transfer while in the ring"
         } else if sheet.closed || sheet.finished {
-            "a transfer after its end"
+            "transfer after completion"
         } else if sheet.error.is_some() {
-            "a transfer after its error"
+            "transfer after an error"
         } else if operation != sheet.operation {
-            "another operation"
+            "wrong operation"
         } else if offset.wrapping_sub(sheet.offset) != start as u64
             || start.saturating_add(length) > sheet.length
         {
-            "bytes of another place"
+            "wrong offset or buffer range"
         } else if start > sheet.done {
-            "a transfer that leaves a gap"
+            "transfer leaves a gap"
         } else if !aligned {
-            "an unaligned transfer of a direct file"
+            "unaligned transfer on a direct file"
         } else {
             return true;
         };
@@ -376,30 +382,31 @@ impl World {
         false
     }
 
-    /// Checks that a new buffer is not one that the ring has: only freed memory is handed out again.
+    /// Checks that a new buffer does not overlap one in the ring, which would mean that the latter
+    /// was freed.
     pub(super) fn check_fresh(&self, fresh: &Sheet) -> Result<(), String> {
         let fresh = fresh.range();
         let taken = self.sheets.iter().enumerate().filter(|(_, sheet)| sheet.in_ring);
         for (index, range) in taken.map(|(index, sheet)| (index, sheet.range())) {
             if fresh.start < range.end && range.start < fresh.end {
-                return Err(format!("the buffer of request {index} was freed in the ring"));
+                return Err(format!("the buffer of request {index} was freed while in the ring"));
             }
         }
         Ok(())
     }
 
-    /// Checks that nobody has touched what a failed ring still has.
+    /// Checks that the buffers still in a failed ring have not been modified.
     pub(super) fn check_leaked(&mut self) -> Result<(), String> {
         let entries = self.submission.iter().chain(&self.kernel);
         for entry in entries.filter(|entry| self.sheets[entry.sheet].leaked) {
             if !entry.is_untouched(&self.sheets[entry.sheet]) {
-                return Err(format!("request {}: touched after the ring failed", entry.sheet));
+                return Err(format!("request {}: buffer modified after the ring failed", entry.sheet));
             }
         }
         Ok(())
     }
 
-    /// The ring fails for good. Whatever it has is lost to its owner.
+    /// Fails the ring permanently. The queue must leak all requests that are in the ring.
     pub(super) fn die(&mut self, code: i32) {
         self.death = Some(code);
         self.outcome.deaths += 1;
