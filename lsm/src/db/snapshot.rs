@@ -1,4 +1,7 @@
-//! Snapshots: sequence numbers that flushes and compactions must respect while somebody holds them.
+//! Snapshots and the registry of live ones.
+//!
+//! A snapshot is a sequence number. Flushes and compactions consult the registry and keep every
+//! version of a key that a live snapshot can see.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{SEQUENCE_MAX, SequenceNumber};
@@ -9,13 +12,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// The live snapshots of a database, with how often each is held.
+/// The live snapshots of a database, as a reference count per sequence number.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshots {
     live: Mutex<BTreeMap<SequenceNumber, usize>>,
-    /// Held by whoever takes one, and by whoever makes that nobody can. Comes before every other lock but that of the commits.
+    /// Held while taking a snapshot, and by operations that must block new snapshots. In the lock
+    /// order it follows the commit lock and precedes all other locks.
     gate: Mutex<()>,
-    /// A forked child leaves the locks alone. Its snapshots cannot be read from.
+    /// Detects a forked child, which must not touch the locks. Snapshots taken in the child are not
+    /// registered and cannot be read from.
     process: Process,
 }
 
@@ -28,43 +33,45 @@ impl Snapshots {
         }
         let _gate = self.gate.lock();
         let mut live = self.live.lock();
-        // Read inside the lock: a job that lists snapshots before this line works on entries that are visible already.
+        // Read the sequence number under the lock. A job that listed the snapshots earlier misses
+        // this one, but that is safe, because all of its input is already visible to this snapshot.
         let sequence = current.visible();
         *live.entry(sequence).or_insert(0) += 1;
         Snapshot { held: Arc::new(Held { sequence, snapshots: Arc::clone(self) }) }
     }
 
-    /// Nobody takes a snapshot while the answer is held.
+    /// Blocks the creation of snapshots until the returned guard is dropped.
     pub(crate) fn hold(&self) -> MutexGuard<'_, ()> {
         self.gate.lock()
     }
 
-    /// As `hold`, or `None` if somebody would have to be waited for.
+    /// Like `block_creation`, but returns `None` instead of waiting for the lock.
     pub(crate) fn try_hold(&self) -> Option<MutexGuard<'_, ()>> {
         self.gate.try_lock()
     }
 
-    /// The newest live snapshot.
+    /// Returns the sequence number of the newest live snapshot.
     pub(crate) fn newest(&self) -> Option<SequenceNumber> {
         self.live.lock().keys().next_back().copied()
     }
 
-    /// All live snapshots, ascending.
+    /// Returns the sequence numbers of all live snapshots in ascending order.
     pub(crate) fn list(&self) -> Vec<SequenceNumber> {
         self.live.lock().keys().copied().collect()
     }
 
-    /// The oldest live snapshot; the largest number there is, without any.
+    /// Returns the sequence number of the oldest live snapshot, or `SEQUENCE_MAX` if there is none.
     pub(crate) fn oldest(&self) -> SequenceNumber {
         self.live.lock().keys().next().copied().unwrap_or(SEQUENCE_MAX)
     }
 
-    /// How many handles are alive.
+    /// Returns the number of live snapshots. Clones of a snapshot count once.
     pub(crate) fn count(&self) -> usize {
         self.live.lock().values().sum()
     }
 }
 
+/// A snapshot's entry in the registry. Clones of the snapshot share it, and dropping it removes it.
 struct Held {
     sequence: SequenceNumber,
     snapshots: Arc<Snapshots>,
@@ -85,27 +92,34 @@ impl Drop for Held {
     }
 }
 
-/// A view of all keyspaces as they were at one moment. Cheap to take and to clone.
+/// An immutable, consistent view of all keyspaces at one point in time. Returned by
+/// [`Db::snapshot`](crate::Db::snapshot).
 ///
-/// While one is alive, compaction keeps every version that it sees: a snapshot held for long costs disk space. It
-/// does not keep memtables or files from being replaced.
+/// To read from a snapshot, set [`ReadOptions::snapshot`](crate::ReadOptions::snapshot). A snapshot
+/// is cheap to take and to clone, and is released when its last clone is dropped. It cannot be used
+/// with another database, or after the database is reopened.
+///
+/// Compaction keeps every version that a live snapshot can see, so a long-lived snapshot costs disk
+/// space. Unlike a cursor, a snapshot does not pin memtables or table files.
 #[derive(Clone)]
 pub struct Snapshot {
     held: Arc<Held>,
 }
 
 impl Snapshot {
-    /// The sequence number to read at, if the snapshot is one of `snapshots`.
+    /// Returns the sequence number to read at. Fails if this snapshot does not belong to
+    /// `snapshots`.
     pub(crate) fn sequence_in(&self, snapshots: &Arc<Snapshots>) -> Result<SequenceNumber> {
         if Arc::ptr_eq(&self.held.snapshots, snapshots) {
             return Ok(self.held.sequence);
         }
         let detail =
-            "it belongs to another database or another opening of this one; take a new one";
+            "the snapshot belongs to another database or to an earlier open of this one; take a new snapshot";
         Err(Error::invalid_option("snapshot", detail))
     }
 
-    /// Position in the order of all commits: it sees those up to here.
+    /// Returns the snapshot's sequence number. The snapshot sees all commits up to and including
+    /// this number.
     pub fn sequence(&self) -> u64 {
         self.held.sequence
     }

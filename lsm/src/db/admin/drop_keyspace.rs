@@ -1,11 +1,15 @@
-//! Dropping a keyspace: one record of the manifest, whatever is in it.
+//! Drops a keyspace by writing one manifest record, regardless of the keyspace's size.
 //!
-//! Promises:
-//! 1. Either all of it is gone or nothing, also after a crash: its tables are unlinked only after the record is durable, and what the log or a memtable
-//!    still holds of it is passed over by flushes and by the next opening.
-//! 2. Its number is never given out again. So a record of the log, a table or a handle of it can never be taken for one of a later keyspace of its name.
-//! 3. No write that was acknowledged before belongs to it afterwards, and none is acknowledged after: the commit lock is held.
-//! 4. A flush or compaction that works for it meanwhile ends without a trace ([`VersionSet::without_dropped`](crate::version::set::VersionSet)).
+//! Guarantees:
+//! 1. The drop is atomic, even across a crash. Tables are unlinked only after the record is
+//!    durable. Flushes and recovery skip the keyspace's remaining entries in the memtables and the
+//!    WAL.
+//! 2. The keyspace id is never reused, so an old WAL record, table or handle cannot be attributed
+//!    to a later keyspace with the same name.
+//! 3. The drop holds the commit lock, so each write to the keyspace either commits before the drop
+//!    and is discarded with it, or is rejected.
+//! 4. The output of a concurrent flush or compaction of the keyspace is discarded by the
+//!    [`VersionSet`](crate::version::set::VersionSet).
 
 use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
@@ -15,7 +19,7 @@ use crate::format::edit::VersionEdit;
 use crate::version::view::View;
 
 impl Engine {
-    /// See [`Db::drop_keyspace`](crate::Db::drop_keyspace).
+    /// Implements [`Db::drop_keyspace`](crate::Db::drop_keyspace).
     pub(crate) fn drop_keyspace(&self, name: &str) -> Result<()> {
         let _span = span!("drop keyspace", name = name);
         self.check_process()?;
@@ -26,19 +30,20 @@ impl Engine {
             let found = versions.keyspace(name).map(|keyspace| keyspace.record.id);
             let id = found.ok_or_else(|| Error::KeyspaceNotFound { name: name.to_owned() })?;
             if id.0 == 0 {
-                let detail = "the default keyspace cannot be dropped; delete_range(..) empties it";
+                let detail = "the default keyspace cannot be dropped; use delete_range(..) to empty it";
                 return Err(Error::invalid_option("name", detail));
             }
             let edit = VersionEdit { dropped: vec![id], ..VersionEdit::default() };
             let change = |view: &View, shapes| View { shapes, ..view.clone() };
             let installed = self.install_under(&mut versions, &edit, change);
-            // It may be dropped and something behind that have failed.
+            // Check before returning an error: the edit may have been applied even though a later
+            // step failed.
             if versions.live(id).is_none() && !planted(Bug::DropTakesWrites) {
                 commit.dropped.insert(id);
             }
             installed?;
         }
-        // Somebody has files to unlink.
+        // Wake a background thread to unlink the keyspace's tables.
         self.schedule.wake();
         Ok(())
     }

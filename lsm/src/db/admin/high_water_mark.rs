@@ -1,7 +1,8 @@
-//! The high-water mark: one number that can be raised durably on a full disk.
+//! The high-water mark: a counter that can be raised durably even on a full disk.
 //!
-//! The number is the name of an empty file, so it needs a directory entry but no data block. The
-//! new file is durable before older ones are removed, and the largest name counts.
+//! The value is encoded in the name of an empty file, so it needs a directory entry but no data
+//! block. The new file is made durable before older ones are removed. If several files exist, the
+//! largest value is current.
 
 use crate::base::error::{Error, Result};
 use crate::base::limits::NUMBER_MAX;
@@ -11,20 +12,20 @@ use crate::io::OpenMode;
 use crate::job::output::remove_all;
 
 impl Engine {
-    /// See [`Db::high_water_mark`](crate::Db::high_water_mark).
+    /// Implements [`Db::high_water_mark`](crate::Db::high_water_mark).
     pub(crate) fn high_water_mark(&self) -> Result<u64> {
         self.health.check_open()?;
         Ok(self.marks()?.into_iter().max().unwrap_or(0))
     }
 
-    /// See [`Db::raise_high_water_mark`](crate::Db::raise_high_water_mark).
+    /// Implements [`Db::raise_high_water_mark`](crate::Db::raise_high_water_mark).
     pub(crate) fn raise_high_water_mark(&self, value: u64) -> Result<()> {
         match self.check_writable() {
             Ok(()) | Err(Error::NoSpace { .. }) => {}
             Err(error) => return Err(error),
         }
         if value > NUMBER_MAX {
-            let detail = format!("{value} given, at most {NUMBER_MAX} possible");
+            let detail = format!("the high-water mark {value} exceeds the maximum of {NUMBER_MAX}");
             return Err(Error::invalid_option("value", detail));
         }
         let _caller = self.begin_call()?;
@@ -33,11 +34,11 @@ impl Engine {
         if marks.iter().all(|mark| *mark < value) {
             let path = name::mark(directory, value);
             let created = disk.open(&path, OpenMode { exclusive: false, ..OpenMode::CREATE });
-            // A second name for the empty lock file does not even need an inode.
+            // Fall back to a hard link to the empty lock file, which needs no new inode.
             let link = |error| disk.hard_link(&directory.join(name::LOCK), &path).or(Err(error));
             created.map(drop).or_else(link).map_err(|error| Error::io("create", &path, error))?;
         }
-        // Also if a larger mark exists: the call that created it may not have synced it.
+        // Sync even if a large enough mark exists: the call that created it may not have synced it.
         disk.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))?;
         let older = marks.into_iter().filter(|mark| *mark < value);
         remove_all(&**disk, &older.map(|mark| name::mark(directory, mark)).collect::<Vec<_>>());

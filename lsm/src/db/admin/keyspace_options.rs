@@ -1,14 +1,20 @@
-//! The options of a keyspace that is in use: reading them, and changing them.
+//! Reads and changes the options and guard keys of a live keyspace.
 //!
-//! All but the merge operator can change. What a table is made like stands in the table itself (block size, compression, filter, prefixes in it), so those
-//! that are there are read as before; sizes and numbers of tables and levels are only asked for by whoever picks compactions.
+//! Every option except the merge operator can change. Each table records its own block size,
+//! compression, filter and prefix length, so existing tables remain readable. Table and level sizes
+//! affect only the compaction picker.
 //!
-//! Promises:
-//! 1. A change is one record of the manifest: after a crash all of the options are the new ones or none.
-//! 2. Nothing expires by a time to live that is no more once the change has returned.
-//! 3. Nothing expires earlier than its time to live after it was written, also if it was written while there was none. Entries may then have lost their sequence
-//!    numbers, and the tables say of range deletes up to the last commit that they were applied. So a first time to live takes a sequence number of its own: no time
-//!    mark below that number says anything about the keyspace, and the range deletes of its expiry come after all that tables know.
+//! Guarantees:
+//! 1. A change is one manifest record, so it is atomic across a crash.
+//! 2. Once a change has returned, no entry expires under the old TTL.
+//! 3. No entry expires earlier than one TTL after it was written, even if the keyspace had no TTL
+//!    at the time.
+//!
+//! Guarantee 3 needs care. Without a TTL, compaction may zero the sequence numbers of entries, and
+//! tables record range deletes up to the last commit as already applied. Adding a TTL therefore
+//! consumes a sequence number, `expires_from`. Expiry ignores time marks (which map times to
+//! sequence numbers) below it, so the range deletes that expiry writes are newer than any that a
+//! table has applied.
 
 use crate::base::error::{Error, Result};
 use crate::base::guard_keys::GuardKeys;
@@ -20,14 +26,14 @@ use crate::format::edit::{KeyspaceRecord, TimeMark, VersionEdit};
 use crate::version::view::View;
 
 impl Engine {
-    /// See [`Keyspace::options`](crate::Keyspace::options).
+    /// Implements [`Keyspace::options`](crate::Keyspace::options).
     pub(crate) fn keyspace_options(&self, id: KeyspaceId) -> Result<KeyspaceOptions> {
         self.check_process()?;
         let found = self.versions.lock().live(id).map(|keyspace| keyspace.record.options.clone());
         found.ok_or_else(|| self.dropped(id))
     }
 
-    /// See [`Keyspace::set_options`](crate::Keyspace::set_options).
+    /// Implements [`Keyspace::set_options`](crate::Keyspace::set_options).
     pub(crate) fn set_keyspace_options(
         &self,
         id: KeyspaceId,
@@ -35,7 +41,8 @@ impl Engine {
     ) -> Result<()> {
         self.check_process()?;
         options.validate()?;
-        // Promise 2: what was found due by the old time to live expires before, or not at all.
+        // Guarantee 2: an expiry computed from the old TTL is applied before this change or not at
+        // all.
         let _paused = self.pause_expiry();
         let is_first = options.ttl.is_some() && self.keyspace_options(id)?.ttl.is_none();
         let commit = match is_first && self.changes.is_some() {
@@ -51,7 +58,7 @@ impl Engine {
         if options.merge_operator != old.options.merge_operator {
             let operator = old.options.merge_operator.as_deref().unwrap_or("none");
             let detail = format!(
-                "it is {operator} and cannot change, for operands that were written mean what it says; copy the data to a keyspace that has another"
+                "the merge operator (currently {operator}) cannot be changed, because stored operands depend on it; copy the data to a new keyspace instead"
             );
             return Err(Error::invalid_option("merge_operator", detail));
         }
@@ -61,7 +68,8 @@ impl Engine {
         let mut edit = VersionEdit::default();
         let expires_from = match (options.ttl, old.options.ttl) {
             (Some(_), None) => commit.sequence + 1,
-            // Entries may lose their numbers from now on, and ranges that hide expired ones are there.
+            // The TTL is being removed. Compaction may now zero sequence numbers, but range deletes
+            // from expiry still exist, so record the highest number that they can have.
             (None, Some(_)) => {
                 edit.last_sequence = Some(commit.sequence);
                 commit.sequence
@@ -78,12 +86,12 @@ impl Engine {
             drop(versions);
             drop(commit);
         }
-        // A compaction may be due, or somebody has to look after its time to live.
+        // The new options may make a compaction due or change when entries expire.
         self.schedule.wake();
         Ok(())
     }
 
-    /// Changes where tables of a keyspace are cut.
+    /// Replaces the guard keys, at which the keyspace's tables are split.
     pub(crate) fn set_guards(&self, keyspace: KeyspaceId, guards: GuardKeys) -> Result<()> {
         self.check_writable()?;
         if self.current.view().shape(keyspace).is_none() {

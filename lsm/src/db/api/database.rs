@@ -1,4 +1,5 @@
-//! The database handle.
+//! [`Db`], the handle to an open database: opening and closing, batch writes, and operations that
+//! span all keyspaces.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::KeyspaceId;
@@ -19,7 +20,15 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// An open database. Cheap to clone, usable from any thread; closed when the last handle (also of a keyspace) is dropped.
+/// An open database: one or more [`Keyspace`]s, each a persistent ordered map from byte strings to
+/// byte strings. The keyspaces share one write-ahead log (WAL), so a batch, snapshot or transaction
+/// can span several of them.
+///
+/// A `Db` is cheap to clone and safe to use from many threads without external synchronization. The
+/// database stays open until [`Db::close`] is called or its last handle is dropped. Keyspaces,
+/// transactions and change feeds count as handles.
+///
+/// # Examples
 ///
 /// ```
 /// use treering_lsm::{Db, Options};
@@ -38,32 +47,41 @@ pub struct Db {
 }
 
 impl Db {
-    /// Opens the database in the directory `path`, or makes one there.
+    /// Opens the database in the directory `path` for reading and writing. If there is none and
+    /// [`Options::create_if_missing`] is set (the default), creates it.
     ///
-    /// What the WAL holds is written to tables before this returns. No table is opened. If the disk
-    /// is too full for that, the database opens all the same: it serves reads, rejects writes with
-    /// [`Error::NoSpace`], and completes its recovery when space returns.
+    /// Opening replays the WAL and flushes its contents to tables. Existing tables are opened
+    /// lazily. If the disk is too full for the flush, the open still succeeds: the database serves
+    /// reads, rejects writes with [`Error::NoSpace`], and completes its recovery when space is
+    /// available.
     ///
     /// A new database needs a directory that is missing or empty, apart from `lost+found` and names
     /// that start with a dot. `path` is resolved once, so a later `chdir` or a changed symbolic
     /// link has no effect. The directory must not be renamed while the database is open.
     ///
-    /// Handles do not survive `fork`: in the child, every call that can fail returns
-    /// [`Error::Forked`], the others return empty results, and dropping a handle changes no file.
+    /// Handles do not survive `fork`. In the child, every fallible call returns [`Error::Forked`],
+    /// the other calls return empty results, and dropping a handle changes no file.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`], [`Error::Locked`], [`Error::NotADatabase`] (other files are in the directory),
-    /// [`Error::NewerFormat`], [`Error::Corruption`] (names file and offset), [`Error::NoSpace`], [`Error::Io`]. The files are as
-    /// they were then, but for strays of an earlier crash.
+    /// - [`Error::InvalidOption`] if an option is out of range.
+    /// - [`Error::Locked`] if the database is already open, in this or another process.
+    /// - [`Error::NotADatabase`] if the directory contains other files instead of a database.
+    /// - [`Error::NewerFormat`] if the database was written in a newer file format.
+    /// - [`Error::Corruption`], with the file and offset, if recovery finds corrupt data.
+    /// - [`Error::NoSpace`] or [`Error::Io`] if a file operation fails.
+    ///
+    /// A failed open leaves the files unchanged, except that it may delete files orphaned by an
+    /// earlier crash.
     pub fn open(path: impl AsRef<Path>, options: Options) -> Result<Db> {
         let environment = Environment::system(options.io)?;
         Db::open_in(environment, path, options)
     }
 
-    /// Opens a database in a world of the caller's choice: a simulated disk, a manual clock, manual background work.
+    /// Like [`Db::open`], but uses the given [`Environment`]. Use it to register an event listener,
+    /// or to test with a simulated disk, a manual clock or manually driven background work.
     ///
     /// # Errors
-    /// As [`Db::open`].
+    /// Same as [`Db::open`].
     pub fn open_in(
         environment: Environment,
         path: impl AsRef<Path>,
@@ -82,15 +100,24 @@ impl Db {
         Ok(Db { default: Keyspace { handle: Arc::new(Handle { engine }), id: KeyspaceId(0) } })
     }
 
-    /// Opens the database in `path` to read it, without changing a byte or making a file: also from a directory that may not be written to. Any number may have
-    /// it open so at once, while nobody has it open for writing.
+    /// Opens an existing database for reading only.
     ///
-    /// What the log holds is read into memory. Everything that writes (also a flush, a compaction, a checkpoint) answers [`Error::ReadOnly`]; exports are
-    /// possible. Nothing expires meanwhile. No background thread runs but that of a listener.
+    /// No file is created or modified, so the directory need not be writable. Any number of
+    /// read-only opens can coexist, but not with an open for writing.
+    ///
+    /// The WAL is replayed into memory. Every operation that would modify the database, including a
+    /// flush, compaction or checkpoint, returns [`Error::ReadOnly`]. [`Keyspace::export`] is
+    /// allowed. Entries do not expire, and the only background thread is that of the event
+    /// listener, if any.
     ///
     /// # Errors
-    /// As [`Db::open`]; [`Error::NotADatabase`] where there is none; [`Error::Locked`] while somebody has it open for writing;
-    /// [`Error::InvalidOption`] if `memory_limit` does not hold what is in the log.
+    /// Same as [`Db::open`], and in particular:
+    /// - [`Error::NotADatabase`] if `path` contains no database.
+    /// - [`Error::Locked`] if the database is open for writing.
+    /// - [`Error::InvalidOption`] if the contents of the WAL do not fit in
+    ///   [`Options::memory_limit`].
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::{Db, Error, Options};
@@ -99,7 +126,8 @@ impl Db {
     /// let db = Db::open(path, Options::default())?;
     /// db.put(b"oak", b"600 years")?;
     /// db.close()?;
-    /// let (db, other) = (Db::open_read_only(path, Options::default())?, Db::open_read_only(path, Options::default())?);
+    /// let db = Db::open_read_only(path, Options::default())?;
+    /// let other = Db::open_read_only(path, Options::default())?;
     /// assert_eq!(db.get(b"oak")?, other.get(b"oak")?);
     /// assert!(matches!(db.put(b"yew", b"2000 years"), Err(Error::ReadOnly)));
     /// assert!(matches!(Db::open(path, Options::default()), Err(Error::Locked { .. })));
@@ -110,10 +138,10 @@ impl Db {
         Db::open_read_only_in(environment, path, options)
     }
 
-    /// As [`Db::open_read_only`], in a world of the caller's choice.
+    /// Like [`Db::open_read_only`], but uses the given [`Environment`].
     ///
     /// # Errors
-    /// As `open_read_only`.
+    /// Same as [`Db::open_read_only`].
     pub fn open_read_only_in(
         environment: Environment,
         path: impl AsRef<Path>,
@@ -122,10 +150,13 @@ impl Db {
         Db::open_for(Purpose::Read, environment, path.as_ref(), options)
     }
 
-    /// Removes the files of the database in `path`; the empty directory stays.
+    /// Deletes all files of the database in `path`. The directory itself is kept.
     ///
     /// # Errors
-    /// [`Error::Locked`] if it is open, [`Error::NotADatabase`] if there is none or a file is not ours; nothing is removed then.
+    /// - [`Error::Locked`] if the database is open. Nothing is deleted.
+    /// - [`Error::NotADatabase`] if `path` contains no database, or also contains a file that does
+    ///   not belong to the database. Nothing is deleted.
+    /// - [`Error::Io`] if a file operation fails. Some files may have been deleted.
     pub fn destroy(path: impl AsRef<Path>) -> Result<()> {
         open::destroy(path.as_ref())
     }
@@ -134,48 +165,62 @@ impl Db {
         &self.default.handle.engine
     }
 
-    /// The keyspace that every database has; the shorthands of `Db` work on it.
+    /// Returns the keyspace named "default", which every database has. [`Db::put`], [`Db::get`] and
+    /// the other shorthand methods operate on it.
     pub fn default_keyspace(&self) -> &Keyspace {
         &self.default
     }
 
-    /// [`Keyspace::put`] on the default keyspace.
+    /// Sets `key` to `value` in the default keyspace. See [`Keyspace::put`].
     #[inline]
     pub fn put(&self, key: &[u8], value: &[u8]) -> Result<()> {
         self.default.put(key, value)
     }
 
-    /// [`Keyspace::get`] on the default keyspace.
+    /// Returns the value of `key` in the default keyspace, or `None` if the key does not exist. See
+    /// [`Keyspace::get`].
     #[inline]
     pub fn get(&self, key: &[u8]) -> Result<Option<PinnedSlice>> {
         self.default.get(key)
     }
 
-    /// [`Keyspace::get_async`] on the default keyspace, with default options.
+    /// Starts an asynchronous read of `key` in the default keyspace, with the default read options.
+    /// See [`Keyspace::get_async`].
     pub fn get_async(&self, key: &[u8]) -> GetFuture {
         self.default.get_async(key, &ReadOptions::default())
     }
 
-    /// [`Keyspace::delete`] on the default keyspace.
+    /// Deletes `key` from the default keyspace. See [`Keyspace::delete`].
     #[inline]
     pub fn delete(&self, key: &[u8]) -> Result<()> {
         self.default.delete(key)
     }
 
-    /// [`Keyspace::merge`] on the default keyspace.
+    /// Merges `operand` into the value of `key` in the default keyspace. See [`Keyspace::merge`].
     pub fn merge(&self, key: &[u8], operand: &[u8]) -> Result<()> {
         self.default.merge(key, operand)
     }
 
-    /// [`Keyspace::delete_range`] on the default keyspace.
+    /// Deletes all keys in `range` from the default keyspace. See [`Keyspace::delete_range`].
     pub fn delete_range(&self, range: impl KeyRange) -> Result<()> {
         self.default.delete_range(range)
     }
 
-    /// Applies a batch: all of it or nothing, across keyspaces. One that is larger than a memtable
-    /// ([`Options::write_buffer_bytes`](crate::Options::write_buffer_bytes)) and has no merges is written to tables at once and durable when this returns, unless the database keeps its changes
-    /// ([`Options::change_log_bytes`](crate::Options::change_log_bytes)). Errors as [`Keyspace::put_with`], and
-    /// [`Error::InvalidOption`] for a batch made with keyspaces of another database.
+    /// Applies `batch` atomically. Readers, and recovery after a crash, see either all of its
+    /// operations or none, even if they span several keyspaces.
+    ///
+    /// # Errors
+    /// [`Error::InvalidOption`] if the batch was built with keyspaces of another database.
+    /// Otherwise the same as [`Keyspace::put_with`].
+    ///
+    /// # Durability
+    /// `options` selects the durability mode, as for [`Keyspace::put_with`].
+    ///
+    /// A batch larger than a memtable ([`Options::write_buffer_bytes`]) is written directly to
+    /// tables, and is durable on return in every mode. This does not apply if the batch contains
+    /// merges or the change log is enabled ([`Options::change_log_bytes`]).
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::{Db, WriteBatch, WriteOptions};
@@ -197,20 +242,29 @@ impl Db {
         engine.timed(Timed::Write, || engine.write_batch(&batch.operations, durability))
     }
 
-    /// Makes a second database in `directory`, which must be empty or not there, with the state of now. It is durable when this returns.
+    /// Creates a checkpoint in `directory`: a consistent copy of the database that can be opened
+    /// and modified independently. Returns the sequence number of the last commit before the call.
     ///
-    /// The tables are shared by hard links: nothing is copied, and a table takes its space until neither database needs it. The
-    /// directory must be in the same file system. The copy is opened like any other database and goes its own way.
+    /// The checkpoint contains every write acknowledged before the call, including unlogged
+    /// ([`Durability::None`](crate::Durability::None)) writes. It may also contain a prefix of the
+    /// writes committed during the call. It is durable on return.
     ///
-    /// It holds all writes acknowledged before the call, those of class None included, and the first few of those made during it.
-    /// Returns the sequence number of the last one before the call.
+    /// `directory` must be missing or empty, and on the same file system as the database. Tables
+    /// are hard-linked, not copied, so a table's space is freed only when neither database uses it.
+    /// To use a checkpoint as a backup, copy it to another disk.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] for a directory that is not empty or in another file system; errors of [`Db::flush`] and of making
-    /// the files. What was made is removed again; what a crash leaves half-made is no database and refused by [`Db::open`].
+    /// - [`Error::InvalidOption`] if `directory` is not empty or is on another file system.
+    /// - [`Error::NoSpace`] or [`Error::Io`] if a file cannot be created.
+    /// - The errors of [`Db::flush`].
+    ///
+    /// On error, the files created so far are removed. [`Db::open`] rejects a checkpoint that a
+    /// crash left incomplete.
     ///
     /// # Cost
-    /// A flush of what is in memory, one link for each table, and three syncs. Reads and writes go on.
+    /// One flush, one hard link per table, and 3 syncs. Reads and writes continue meanwhile.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::Db;
@@ -228,21 +282,38 @@ impl Db {
         self.engine().checkpoint(&self.engine().absolute(directory.as_ref())?)
     }
 
-    /// The commits after the sequence number `after`, in their order, each whole and once: to keep something else up to date. For a database that keeps them
-    /// ([`Options::change_log_bytes`](crate::Options::change_log_bytes)); they outlive reopening.
+    /// Returns a feed of the commits after sequence number `after`, for change data capture.
     ///
-    /// A copy and what has happened since: take a [`snapshot`](Db::snapshot), copy what it sees, and follow from its
-    /// [`sequence`](Snapshot::sequence) on. A [`checkpoint`](Db::checkpoint) may hold some commits after the number that it returns: who follows from there
-    /// sees these again, which does no harm but to merges. A number inside of a batch gives the batch whole. Not
-    /// told are what expires, what a compaction filter changes, and that a keyspace was dropped. Of an ingest it is told which keys it brought.
+    /// The feed returns whole commits, in order and exactly once. If `after` falls inside a batch,
+    /// the feed starts with that entire batch. The change log must be enabled with
+    /// [`Options::change_log_bytes`]. It persists across reopens.
     ///
-    /// It yields what readers see, which may be before it is durable. A crash may take such a commit back; its number is not given out again (each opening of a
-    /// database that was ever followed leaves some out), and whoever has seen it gets [`Error::ChangesGone`] at its next beginning.
-    /// A database that was put back from a copy goes another way than the one that it replaces, under the same numbers: who followed that one begins anew.
+    /// The feed does not report TTL expiry, changes by a compaction filter, or dropped keyspaces.
+    /// For an ingest it reports only the key range of each file.
+    ///
+    /// # Maintaining a copy
+    /// Take a [`snapshot`](Db::snapshot), copy its contents, and start the feed at its
+    /// [`sequence`](Snapshot::sequence). A [`checkpoint`](Db::checkpoint) also works, but it may
+    /// contain commits after the sequence number that it returns. The feed repeats those commits,
+    /// which is harmless except for merges.
+    ///
+    /// # Durability
+    /// The feed returns a commit once it is visible to readers, which may be before it is durable,
+    /// so a crash can lose a commit that a consumer has already received. That consumer gets
+    /// [`Error::ChangesGone`] when it next starts a feed. The sequence numbers of lost commits are
+    /// never reused: every open skips some numbers if the database has ever had a change log.
+    ///
+    /// A database that is restored from a backup does reuse sequence numbers, for different
+    /// commits. After a restore, consumers must start again from a new copy of the data.
     ///
     /// # Errors
-    /// [`Error::ChangesGone`] if the next commit after `after` is not kept (any more), or `after` lies ahead or was taken back by a crash: never a silent gap.
-    /// [`Error::InvalidOption`] for a database that keeps none. [`Error::Io`], [`Error::Corruption`] of a change file.
+    /// - [`Error::ChangesGone`] if the commit after `after` is not in the change log, if `after` is
+    ///   beyond the last commit, or if a crash lost commit `after`. Gaps are never skipped
+    ///   silently.
+    /// - [`Error::InvalidOption`] if the change log is disabled or the database is read-only.
+    /// - [`Error::Io`] or [`Error::Corruption`] if a change file cannot be read.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::{Change, Db, Options};
@@ -253,7 +324,7 @@ impl Db {
     /// let before = db.snapshot().sequence();
     /// db.put(b"oak", b"600 years")?;
     /// let mut feed = db.changes(before)?;
-    /// let commit = feed.next()?.expect("there is one");
+    /// let commit = feed.next()?.expect("the put was committed");
     /// for change in commit.changes() {
     ///     assert!(matches!(change?, Change::Put { key: b"oak", value: b"600 years", .. }));
     /// }
@@ -264,28 +335,36 @@ impl Db {
         let engine = self.engine();
         engine.health.check_open()?;
         if engine.health.is_recovery_deferred() {
-            // The commits in the WAL reach the change log only with the recovery.
+            // Commits in the WAL reach the change log only when recovery completes.
             engine.check_writable()?;
         }
         let log = engine.changes.as_ref().ok_or_else(|| {
             let detail =
-                "no changes are kept here: that takes an opening for writing, with some bytes for them";
+                "the change log is disabled; set this option above 0 and open the database for writing";
             Error::invalid_option("change_log_bytes", detail)
         })?;
         ChangeFeed::new(Arc::clone(&self.default.handle), Arc::clone(log), after)
     }
 
-    /// A snapshot of all keyspaces as they are now.
+    /// Takes a [`Snapshot`] of the current state of all keyspaces. To read from it, set
+    /// [`ReadOptions::snapshot`]. Dropping the snapshot releases it.
     pub fn snapshot(&self) -> Snapshot {
         self.engine().snapshots.take(&self.engine().current)
     }
 
-    /// Writes what is in memory to tables. Errors as [`Keyspace::flush`].
+    /// Flushes the memtables of all keyspaces to tables and waits for the flush to finish. On
+    /// success, every earlier write is durable, regardless of its durability mode.
+    ///
+    /// # Errors
+    /// Same as [`Keyspace::flush`].
     pub fn flush(&self) -> Result<()> {
         self.engine().flush_all()
     }
 
-    /// Merges every keyspace into its last level. Errors as [`Keyspace::compact_range`].
+    /// Compacts each keyspace entirely into its last level and waits for completion.
+    ///
+    /// # Errors
+    /// Same as [`Keyspace::compact_range`]. The call stops at the first keyspace that fails.
     pub fn compact(&self) -> Result<()> {
         self.engine().check_process()?;
         let ids: Vec<KeyspaceId> = {
@@ -294,27 +373,33 @@ impl Db {
             live.map(|keyspace| keyspace.record.id).collect()
         };
         ids.into_iter().try_for_each(|id| match self.engine().compact_range(id, None) {
-            // Since we looked.
+            // The keyspace was dropped after the list was built.
             Err(Error::KeyspaceDropped { .. }) => Ok(()),
             other => other,
         })
     }
 
-    /// Waits until nothing waits for a flush and no compaction is due or running. While somebody waits, the database also merges what it otherwise
-    /// leaves until nothing was written for ten seconds or more: L0, and levels that are larger than `level_fanout` makes them beside the next one. So afterwards
-    /// it takes little more space than what snapshots and the newest versions need, and reads meet few tables. Needs room on the disk for a second copy of
-    /// everything, and leaves it at what is urgent where there is none.
+    /// Blocks until no flush or compaction is pending or running.
+    ///
+    /// While a caller waits, the database also runs the compactions that it normally defers until
+    /// there have been no writes for at least 10 seconds. These compact L0 and any level that is
+    /// too large relative to the next, given `level_fanout`. Afterwards the database uses little
+    /// more space than the latest versions and live snapshots need, and reads touch few tables.
+    ///
+    /// The deferred compactions need free disk space for a second copy of the data. Without it,
+    /// only the urgent compactions run.
     ///
     /// # Errors
-    /// The last background error.
+    /// Returns the most recent background error if the work cannot complete.
     pub fn wait_for_compactions(&self) -> Result<()> {
         self.engine().wait_for_compactions()
     }
 
-    /// Reads every table: checksums, order, and that what the manifest says is true. Bypasses the cache.
+    /// Reads every table and verifies its checksums, its key order, and its metadata in the
+    /// manifest. The reads bypass the block cache.
     ///
     /// # Errors
-    /// The first damage found, as [`Error::Corruption`].
+    /// [`Error::Corruption`] for the first corruption found, or [`Error::Io`] if a read fails.
     pub fn verify(&self) -> Result<()> {
         self.engine().check_process()?;
         let view = self.engine().current.view_full();
@@ -326,43 +411,58 @@ impl Db {
         Ok(())
     }
 
-    /// Returns the largest value passed to [`Db::raise_high_water_mark`], or 0.
+    /// Returns the largest value ever passed to [`Db::raise_high_water_mark`], or 0 if there is
+    /// none.
     ///
     /// # Errors
-    /// [`Error::Io`] if the directory cannot be listed, [`Error::Closed`].
+    /// [`Error::Io`] if the directory cannot be listed, or [`Error::Closed`].
     pub fn high_water_mark(&self) -> Result<u64> {
         self.engine().high_water_mark()
     }
 
     /// Durably raises the database's high-water mark to at least `value`, even on a full disk.
     ///
-    /// The mark is for a number that must never repeat and is needed in order to start, such as an
-    /// incarnation number. It is stored as a file name, so it needs no data block. Checkpoints do
-    /// not include it. Each call lists and syncs the directory.
+    /// The mark is intended for a counter that must never repeat and that an application must
+    /// advance in order to start, such as an incarnation number. It is stored as a file name, so it
+    /// needs no data block. Checkpoints do not include it.
     ///
     /// # Errors
-    /// [`Error::NoSpace`] if not even a directory entry fits, [`Error::InvalidOption`] above
-    /// [`limits::NUMBER_MAX`](crate::limits::NUMBER_MAX), [`Error::Io`], [`Error::ReadOnly`],
-    /// [`Error::Poisoned`], [`Error::Closed`].
+    /// - [`Error::InvalidOption`] if `value` exceeds
+    ///   [`limits::NUMBER_MAX`](crate::limits::NUMBER_MAX).
+    /// - [`Error::NoSpace`] if there is no space even for a directory entry.
+    /// - [`Error::Io`], [`Error::ReadOnly`], [`Error::Poisoned`] or [`Error::Closed`].
+    ///
+    /// # Cost
+    /// Each call lists and syncs the database directory.
     pub fn raise_high_water_mark(&self, value: u64) -> Result<()> {
         self.engine().raise_high_water_mark(value)
     }
 
-    /// Does one unit of background work in manual mode; false if there was none.
+    /// Runs one unit of background work, such as a flush or a compaction, on the calling thread.
+    /// Returns `false` if there was nothing to do.
+    ///
+    /// Use it to drive a database that was opened with
+    /// [`Background::Manual`](crate::Background::Manual).
     ///
     /// # Errors
-    /// The error of the job; it is tried again at the next call.
+    /// Returns the job's error if it fails. The next call retries the job.
     pub fn step(&self) -> Result<bool> {
         self.engine().step()
     }
 
-    /// Ends background work, makes what is in the log durable and closes the database. Writes of class None that no flush has
-    /// written yet are lost: call [`Db::flush`] first to keep them. Other handles then get [`Error::Closed`], and whoever closes
-    /// again the same answer; cursors and pinned slices stay readable.
+    /// Stops background work, syncs the WAL and closes the database.
+    ///
+    /// Closing does not flush, so unlogged ([`Durability::None`](crate::Durability::None)) writes
+    /// that are still in a memtable are lost. Call [`Db::flush`] first to keep them.
+    ///
+    /// Afterwards, operations on other handles return [`Error::Closed`], and further calls to
+    /// `close` return the same result as the first. Existing cursors and pinned slices remain
+    /// readable. Dropping the last handle also closes the database, but discards any error.
     ///
     /// # Errors
-    /// A failed last sync, or [`Error::Poisoned`] if log or manifest had failed before: what was acknowledged as Buffered may then not
-    /// survive a loss of power. What was acknowledged as Sync is safe all the same. The database is closed in any case.
+    /// Returns the error of the final sync, or [`Error::Poisoned`] if the WAL or the manifest
+    /// failed earlier. In both cases the database is closed, and `Sync` writes are safe, but
+    /// `Buffered` writes may not survive a power failure.
     pub fn close(self) -> Result<()> {
         self.engine().close()
     }

@@ -11,10 +11,10 @@ use crate::format::edit::{KeyspaceRecord, VersionEdit};
 use std::sync::Arc;
 
 impl Db {
-    /// A keyspace by name; the default one is named "default".
+    /// Returns a handle to the keyspace named `name`. The default keyspace is named "default".
     ///
     /// # Errors
-    /// [`Error::KeyspaceNotFound`].
+    /// [`Error::KeyspaceNotFound`] if there is no such keyspace.
     pub fn keyspace(&self, name: &str) -> Result<Keyspace> {
         self.engine().check_process()?;
         let versions = self.engine().versions.lock();
@@ -24,11 +24,15 @@ impl Db {
         Ok(Keyspace { handle: Arc::clone(&self.default.handle), id: state.record.id })
     }
 
-    /// A keyspace by name, which is made if it is not there. If it is, it keeps the options that it has, and these here say nothing:
-    /// [`Keyspace::set_options`] changes them.
+    /// Returns a handle to the keyspace named `name`, creating it with `options` if it does not
+    /// exist.
+    ///
+    /// An existing keyspace keeps its stored options. Use [`Keyspace::set_options`] to change them.
     ///
     /// # Errors
-    /// Those of [`create_keyspace`](Self::create_keyspace) but [`Error::KeyspaceExists`].
+    /// Same as [`create_keyspace`](Self::create_keyspace), except for [`Error::KeyspaceExists`].
+    ///
+    /// # Examples
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
@@ -51,14 +55,14 @@ impl Db {
                 other => return other,
             }
             match self.create_keyspace(name, options.clone()) {
-                // By another thread; which may have dropped it since.
+                // Another thread created it first, and may have dropped it again. Retry.
                 Err(Error::KeyspaceExists { .. }) => {}
                 other => return other,
             }
         }
     }
 
-    /// Names of all keyspaces, oldest first.
+    /// Returns the names of all keyspaces in order of creation.
     pub fn keyspace_names(&self) -> Vec<String> {
         if self.engine().is_forked() {
             return Vec::new();
@@ -68,23 +72,26 @@ impl Db {
         live.map(|keyspace| keyspace.record.name.clone()).collect()
     }
 
-    /// Makes a keyspace. It is durable when this returns.
+    /// Creates an empty keyspace and returns a handle to it. The keyspace and its options are
+    /// durable on return.
     ///
     /// # Errors
-    /// [`Error::KeyspaceExists`], [`Error::InvalidOption`] (options, or a name that is empty or longer than 255 bytes), errors of
-    /// the manifest as in [`Keyspace::put_with`].
+    /// - [`Error::KeyspaceExists`] if `name` is already in use.
+    /// - [`Error::InvalidOption`] if an option is invalid, if `name` is empty or longer than 255
+    ///   bytes, or if the database has already created 65,536 keyspaces, counting dropped ones.
+    /// - The errors of [`Keyspace::put_with`] if the manifest cannot be written.
     pub fn create_keyspace(&self, name: &str, options: KeyspaceOptions) -> Result<Keyspace> {
         options.validate()?;
         if name.is_empty() || name.len() > KEYSPACE_NAME_BYTES_MAX {
             let detail =
-                format!("a name of {} bytes, 1 to {KEYSPACE_NAME_BYTES_MAX} possible", name.len());
+                format!("the keyspace name is {} bytes long; use 1 to {KEYSPACE_NAME_BYTES_MAX} bytes", name.len());
             return Err(Error::invalid_option("name", detail));
         }
         let engine = self.engine();
         engine.check_writable()?;
         let mut versions = engine.versions.lock();
-        // Its memtable comes first, for others may write to the keyspace as soon as it has a name. A memtable too many does
-        // no harm.
+        // Allocate the memtable first, because other threads can write to the keyspace as soon as
+        // its name is registered. If creation then fails, the extra memtable is harmless.
         let mut memtables = 0;
         while memtables <= versions.keyspaces().len() && versions.keyspace(name).is_none() {
             memtables = versions.keyspaces().len() + 1;
@@ -96,7 +103,7 @@ impl Db {
         }
         if versions.keyspaces().len() >= KEYSPACE_COUNT_MAX {
             let detail = format!(
-                "{KEYSPACE_COUNT_MAX} were made in this database, dropped ones included; begin another database"
+                "the limit of {KEYSPACE_COUNT_MAX} keyspaces per database, counting dropped ones, has been reached; use a new database"
             );
             return Err(Error::invalid_option("name", detail));
         }
@@ -107,21 +114,27 @@ impl Db {
         let shapes = versions.shapes();
         engine.current.change(|view| crate::version::view::View { shapes, ..view.clone() });
         drop(versions);
-        // Somebody may have to look after its time to live.
+        // The keyspace may have a TTL, for which a background thread must schedule expiry.
         engine.schedule.wake();
         Ok(Keyspace { handle: Arc::clone(&self.default.handle), id })
     }
 
-    /// Drops a keyspace with everything in it, in constant time. It is durable when this returns; the space comes back in the background. A new
-    /// keyspace may have the name again.
+    /// Drops the keyspace named `name` and all of its data, in constant time. The drop is durable
+    /// on return, and the name can be reused. Disk space is reclaimed in the background.
     ///
-    /// Handles of it answer [`Error::KeyspaceDropped`] from then on, also to reads at a snapshot that is older; a batch or transaction that writes to it
-    /// is refused whole. Cursors and pinned values that are there stay readable. Each keyspace that was ever made costs some hundred bytes of memory for as long
-    /// as the database lives.
+    /// Afterwards, operations on handles to the keyspace return [`Error::KeyspaceDropped`], even
+    /// reads at an earlier snapshot. A batch or transaction that writes to it fails as a whole.
+    /// Existing cursors and pinned values remain readable.
+    ///
+    /// Every keyspace ever created, dropped or not, uses a few hundred bytes of memory for the
+    /// lifetime of the database.
     ///
     /// # Errors
-    /// [`Error::KeyspaceNotFound`], [`Error::InvalidOption`] for the default keyspace, which every database has; errors of the manifest as in
-    /// [`Keyspace::put_with`].
+    /// - [`Error::KeyspaceNotFound`] if there is no such keyspace.
+    /// - [`Error::InvalidOption`] for the default keyspace, which cannot be dropped.
+    /// - The errors of [`Keyspace::put_with`] if the manifest cannot be written.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::{Db, Error};

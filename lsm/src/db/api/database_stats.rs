@@ -6,31 +6,43 @@ use crate::db::stats::{HealthReport, Latencies, Stats};
 use std::sync::Arc;
 
 impl Db {
-    /// What the database has done and holds.
+    /// Returns the database's current statistics: I/O and compaction counters, memory usage, and
+    /// the size of each level.
     pub fn stats(&self) -> Stats {
         self.engine().stats()
     }
 
-    /// How the database is: healthy, degraded (and by what), poisoned or closed. For a health check, or to shed load.
+    /// Returns the health of the database: healthy, read-only, degraded (with the reasons),
+    /// poisoned or closed. Use it for health checks and load shedding.
     ///
-    /// Answers also when nothing else does. Takes two short locks that no I/O is done under but the manifest's: while an edit of the
-    /// manifest is written, it waits for that.
+    /// This call works in every state. It does no I/O and takes two locks briefly, but it waits for
+    /// a manifest write that is in progress.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::{Db, HealthState};
     /// # let directory = tempfile::tempdir()?;
     /// let db = Db::open(directory.path(), Default::default())?;
     /// let health = db.health();
-    /// assert!(matches!(health.state, HealthState::Healthy) && health.takes_writes());
-    /// assert_eq!(health.to_string(), "healthy (debt 0.0 MiB, 2 of 2 spare memtables free)");
+    /// assert!(matches!(health.state, HealthState::Healthy) && health.accepts_writes());
+    /// assert_eq!(
+    ///     health.to_string(),
+    ///     "healthy (compaction debt 0.0 MiB, 2 of 2 spare memtables free)"
+    /// );
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn health(&self) -> HealthReport {
         self.engine().health_report()
     }
 
-    /// True if a write may have to sleep now, because compaction is behind or the last memtable is in use. It takes no lock, so an event loop can ask
-    /// before each write, and leave that to a thread which may wait. It is advice: the answer can change at any time.
+    /// Returns `true` if a write may block because writes are being throttled: compaction is
+    /// behind, or the last free memtable is in use.
+    ///
+    /// This call takes no lock, so an event loop can make it before each write and pass the write
+    /// to a worker thread if necessary. The result is only a hint and can change at any time.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
@@ -43,11 +55,18 @@ impl Db {
         self.engine().pacer.is_slowing()
     }
 
-    /// Does `work` and says what its operations did, as far as the calling thread did it: why a get was slow.
+    /// Runs `work` and returns its result together with a [`PerfContext`] that profiles the
+    /// database operations in it. Use it to find out why an operation is slow.
     ///
-    /// Counts operations on any database. Without it counting costs nothing that could be measured; with it some nanoseconds a count, and
-    /// two looks at the clock for each read and wait. What is not counted: blocks that a `multi_get` or a seek reads together, and
-    /// `get_async`.
+    /// The profile covers work done on the calling thread, on any database. It omits
+    /// [`get_async`](crate::Keyspace::get_async), and the blocks that a `multi_get` or a seek reads
+    /// in parallel.
+    ///
+    /// # Cost
+    /// A few nanoseconds per counter update, and two clock reads for each block read or wait.
+    /// Outside `measure`, the overhead is negligible.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::Db;
@@ -64,7 +83,11 @@ impl Db {
         perf::measure(Arc::clone(&self.engine().environment.clock), work)
     }
 
-    /// How long operations took; `None` unless [`Options::histograms`](crate::base::options::Options::histograms) is set. Other threads go on meanwhile.
+    /// Returns the latency distribution of each type of operation, or `None` unless
+    /// [`Options::histograms`](crate::Options::histograms) is set. This call does not block other
+    /// threads.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::{Db, Options};
@@ -74,7 +97,7 @@ impl Db {
     /// let db = Db::open(directory.path(), options)?;
     /// db.put(b"oak", b"600 years")?;
     /// db.get(b"oak")?;
-    /// let times = db.histograms().expect("switched on");
+    /// let times = db.histograms().expect("histograms are enabled");
     /// assert_eq!((times.write.count, times.get.count), (1, 1));
     /// assert!(times.get.p99 <= times.get.max);
     /// println!("{times}");
@@ -84,7 +107,8 @@ impl Db {
         self.engine().latencies()
     }
 
-    /// Starts the counters of [`Db::stats`] and the histograms over.
+    /// Resets the latency histograms, and the write, flush, compaction and stall counters of
+    /// [`Db::stats`]. The WAL and block cache counters are not reset.
     pub fn reset_stats(&self) {
         if !self.engine().is_forked() {
             self.engine().reset_stats();

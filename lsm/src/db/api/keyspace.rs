@@ -1,4 +1,5 @@
-//! A keyspace: a named, separately sorted map inside a database, with options of its own.
+//! [`Keyspace`] and its methods for writes, options, bulk data movement and compaction. The read
+//! methods are in the `keyspace_reads` and `range` modules.
 
 use crate::base::error::Result;
 use crate::base::guard_keys::GuardKeys;
@@ -15,7 +16,16 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A handle on a keyspace. Cheap to clone, usable from any thread. It keeps the database open.
+/// A handle to a keyspace: a named, ordered map from keys to values within a database, like a
+/// RocksDB column family.
+///
+/// Each keyspace has its own LSM tree and [`KeyspaceOptions`]. Keys and values are byte strings,
+/// and keys are ordered lexicographically.
+///
+/// A handle is cheap to clone, is safe to use from many threads, and keeps the database open.
+/// Obtain one from [`Db::keyspace`](crate::Db::keyspace),
+/// [`Db::create_keyspace`](crate::Db::create_keyspace) or
+/// [`Db::default_keyspace`](crate::Db::default_keyspace).
 #[derive(Clone)]
 pub struct Keyspace {
     pub(crate) handle: Arc<Handle>,
@@ -23,12 +33,12 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// Its number in this database.
+    /// Returns the keyspace's id, which is unique within the database and is never reused.
     pub fn id(&self) -> KeyspaceId {
         self.id
     }
 
-    /// Its name.
+    /// Returns the keyspace's name.
     pub fn name(&self) -> String {
         self.handle.engine.keyspace_name(self.id)
     }
@@ -37,45 +47,86 @@ impl Keyspace {
         options.durability.unwrap_or(self.handle.engine.options.durability)
     }
 
-    /// Sets `key` to `value` with the database's default durability. See [`Keyspace::put_with`].
+    /// Sets `key` to `value`, using the database's default durability mode. See
+    /// [`Keyspace::put_with`].
     pub fn put(&self, key: &[u8], value: &[u8]) -> Result<()> {
         self.put_with(key, value, &WriteOptions::default())
     }
 
-    /// Sets `key` to `value`.
+    /// Sets `key` to `value`, replacing any existing value.
     ///
     /// # Errors
-    /// [`Error::KeyTooLarge`](crate::Error::KeyTooLarge) and [`Error::ValueTooLarge`](crate::Error::ValueTooLarge) change nothing;
-    /// [`Error::NoSpace`](crate::Error::NoSpace): not acknowledged; with [`Durability::Sync`] it may have been made all the same, so repeat what can be repeated;
-    /// [`Error::Poisoned`](crate::Error::Poisoned) and I/O errors: reopen the database; the write may or may not be there then.
+    /// - [`Error::KeyTooLarge`] if `key` is empty or exceeds 64 KiB, or [`Error::ValueTooLarge`] if
+    ///   `value` exceeds 64 MiB. Nothing is written.
+    /// - [`Error::KeyspaceDropped`], [`Error::ReadOnly`] or [`Error::Closed`] if the keyspace
+    ///   cannot be written to.
+    /// - [`Error::NoSpace`] if the disk is full. The database accepts writes again once space is
+    ///   available. A [`Durability::Sync`] write may have been applied despite this error, so retry
+    ///   only idempotent writes.
+    /// - [`Error::Io`] or [`Error::Poisoned`] if the WAL or the manifest has failed. Reopen the
+    ///   database to resume writing. The write may or may not be present afterwards.
+    ///
+    /// # Durability
+    /// [`WriteOptions::durability`] determines what `Ok` guarantees. If it is not set,
+    /// [`Options::durability`](crate::Options::durability) applies.
+    ///
+    /// | Mode | The write survives |
+    /// | --- | --- |
+    /// | [`Durability::Sync`] | a process crash or a power failure |
+    /// | [`Durability::Buffered`] | a process crash, but not necessarily a power failure |
+    /// | [`Durability::None`] | a crash or a close only once it has been flushed |
+    ///
+    /// In every mode, readers can see the write before it is durable.
     ///
     /// # Cost
-    /// About a third of a microsecond for small values without sync; a device write with [`Durability::Sync`], shared with all concurrent ones.
+    /// About 0.3 µs for a small value without a sync. A `Sync` write also waits for one disk write,
+    /// which concurrent writers share (group commit). Any write can be throttled if flushes or
+    /// compactions fall behind.
+    ///
+    /// [`Error::KeyTooLarge`]: crate::Error::KeyTooLarge
+    /// [`Error::ValueTooLarge`]: crate::Error::ValueTooLarge
+    /// [`Error::KeyspaceDropped`]: crate::Error::KeyspaceDropped
+    /// [`Error::ReadOnly`]: crate::Error::ReadOnly
+    /// [`Error::Closed`]: crate::Error::Closed
+    /// [`Error::NoSpace`]: crate::Error::NoSpace
+    /// [`Error::Io`]: crate::Error::Io
+    /// [`Error::Poisoned`]: crate::Error::Poisoned
     #[inline]
     pub fn put_with(&self, key: &[u8], value: &[u8], options: &WriteOptions) -> Result<()> {
         let (engine, durability) = (&self.handle.engine, self.durability(options));
         engine.timed(Timed::Write, || engine.write_one(Kind::Put, self.id, key, value, durability))
     }
 
-    /// Removes `key`, if it is there, with the default durability. Errors as [`Keyspace::put_with`].
+    /// Deletes `key`, using the database's default durability mode. See [`Keyspace::delete_with`].
     pub fn delete(&self, key: &[u8]) -> Result<()> {
         self.delete_with(key, &WriteOptions::default())
     }
 
-    /// Removes `key`, if it is there. Errors as [`Keyspace::put_with`].
+    /// Deletes `key`. It is not an error if the key does not exist.
+    ///
+    /// # Errors
+    /// Same as [`Keyspace::put_with`].
     #[inline]
     pub fn delete_with(&self, key: &[u8], options: &WriteOptions) -> Result<()> {
         let (engine, durability) = (&self.handle.engine, self.durability(options));
         engine.timed(Timed::Write, || engine.write_one(Kind::Delete, self.id, key, &[], durability))
     }
 
-    /// How much the tables hold of a key range, about: nothing but the indexes of tables at its ends is looked at.
+    /// Returns the approximate file size and entry count of the data in `range`.
     ///
-    /// Right to about a block of each table that an end of the range lies in. Versions and tombstones that compaction has not yet
-    /// dropped count; what is still in memory does not ([`flush`](Keyspace::flush) first to have it in).
+    /// The estimate is accurate to about one block for each table that contains a bound of the
+    /// range. It includes old versions and tombstones that compaction has not yet dropped. It
+    /// excludes the memtables, so call [`flush`](Keyspace::flush) first to count recent writes.
     ///
     /// # Errors
-    /// [`Error::Closed`](crate::Error::Closed), or the error of opening a table.
+    /// [`Error::Closed`](crate::Error::Closed),
+    /// [`Error::KeyspaceDropped`](crate::Error::KeyspaceDropped), or the error from opening a
+    /// table.
+    ///
+    /// # Cost
+    /// Only the indexes of the tables that contain a bound are consulted. No data block is read.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
@@ -92,7 +143,10 @@ impl Keyspace {
         self.handle.engine.estimate(self.id, lower.as_deref(), upper.as_deref())
     }
 
-    /// How its levels are filled, as of now. Looks at what the manifest says of each table; no table is opened, nothing is read.
+    /// Returns the current table count, size and compaction score of each level. The summary comes
+    /// from manifest metadata in memory, so this call reads no files.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
@@ -101,28 +155,35 @@ impl Keyspace {
     /// keyspace.put(b"oak", b"600 years")?;
     /// keyspace.delete(b"elm")?;
     /// keyspace.flush()?;
-    /// let shape = keyspace.shape();
-    /// assert_eq!((shape.tables(), shape.levels[0].tombstone_share()), (1, 0.5));
-    /// println!("{shape}");
+    /// let summary = keyspace.level_summary();
+    /// assert_eq!((summary.tables(), summary.levels[0].tombstone_ratio()), (1, 0.5));
+    /// println!("{summary}");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn shape(&self) -> LevelShape {
         self.handle.engine.level_shape(self.id)
     }
 
-    /// Adds `operand` to the value of `key`, with the default durability. See [`Keyspace::merge_with`].
+    /// Merges `operand` into the value of `key`, using the database's default durability mode. See
+    /// [`Keyspace::merge_with`].
     pub fn merge(&self, key: &[u8], operand: &[u8]) -> Result<()> {
         self.merge_with(key, operand, &WriteOptions::default())
     }
 
-    /// Adds `operand` to the value of `key` as the keyspace's [merge operator](crate::MergeOperator) does it, without reading the value.
+    /// Merges `operand` into the value of `key` with the keyspace's [merge
+    /// operator](crate::MergeOperator), without reading the current value.
+    ///
+    /// The operand is stored and applied later. If the operator rejects it, reads of the key return
+    /// [`Error::Merge`](crate::Error::Merge).
     ///
     /// # Errors
-    /// As [`Keyspace::put_with`]: a synced merge that met a full disk may count twice if it is repeated. [`Error::InvalidOption`](crate::Error::InvalidOption) for a keyspace without an operator. Whether the
-    /// operator can do it shows when the key is read: [`Error::Merge`](crate::Error::Merge).
+    /// [`Error::InvalidOption`](crate::Error::InvalidOption) if the keyspace has no merge operator.
+    /// Otherwise the same as [`Keyspace::put_with`]. Merges are not idempotent: retrying a `Sync`
+    /// merge that failed on a full disk may apply the operand twice.
     ///
     /// # Cost
-    /// That of a put. A read of the key puts together all operands since its last put; flushes and compactions make them one.
+    /// Same as a put. A read of the key combines all operands written since its last put, until a
+    /// flush or compaction collapses them.
     #[inline]
     pub fn merge_with(&self, key: &[u8], operand: &[u8], options: &WriteOptions) -> Result<()> {
         let (engine, durability) = (&self.handle.engine, self.durability(options));
@@ -131,20 +192,27 @@ impl Keyspace {
         })
     }
 
-    /// Removes all keys of a range at once, with the default durability. See [`Keyspace::delete_range_with`].
+    /// Atomically deletes all keys in `range`, using the database's default durability mode. See
+    /// [`Keyspace::delete_range_with`].
     pub fn delete_range(&self, range: impl KeyRange) -> Result<()> {
         self.delete_range_with(range, &WriteOptions::default())
     }
 
-    /// Removes all keys of a range at once. An empty range removes nothing.
+    /// Atomically deletes all keys in `range`. An empty range deletes nothing.
     ///
     /// # Errors
-    /// As [`Keyspace::put_with`]; [`Error::InvalidOption`](crate::Error::InvalidOption) for a range that ends before it begins.
+    /// [`Error::InvalidOption`](crate::Error::InvalidOption) if the start of the range is greater
+    /// than its end. Otherwise the same as [`Keyspace::put_with`].
     ///
     /// # Cost
-    /// A write of the two bounds, however many keys lie between them. Tables that lie in the range are forgotten whole by the next compaction
-    /// step; a reader passes what is left of it by one seek. The bounds are kept in memory (about 100 bytes and the keys) until the
-    /// tables that they cut into have been rewritten; while there are any, a read of a key asks for it first.
+    /// Writes one range tombstone, regardless of how many keys the range contains. The next
+    /// compaction drops tables that lie entirely within the range, and a scan skips the remaining
+    /// deleted keys with one seek.
+    ///
+    /// The tombstone stays in memory (about 100 bytes plus its bounds) until the tables that it
+    /// overlaps have been rewritten. Until then, each point read checks it first.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
@@ -171,28 +239,39 @@ impl Keyspace {
         }
     }
 
-    /// Its options, as they are now.
+    /// Returns the keyspace's current options.
     ///
     /// # Errors
-    /// [`Error::KeyspaceDropped`](crate::Error::KeyspaceDropped).
+    /// [`Error::KeyspaceDropped`](crate::Error::KeyspaceDropped) if the keyspace has been dropped.
     pub fn options(&self) -> Result<KeyspaceOptions> {
         self.handle.engine.keyspace_options(self.id)
     }
 
-    /// Changes its options: all but [`merge_operator`](KeyspaceOptions::merge_operator) can change while it is in use. Durable when it returns, and whole or not
-    /// at all after a crash.
+    /// Replaces the keyspace's options. Every option except
+    /// [`merge_operator`](KeyspaceOptions::merge_operator) can be changed while the keyspace is in
+    /// use. The change is atomic, and durable on return.
     ///
-    /// Block size, compression, filter and prefixes are those of tables made from now on; the others stay as they are until a compaction rewrites them. Sizes of tables and levels steer the next
-    /// compactions, which may have much to do. A new [time to live](KeyspaceOptions::ttl) holds for what is there, too: a longer one does not bring back what has expired, a shorter one
-    /// lets go of older entries after that time at the latest, and where there was none all that is there counts as written now.
+    /// - The block size, compression, filter and prefix length apply to new tables. Existing tables
+    ///   keep their settings until a compaction rewrites them.
+    /// - Table and level sizes apply to future compactions, and can trigger a lot of compaction
+    ///   work.
+    /// - A new [TTL](KeyspaceOptions::ttl) also applies to existing entries. A longer TTL does not
+    ///   restore expired entries. With a shorter TTL, existing entries expire at most that long
+    ///   after the change. If the keyspace had no TTL, existing entries count as written now.
     ///
-    /// Two threads that read, change and set them at once may undo each other's change.
+    /// This call replaces all options, so two threads that each read, modify and set them can
+    /// overwrite each other's changes.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`](crate::Error::InvalidOption) for another merge operator or a value that is not possible: nothing is changed. Others as [`Keyspace::put_with`].
+    /// [`Error::InvalidOption`](crate::Error::InvalidOption) if an option is invalid or the merge
+    /// operator differs. The options are then unchanged. Otherwise the same as
+    /// [`Keyspace::put_with`].
     ///
     /// # Cost
-    /// One record of the manifest, for which writes wait; and a flush, where a database with a [change log](crate::Options::change_log_bytes) gets a first time to live.
+    /// One manifest write, during which writes are blocked. Adding a TTL also forces a flush if the
+    /// [change log](crate::Options::change_log_bytes) is enabled.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use std::time::Duration;
@@ -210,17 +289,27 @@ impl Keyspace {
         self.handle.engine.set_keyspace_options(self.id, options)
     }
 
-    /// Has tables cut before each of these keys, in the place of the guard keys before: from now on no flush and no compaction writes a table that goes
-    /// over one. So a range from one guard key to another is made of whole tables: it can be deleted, exported or moved without touching the neighbours'.
-    /// Tables that are there go over a new guard key until they are rewritten: [`Keyspace::compact_range`] does that. Durable when it returns.
+    /// Replaces the keyspace's guard keys. The change is durable on return.
+    ///
+    /// A guard key forces a table boundary: flushes and compactions start a new table at each one.
+    /// The range between two guard keys therefore consists of whole tables, and can be deleted,
+    /// exported or moved without touching the tables of neighbouring ranges. Existing tables can
+    /// span a new guard key until they are rewritten, which [`Keyspace::compact_range`] forces.
     ///
     /// # Errors
-    /// [`Error::KeyTooLarge`](crate::Error::KeyTooLarge) for one that cannot be a key, [`Error::InvalidOption`](crate::Error::InvalidOption) for more than
-    /// 65,536 of them or 4 MiB together: nothing is changed. Others as [`Keyspace::put_with`].
+    /// - [`Error::KeyTooLarge`](crate::Error::KeyTooLarge) if a guard key is not a valid key.
+    /// - [`Error::InvalidOption`](crate::Error::InvalidOption) if there are more than 65,536 guard
+    ///   keys or they total more than 4 MiB.
+    ///
+    /// In both cases the guard keys are unchanged. Other errors are the same as for
+    /// [`Keyspace::put_with`].
     ///
     /// # Cost
-    /// One record of the manifest with all the keys. Each range between two keys has at least one table in each level that it has data in: keep ranges
-    /// well above [`KeyspaceOptions::table_bytes`](crate::KeyspaceOptions::table_bytes) times the fanout.
+    /// One manifest write that contains all the keys. Each range needs at least one table in every
+    /// level where it has data, so keep ranges much larger than [`KeyspaceOptions::table_bytes`]
+    /// times the level fanout.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
@@ -239,35 +328,47 @@ impl Keyspace {
         self.handle.engine.set_guards(self.id, guards)
     }
 
-    /// The guard keys, ascending.
+    /// Returns the guard keys in ascending order. See [`Keyspace::set_guard_keys`].
     pub fn guard_keys(&self) -> Vec<Vec<u8>> {
         let view = self.handle.engine.current.view();
         view.shape(self.id).map_or_else(Vec::new, |shape| shape.guards().keys().to_vec())
     }
 
-    /// Writes a range as sorted files into `directory`, for [`ingest`](Keyspace::ingest) elsewhere: as it is now, or in the snapshot of
-    /// `options`. The files are named 000001.sst and so on, in the order of their keys; none is made where there is nothing. The directory is made if
-    /// needed. The files are durable when this returns.
+    /// Exports `range` to SST files in `directory`, for use with [`ingest`](Keyspace::ingest).
+    /// Returns the files in key order.
+    ///
+    /// The files contain the current state of the range, or its state at the snapshot in `options`.
+    /// They are named `000001.sst`, `000002.sst` and so on, and are durable on return. A range
+    /// without entries produces no files. `directory` is created if necessary.
     ///
     /// # Errors
-    /// As [`Keyspace::cursor`] and the reads of a cursor; [`Error::InvalidOption`](crate::Error::InvalidOption) where a file of such a name is there already,
-    /// [`Error::NoSpace`](crate::Error::NoSpace). What this call made is removed then.
+    /// - [`Error::InvalidOption`](crate::Error::InvalidOption) if an output file already exists.
+    /// - [`Error::NoSpace`](crate::Error::NoSpace) or [`Error::Io`](crate::Error::Io) if a file
+    ///   cannot be written.
+    /// - The errors of [`Keyspace::cursor`] and of reading from a cursor.
+    ///
+    /// On error, the files that this call created are removed.
     ///
     /// # Cost
-    /// That of a scan and of writing tables: each of them is merged, compressed and written in the calling thread. Reads and writes go on. No log, no
-    /// memtable and no block cache is involved; the tables of this moment are kept until it is done.
+    /// The calling thread scans the range, then compresses and writes the files. Reads and writes
+    /// continue meanwhile. The export does not write to the WAL or the memtables, and does not fill
+    /// the block cache. The tables that it reads are not deleted until it finishes.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::{Db, IngestOptions, ReadOptions};
     /// # let home = tempfile::tempdir()?;
     /// # let path = |name: &str| home.path().join(name);
-    /// let (here, there) = (Db::open(path("a"), Default::default())?, Db::open(path("b"), Default::default())?);
-    /// here.put(b"oak", b"600 years")?;
-    /// here.put(b"yew", b"2000 years")?;
-    /// let files = here.default_keyspace().export("p".., path("files"), &ReadOptions::default())?;
+    /// let source = Db::open(path("source"), Default::default())?;
+    /// let target = Db::open(path("target"), Default::default())?;
+    /// source.put(b"oak", b"600 years")?;
+    /// source.put(b"yew", b"2000 years")?;
+    /// let options = ReadOptions::default();
+    /// let files = source.default_keyspace().export("p".., path("files"), &options)?;
     /// let paths: Vec<_> = files.iter().map(|file| &file.path).collect();
-    /// there.default_keyspace().ingest(&paths, &IngestOptions::default())?;
-    /// assert!(there.get(b"yew")?.is_some() && there.get(b"oak")?.is_none());
+    /// target.default_keyspace().ingest(&paths, &IngestOptions::default())?;
+    /// assert!(target.get(b"yew")?.is_some() && target.get(b"oak")?.is_none());
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn export(
@@ -281,44 +382,68 @@ impl Keyspace {
         engine.export(self.id, &directory, &options.clone().within(bounds_of(&range)))
     }
 
-    /// Takes sorted files in as tables, all at once or not at all, as if all their entries had been written in one batch now. Their entries win over
-    /// what the keys had before; what else is in the keyspace stays. Returns the sequence number of the commit.
+    /// Atomically adds SST files to the keyspace, as if all their entries had been written in one
+    /// batch. Returns the sequence number of that commit.
     ///
-    /// The files are those of [`SortedFileWriter`](crate::SortedFileWriter) or [`Keyspace::export`], of any database. They are shared by hard links where
-    /// the file system allows it, else copied, and may be removed afterwards.
+    /// Ingested entries replace existing values of the same keys. Other keys are unaffected.
+    ///
+    /// The files must come from [`SstFileWriter`](crate::SstFileWriter) or from
+    /// [`Keyspace::export`] on any database, and their key ranges must not overlap each other. They
+    /// are hard-linked if the file system allows it and copied otherwise. The caller may delete
+    /// them afterwards, but must not modify them (see [`IngestOptions::copy`]).
+    ///
+    /// Do not ingest table files from a database directory. Most are rejected, and one that is
+    /// accepted can bring back keys that a range delete had removed.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`](crate::Error::InvalidOption) for files that overlap one another or that were not made for this (most tables out of a database's directory were not; of one that passes, what range deletes had hidden comes back),
-    /// [`Error::Corruption`](crate::Error::Corruption) for damaged ones, [`Error::Io`](crate::Error::Io) where one cannot be read: nothing was
-    /// changed. Others as [`Keyspace::put_with`].
+    /// - [`Error::InvalidOption`](crate::Error::InvalidOption) if the files overlap or were not
+    ///   created for ingestion.
+    /// - [`Error::Corruption`](crate::Error::Corruption) if a file is corrupt.
+    /// - [`Error::Io`](crate::Error::Io) if a file cannot be read.
+    ///
+    /// In these cases the keyspace is unchanged. Other errors are the same as for
+    /// [`Keyspace::put_with`].
     ///
     /// # Durability
-    /// Durable when it returns, and with it everything that was committed before it but writes of class None.
+    /// On return, the ingest is durable, as is every earlier commit that did not use
+    /// [`Durability::None`].
     ///
     /// # Cost
-    /// Each file is read once ([`IngestOptions::verify`](crate::IngestOptions)); nothing is written but a link, an edit of the manifest and a memtable that was begun. No
-    /// compaction is needed where nothing in the keyspace lies between the keys of a file. Reads go on; writes wait for some milliseconds at the end, or for
-    /// a flush if they go to the same keys.
+    /// Each file is read once if [`IngestOptions::verify`] is set. Apart from linking or copying
+    /// the files, the ingest writes one manifest record and triggers a flush of the active
+    /// memtables. A file needs no compaction if no existing data overlaps its key range.
+    ///
+    /// Reads continue meanwhile. Writes are blocked for a few milliseconds at the end, or for a
+    /// flush if concurrent writes overlap the files' key ranges.
     pub fn ingest(&self, files: &[impl AsRef<Path>], options: &IngestOptions) -> Result<u64> {
         let engine = &self.handle.engine;
         let files = files.iter().map(|file| engine.absolute(file.as_ref()));
         engine.ingest(self.id, &files.collect::<Result<Vec<_>>>()?, options)
     }
 
-    /// Writes what is in memory to tables. All keyspaces are flushed together.
+    /// Flushes the memtables to tables and waits for the flush to finish. All keyspaces are flushed
+    /// together, so this is equivalent to [`Db::flush`](crate::Db::flush).
     ///
     /// # Errors
-    /// The error of the flush; it is tried again in the background.
+    /// Returns the error of a failed flush, which the database keeps retrying in the background.
+    /// Also fails if the database does not accept writes, as for [`Keyspace::put_with`].
     pub fn flush(&self) -> Result<()> {
         self.handle.engine.flush_all()
     }
 
-    /// Merges everything that meets `smallest..=largest` (`None`: all keys) into the last level and returns when done.
+    /// Compacts all tables that overlap the inclusive key range `(smallest, largest)` into the last
+    /// level, and waits for completion. `None` compacts the whole keyspace.
     ///
-    /// Needs free space for a copy of what it merges. Runs in the calling thread; reads and writes go on.
+    /// This reclaims the space of overwritten and deleted entries that no snapshot needs. Automatic
+    /// compaction normally makes the call unnecessary.
     ///
     /// # Errors
-    /// As a flush or a read of all tables concerned; nothing is changed then.
+    /// Fails if the flush fails, an input table cannot be read, or the output cannot be written.
+    /// The keyspace's contents are then unchanged.
+    ///
+    /// # Cost
+    /// Flushes the memtables, then compacts on the calling thread. Reads and writes continue
+    /// meanwhile. The disk needs free space for a copy of the input tables.
     pub fn compact_range(&self, range: Option<(&[u8], &[u8])>) -> Result<()> {
         self.handle.engine.compact_range(self.id, range)
     }

@@ -9,27 +9,41 @@ use crate::db::observability::Timed;
 use crate::db::read::{Cached, Cursor, Place, ReadOptions};
 
 impl Keyspace {
-    /// The sequence number of the snapshot to read at.
+    /// Returns the sequence number of the snapshot in `options`, if there is one. Fails if the
+    /// snapshot belongs to another database.
     #[inline]
     fn sequence(&self, options: &ReadOptions) -> Result<Option<SequenceNumber>> {
         let snapshot = options.snapshot.as_ref();
         snapshot.map(|snapshot| snapshot.sequence_in(&self.handle.engine.snapshots)).transpose()
     }
 
-    /// The newest value of `key`. See [`Keyspace::get_with`].
+    /// Returns the latest value of `key`, or `None` if the key does not exist. See
+    /// [`Keyspace::get_with`].
     #[inline]
     pub fn get(&self, key: &[u8]) -> Result<Option<PinnedSlice>> {
         let engine = &self.handle.engine;
         engine.timed(Timed::Get, || engine.get(self.id, key, None, true))
     }
 
-    /// The value of `key`, without copying it.
+    /// Returns the value of `key`, or `None` if the key does not exist. Reads from
+    /// [`ReadOptions::snapshot`] if it is set, and from the latest state otherwise.
+    ///
+    /// The value is not copied: the [`PinnedSlice`] keeps its memory alive until it is dropped.
     ///
     /// # Errors
-    /// [`Error::Corruption`](crate::Error::Corruption) names the damaged table; an I/O error may pass.
+    /// - [`Error::Corruption`](crate::Error::Corruption), with the file name, if a table is
+    ///   corrupt.
+    /// - [`Error::Io`](crate::Error::Io) if a read fails. The failure may be transient.
+    /// - [`Error::Merge`](crate::Error::Merge) if the merge operator rejects an operand.
+    /// - [`Error::InvalidOption`](crate::Error::InvalidOption) if the snapshot belongs to another
+    ///   database.
+    /// - [`Error::KeyspaceDropped`](crate::Error::KeyspaceDropped) or
+    ///   [`Error::Closed`](crate::Error::Closed).
     ///
     /// # Cost
-    /// At most one device read per level that may hold the key; none for cached blocks, and for absent keys in 99 of 100 cases (filter).
+    /// At most one data block read for each L0 table and each deeper level that may contain the
+    /// key. Cached blocks need no I/O, and the default filter skips about 99% of the tables that do
+    /// not contain the key.
     #[inline]
     pub fn get_with(&self, key: &[u8], options: &ReadOptions) -> Result<Option<PinnedSlice>> {
         let sequence = self.sequence(options)?;
@@ -37,19 +51,29 @@ impl Keyspace {
         engine.timed(Timed::Get, || engine.get(self.id, key, sequence, options.fill_cache))
     }
 
-    /// The value of `key`, without keeping the thread while a block is read.
+    /// Starts reading the value of `key` and returns a future for the result, so that the calling
+    /// thread does not wait for data blocks.
     ///
-    /// What memtables and cache hold is known when this returns. Everything else is read by a thread of the database that keeps many
-    /// reads in flight, so one caller with many futures gets what the device has to give. It needs no particular runtime.
-    /// Dropping the future abandons the read. The answer is as of the call, not of the first poll.
+    /// The future is ready immediately if the memtables and the block cache determine the result.
+    /// Otherwise an I/O thread of the database reads the blocks. That thread keeps many reads in
+    /// flight, so a single caller with many futures can saturate the disk.
+    ///
+    /// The result reflects the state at the time of this call, not of the first poll. The future
+    /// works with any executor, and dropping it abandons the read.
     ///
     /// # Errors
-    /// As [`Keyspace::get_with`]; [`Error::Closed`](crate::Error::Closed) if the database is closed before the block is read.
+    /// Same as [`Keyspace::get_with`]. The future returns [`Error::Closed`](crate::Error::Closed)
+    /// if the database is closed before the read completes.
     ///
     /// # Cost
-    /// A get that is answered from memory costs what [`Keyspace::get_with`] does. One that reads costs two allocations and a wake-up
-    /// more; alone in flight it is slower than a get. A table that nobody has read yet is opened in the call, and so is a part of the
-    /// index of a very large one. At most 127 reads are in flight, further ones wait.
+    /// A read served from memory costs the same as [`Keyspace::get_with`]. A read from disk adds
+    /// two allocations and a wakeup, so it is slower than a blocking get unless several are in
+    /// flight. At most 127 reads are in flight at once, and further reads are queued.
+    ///
+    /// The call itself can block to open a table on its first use, or to load part of the index of
+    /// a very large table.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::future::Future;
@@ -67,7 +91,7 @@ impl Keyspace {
     /// # }
     /// let keyspace = db.default_keyspace().clone();
     /// keyspace.put(b"yew", b"2000")?;
-    /// let value = block_on(async move { keyspace.get_async(b"yew", &Default::default()).await })?;
+    /// let value = block_on(keyspace.get_async(b"yew", &Default::default()))?;
     /// assert_eq!(value.as_deref(), Some(&b"2000"[..]));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
@@ -78,13 +102,19 @@ impl Keyspace {
         }
     }
 
-    /// The value of `key` if memtables and block cache can tell it: for who has a thread that may not wait, and another one that may.
+    /// Looks up `key` in the memtables and the block cache only. Returns [`Cached::Unknown`] if the
+    /// result depends on a block that is not cached.
+    ///
+    /// An event loop can use this as a fast path, and pass the misses to a thread that may block.
     ///
     /// # Errors
-    /// As [`Keyspace::get_with`].
+    /// Same as [`Keyspace::get_with`].
     ///
     /// # Cost
-    /// That of a get which is answered from memory. A table that nobody has read yet is opened in the call.
+    /// Same as a get that is served from memory. The call can block to open a table on its first
+    /// use.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::Cached;
@@ -92,9 +122,10 @@ impl Keyspace {
     /// # let db = treering_lsm::Db::open(directory.path(), Default::default())?;
     /// let keyspace = db.default_keyspace();
     /// keyspace.put(b"yew", b"2000")?;
-    /// assert!(matches!(keyspace.get_cached(b"yew", &Default::default())?, Cached::Value(value) if value == b"2000"));
+    /// let found = keyspace.get_cached(b"yew", &Default::default())?;
+    /// assert!(matches!(found, Cached::Value(value) if value == b"2000"));
     /// db.flush()?;
-    /// // Now it is on the device, and nobody has read its block yet.
+    /// // The key is now in a table, and its block is not cached yet.
     /// assert!(matches!(keyspace.get_cached(b"yew", &Default::default())?, Cached::Unknown));
     /// keyspace.get(b"yew")?;
     /// assert!(matches!(keyspace.get_cached(b"yew", &Default::default())?, Cached::Value(_)));
@@ -104,13 +135,17 @@ impl Keyspace {
         self.handle.engine.get_cached(self.id, key, self.sequence(options)?)
     }
 
-    /// As [`get_cached`](Keyspace::get_cached) for several keys, all as of one moment, in the order of `keys`.
+    /// Like [`get_cached`](Keyspace::get_cached) for several keys. Returns one result per key, in
+    /// the order of `keys`. All results come from the same point in time.
     ///
     /// # Errors
-    /// Each key has its own result; errors as [`Keyspace::get_with`].
+    /// Each key succeeds or fails separately, with the errors of [`Keyspace::get_with`].
     ///
     /// # Cost
-    /// Less than that of as many gets: the searches wait for the CPU's caches together.
+    /// Less than one get per key, because the lookups are interleaved to overlap their CPU cache
+    /// misses.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::Cached;
@@ -119,8 +154,11 @@ impl Keyspace {
     /// db.put(b"oak", b"600")?;
     /// db.flush()?;
     /// db.put(b"yew", b"2000")?;
-    /// let found = db.default_keyspace().multi_get_cached(&[b"yew", b"oak", b"ash"], &Default::default());
-    /// assert!(matches!(found[..], [Ok(Cached::Value(_)), Ok(Cached::Unknown), Ok(Cached::Nothing)]));
+    /// let keyspace = db.default_keyspace();
+    /// let found = keyspace.multi_get_cached(&[b"yew", b"oak", b"ash"], &Default::default());
+    /// assert!(matches!(found[0], Ok(Cached::Value(_))));
+    /// assert!(matches!(found[1], Ok(Cached::Unknown)));
+    /// assert!(matches!(found[2], Ok(Cached::Nothing)));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn multi_get_cached(&self, keys: &[&[u8]], options: &ReadOptions) -> Vec<Result<Cached>> {
@@ -128,15 +166,25 @@ impl Keyspace {
         self.sequence(options).and_then(search).unwrap_or_else(|error| vec![Err(error); keys.len()])
     }
 
-    /// As [`multi_get_cached`](Keyspace::multi_get_cached), for who only looks at the values: `visit` gets the place in `keys` and the value
-    /// of each key that memory can tell of, once and in no promised order. It should be brief, and must not write to this database or wait for
-    /// it: the memtables of this moment are held meanwhile.
+    /// Like [`multi_get_cached`](Keyspace::multi_get_cached), but lends each value to a callback
+    /// instead of returning it.
+    ///
+    /// `visit` receives the index of a key in `keys` and its value, or `None` if the key does not
+    /// exist. It is called once for each key that can be resolved from memory, in unspecified
+    /// order, and is not called for the other keys.
+    ///
+    /// The current memtables stay referenced during the call. `visit` should therefore return
+    /// quickly, and must not write to this database or wait for it.
     ///
     /// # Errors
-    /// As [`Keyspace::get_with`]. The first one ends the visits; those before it were right.
+    /// Same as [`Keyspace::get_with`]. The call stops at the first error. Values visited before the
+    /// error are valid.
     ///
     /// # Cost
-    /// Values that were written lately are not pinned, and the next ones come into the CPU's cache while `visit` works.
+    /// Recently written values are not pinned, and the next values are prefetched into the CPU
+    /// cache while `visit` runs.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
@@ -145,8 +193,9 @@ impl Keyspace {
     /// db.flush()?;
     /// db.put(b"yew", b"2000")?;
     /// let mut lengths = [None; 3];
-    /// db.default_keyspace().visit_cached(&[b"yew", b"oak", b"ash"], &Default::default(), |at, value| {
-    ///     lengths[at] = Some(value.map_or(0, <[u8]>::len));
+    /// let keyspace = db.default_keyspace();
+    /// keyspace.visit_cached(&[b"yew", b"oak", b"ash"], &Default::default(), |index, value| {
+    ///     lengths[index] = Some(value.map_or(0, <[u8]>::len));
     /// })?;
     /// assert_eq!(lengths, [Some(4), None, Some(0)]);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -160,22 +209,26 @@ impl Keyspace {
         self.handle.engine.visit_cached(self.id, keys, self.sequence(options)?, &mut visit)
     }
 
-    /// Where a get of `key` is decided: in memory or at which level; `None` if nothing was ever written, or nothing is left
-    /// of it. For looking into a database; as costly as a get.
+    /// Returns the location of the newest entry for `key`: a memtable or a level. The entry can be
+    /// a tombstone. Returns `None` if the key has no entry or a range delete covers it.
+    ///
+    /// This is a diagnostic, and costs about as much as a get.
     ///
     /// # Errors
-    /// As [`Keyspace::get_with`].
+    /// Same as [`Keyspace::get_with`].
     pub fn locate(&self, key: &[u8], options: &ReadOptions) -> Result<Option<Place>> {
         self.handle.engine.locate(self.id, key, self.sequence(options)?)
     }
 
-    /// The values of several keys, all as of one moment, in the order of `keys`.
-    ///
-    /// Blocks that are not cached are read together, many in flight at once: on a device that serves several requests at
-    /// a time this is several times faster than as many gets.
+    /// Returns the values of several keys, in the order of `keys`. All results come from the same
+    /// point in time.
     ///
     /// # Errors
-    /// Each key has its own result; errors as [`Keyspace::get_with`].
+    /// Each key succeeds or fails separately, with the errors of [`Keyspace::get_with`].
+    ///
+    /// # Cost
+    /// Blocks that are not cached are read in parallel. On a disk that serves concurrent requests,
+    /// this is several times faster than one get per key.
     pub fn multi_get(
         &self,
         keys: &[&[u8]],
@@ -188,11 +241,14 @@ impl Keyspace {
         self.sequence(options).and_then(search).unwrap_or_else(|error| vec![Err(error); keys.len()])
     }
 
-    /// As [`multi_get`](Keyspace::multi_get), without keeping the thread: blocks that are not cached are read by the database's own
-    /// thread, as for [`get_async`](Keyspace::get_async), all of them in flight from the call on.
+    /// Like [`multi_get`](Keyspace::multi_get), but returns a future. This call submits all the
+    /// reads to the database's I/O thread, as [`get_async`](Keyspace::get_async) does.
     ///
     /// # Errors
-    /// Each key has its own result; errors as [`get_async`](Keyspace::get_async).
+    /// Each key succeeds or fails separately, with the errors of
+    /// [`get_async`](Keyspace::get_async).
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::future::Future;
@@ -210,7 +266,7 @@ impl Keyspace {
     /// # }
     /// let keyspace = db.default_keyspace().clone();
     /// keyspace.put(b"yew", b"2000")?;
-    /// let found = block_on(async move { keyspace.multi_get_async(&[b"oak", b"yew"], &Default::default()).await });
+    /// let found = block_on(keyspace.multi_get_async(&[b"oak", b"yew"], &Default::default()));
     /// assert!(matches!(&found[0], Ok(None)));
     /// assert!(matches!(&found[1], Ok(Some(value)) if value == b"2000"));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -218,18 +274,25 @@ impl Keyspace {
     pub fn multi_get_async(&self, keys: &[&[u8]], options: &ReadOptions) -> MultiGetFuture {
         let engine = &self.handle.engine;
         let mut options = options.clone();
-        // All as of one moment, although each begins at its own.
+        // The reads start at different times, so they need a snapshot to see the same state.
         options.snapshot.get_or_insert_with(|| engine.snapshots.take(&engine.current));
         let parts = keys.iter().map(|key| self.get_async(key, &options)).collect();
         MultiGetFuture::new(parts, options.snapshot)
     }
 
-    /// A cursor over the keyspace as of now (or the snapshot), not yet positioned.
+    /// Returns a [`Cursor`] over the current state of the keyspace, or over
+    /// [`ReadOptions::snapshot`] if it is set. The cursor starts unpositioned, so seek before
+    /// reading from it.
     ///
-    /// It keeps the memtables and tables of that moment alive until it is dropped.
+    /// The cursor does not see later writes. It pins the current memtables and tables until it is
+    /// dropped, so a long-lived cursor holds memory and disk space.
     ///
     /// # Errors
-    /// [`Error::Closed`](crate::Error::Closed), or the error of opening a table.
+    /// - [`Error::InvalidOption`](crate::Error::InvalidOption) if the snapshot belongs to another
+    ///   database.
+    /// - [`Error::KeyspaceDropped`](crate::Error::KeyspaceDropped) or
+    ///   [`Error::Closed`](crate::Error::Closed).
+    /// - The error from opening a table.
     pub fn cursor(&self, options: &ReadOptions) -> Result<Cursor> {
         self.handle.engine.cursor(self.id, options)
     }

@@ -1,5 +1,5 @@
 //! The public handles [`Db`] and [`Keyspace`], with write batches and range iterators. Their
-//! methods check arguments and call the lower parts.
+//! methods validate arguments and delegate to the lower layers of the `db` module.
 
 mod database;
 mod database_keyspaces;

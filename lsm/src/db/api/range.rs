@@ -6,11 +6,16 @@ use crate::base::slice::PinnedSlice;
 use crate::db::api::keyspace::Keyspace;
 use crate::db::read::{Cursor, ReadOptions};
 
-/// The entries of a range, from both ends: a [`DoubleEndedIterator`] of owned keys and pinned values.
+/// A [`DoubleEndedIterator`] over the entries of a key range, in key order. Returned by
+/// [`Keyspace::range`] and [`Keyspace::prefix`].
+///
+/// Each item is an owned key and a pinned value. The iterator reads from one snapshot, which it
+/// holds until it is dropped, and it ends after the first error. To scan without copying each key,
+/// use a [`Cursor`].
 #[derive(Debug)]
 pub struct Range {
     front: Cursor,
-    /// Made when the back is first asked for.
+    /// Created by the first call to `next_back`.
     back: Option<Cursor>,
     keyspace: Keyspace,
     options: ReadOptions,
@@ -20,7 +25,8 @@ pub struct Range {
 
 impl Range {
     pub(crate) fn new(keyspace: &Keyspace, mut options: ReadOptions) -> Result<Range> {
-        // Both ends must see the same moment.
+        // The two cursors are created at different times, so they need a snapshot to see the same
+        // state.
         let engine = &keyspace.handle.engine;
         let owns_snapshot = options.snapshot.is_none();
         options.snapshot.get_or_insert_with(|| engine.snapshots.take(&engine.current));
@@ -100,10 +106,13 @@ impl DoubleEndedIterator for Range {
 impl std::iter::FusedIterator for Range {}
 
 impl Keyspace {
-    /// The entries that are both in `range` and within the bounds of `options`, from both ends.
+    /// Returns an iterator over the entries in `range`, in key order. The bounds in `options`, if
+    /// any, narrow the range further. Use [`rev`](Iterator::rev) to scan backwards.
     ///
     /// # Errors
-    /// As [`Keyspace::cursor`]; the iterator yields the errors of reading.
+    /// Same as [`Keyspace::cursor`]. Read errors are returned as items of the iterator.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
@@ -121,11 +130,17 @@ impl Keyspace {
         Range::new(self, options.clone().within(bounds_of(&range)))
     }
 
-    /// The entries within the bounds of `options` whose keys begin with `prefix`.
-    /// Errors as [`Keyspace::range`].
+    /// Returns an iterator over the entries whose keys start with `prefix`, in key order. The
+    /// bounds in `options`, if any, narrow the range further.
     ///
-    /// In a keyspace with [`KeyspaceOptions::prefix_bytes`](crate::KeyspaceOptions::prefix_bytes) tables that hold no such key are passed over, if `prefix`
-    /// has at least so many bytes.
+    /// If [`KeyspaceOptions::prefix_bytes`](crate::KeyspaceOptions::prefix_bytes) is set and
+    /// `prefix` is at least that long, the scan uses the filters to skip tables that contain no
+    /// matching key.
+    ///
+    /// # Errors
+    /// Same as [`Keyspace::range`].
+    ///
+    /// # Examples
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
@@ -145,7 +160,8 @@ impl Keyspace {
     }
 }
 
-/// The first key after all that begin with `prefix`; `None` if there is none.
+/// Returns the smallest key greater than every key that starts with `prefix`, or `None` if there is
+/// no such key.
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|&byte| byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();

@@ -1,4 +1,4 @@
-//! A batch of writes that happen together or not at all.
+//! [`WriteBatch`], a list of writes that are committed atomically.
 
 use crate::base::error::{Error, Result};
 use crate::base::key_range::{KeyRange, range_to_delete};
@@ -7,56 +7,65 @@ use crate::db::state::Engine;
 use crate::format::batch::BatchBuilder;
 use std::sync::Arc;
 
-/// Writes to any number of keyspaces, applied atomically by [`Db::write`](crate::Db::write).
+/// A list of writes to one or more keyspaces, applied atomically by
+/// [`Db::write`](crate::Db::write).
 ///
-/// Later operations on a key win over earlier ones. Limits: [`limits`](crate::limits). Reuse one with
-/// [`WriteBatch::clear`] to keep its memory.
+/// Operations take effect in the order in which they were added, so the last put or delete of a key
+/// wins. All keyspaces must belong to the same open database. See [`limits`](crate::limits) for the
+/// maximum sizes. Use [`WriteBatch::clear`] to reuse a batch's allocation.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
     pub(crate) operations: BatchBuilder,
-    /// Identity of the database that the keyspaces belong to.
+    /// Identifies the database that the keyspaces belong to. Set by the first operation.
     owner: Option<Arc<()>>,
 }
 
 impl WriteBatch {
-    /// An empty batch.
+    /// Creates an empty batch.
     pub fn new() -> WriteBatch {
         WriteBatch::default()
     }
 
-    /// Adds a put.
+    /// Adds an operation that sets `key` to `value`.
     ///
     /// # Errors
-    /// [`Error::KeyTooLarge`](crate::Error::KeyTooLarge), [`Error::ValueTooLarge`](crate::Error::ValueTooLarge),
-    /// [`Error::BatchTooLarge`](crate::Error::BatchTooLarge); the batch is unchanged then.
+    /// - [`Error::KeyTooLarge`], [`Error::ValueTooLarge`] or [`Error::BatchTooLarge`] if a size
+    ///   limit is violated.
+    /// - [`Error::InvalidOption`] if the batch already uses a keyspace of another database.
+    ///
+    /// On error, the operation is not added.
     pub fn put(&mut self, keyspace: &Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
         self.adopt(keyspace)?;
         self.operations.push_put(keyspace.id(), key, value)
     }
 
-    /// Adds a delete.
+    /// Adds an operation that deletes `key`.
     ///
     /// # Errors
-    /// As [`WriteBatch::put`].
+    /// Same as [`WriteBatch::put`].
     pub fn delete(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<()> {
         self.adopt(keyspace)?;
         self.operations.push_delete(keyspace.id(), key)
     }
 
-    /// Adds a merge: `operand` is added to the value of `key`, as by [`Keyspace::merge_with`].
+    /// Adds an operation that merges `operand` into the value of `key`. See
+    /// [`Keyspace::merge_with`].
     ///
     /// # Errors
-    /// As [`WriteBatch::put`]; [`Error::InvalidOption`](crate::Error::InvalidOption) for a keyspace without a merge operator.
+    /// [`Error::InvalidOption`] if the keyspace has no merge operator. Otherwise the same as
+    /// [`WriteBatch::put`].
     pub fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
         self.adopt(keyspace)?;
         keyspace.handle.engine.check_mergeable(keyspace.id())?;
         self.operations.push_merge(keyspace.id(), key, operand)
     }
 
-    /// Adds the removal of all keys of a range, those included that earlier operations of the batch put there. An empty range adds nothing.
+    /// Adds an operation that deletes all keys in `range`, including keys written earlier in this
+    /// batch. An empty range adds nothing.
     ///
     /// # Errors
-    /// As [`WriteBatch::put`]; [`Error::InvalidOption`](crate::Error::InvalidOption) for a range that ends before it begins.
+    /// [`Error::InvalidOption`] if the start of the range is greater than its end. Otherwise the
+    /// same as [`WriteBatch::put`].
     pub fn delete_range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<()> {
         self.adopt(keyspace)?;
         match range_to_delete(&range)? {
@@ -65,28 +74,30 @@ impl WriteBatch {
         }
     }
 
-    /// Number of operations.
+    /// Returns the number of operations in the batch.
     pub fn len(&self) -> usize {
         self.operations.len() as usize
     }
 
-    /// True without operations.
+    /// Returns `true` if the batch contains no operations.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
     }
 
-    /// Encoded size in bytes.
+    /// Returns the encoded size of the batch in bytes.
     pub fn bytes(&self) -> usize {
         self.operations.bytes().len()
     }
 
-    /// Forgets all operations, keeps the memory.
+    /// Removes all operations but keeps the allocated memory. The batch can then be used with any
+    /// database.
     pub fn clear(&mut self) {
         self.operations.clear();
         self.owner = None;
     }
 
-    /// Keyspace numbers mean something in their own database only: one batch, one database.
+    /// Binds the batch to the database of `keyspace`, or fails if it is bound to another. Keyspace
+    /// ids are only meaningful within one database.
     fn adopt(&mut self, keyspace: &Keyspace) -> Result<()> {
         let identity = &keyspace.handle.engine.identity;
         match &self.owner {
@@ -110,7 +121,7 @@ impl WriteBatch {
 #[cold]
 pub(crate) fn another_database(of: &'static str) -> Error {
     let detail = format!(
-        "its keyspaces belong to another database or another opening of this one; make a new {of}"
+        "the keyspace belongs to another database or to an earlier open of this one; create a new {of} with keyspace handles from this database"
     );
     Error::invalid_option(of, detail)
 }

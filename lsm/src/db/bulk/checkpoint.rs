@@ -1,15 +1,17 @@
-//! Checkpoints: a second database that shares the tables of this one by hard links, so that nothing is copied.
+//! Checkpoints: openable copies of the database that share its tables through hard links.
 //!
 //! ```text
-//! flush → shapes → a link for every table → directory synced → manifest → CURRENT
+//! flush → pin versions → link each table → sync directory → write manifest → write CURRENT
 //! ```
 //!
-//! Promises:
-//! 1. A checkpoint is the state after some number of commits, all that were acknowledged before the call included: tables hold
-//!    whole generations, and a batch lies in one.
-//! 2. CURRENT comes last, after everything that it leads to is durable. What a crash or an error leaves in the directory before that is no
-//!    database and says so when it is opened.
-//! 3. The database itself is not changed. Tables that a compaction replaces meanwhile are kept until their links are made.
+//! Guarantees:
+//! 1. A checkpoint contains a prefix of the commit order that includes every write acknowledged
+//!    before the call. No batch is split, because a batch belongs to one generation (the memtables
+//!    that are flushed together) and a flush installs a whole generation.
+//! 2. `CURRENT` is written last, after everything that it refers to is durable. A checkpoint
+//!    interrupted by a crash or an error has no `CURRENT`, so opening it fails.
+//! 3. The contents of the source database do not change. Tables that a concurrent compaction
+//!    replaces are kept until they have been linked.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
@@ -27,13 +29,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 impl Engine {
-    /// See [`Db::checkpoint`](crate::Db::checkpoint).
+    /// Implements [`Db::checkpoint`](crate::Db::checkpoint).
     pub(crate) fn checkpoint(&self, directory: &Path) -> Result<SequenceNumber> {
         let _span = span!("checkpoint", directory = %directory.display());
         let disk = &self.environment.disk;
         check_target(disk, directory)?;
-        // What is visible now is in tables after the flush. More may be: the last sequence number of the manifest says nothing about
-        // that, for commits go on while a generation is flushed.
+        // After the flush, the tables contain every commit up to this sequence number, and possibly
+        // later ones. The manifest's last sequence number cannot be used instead, because it
+        // includes commits made during the flush that are not in tables.
         let sequence = self.current.visible();
         if !planted(Bug::CheckpointUnflushed) {
             self.flush_all()?;
@@ -56,20 +59,22 @@ impl Engine {
         let number = self.jobs.new_file();
         made.push(name::manifest(directory, number));
         made.push(name::half_made_current(directory));
-        // For the lock of whoever opens it first: a reader must be able to keep writers out.
+        // Create the lock file now. A read-only open cannot create it, but needs it to exclude
+        // writers.
         let lock = directory.join(name::LOCK);
         let locked = linked.and_then(|()| {
             let file = disk.open(&lock, OpenMode::CREATE);
             made.push(lock.clone());
             file.map(drop).map_err(|error| Error::io("create", &lock, error))
         });
-        // Syncs the directory before it writes CURRENT.
+        // `ManifestWriter::create` syncs the directory before it writes `CURRENT`.
         let written = locked
             .and_then(|()| ManifestWriter::create(disk, directory, number, &snapshot).map(drop));
         match written {
             Ok(()) => Ok(sequence),
             Err(error) => {
-                // CURRENT may be there if only the last sync failed. It goes first: without its tables it would be damage.
+                // `CURRENT` may exist if only the final sync failed. Remove it first, because
+                // `CURRENT` without its tables would look like a corrupt database.
                 let current = [directory.join(name::CURRENT)];
                 remove_all(&**disk, &current);
                 let _as_well_as_may_be = disk.sync_directory(directory);
@@ -79,8 +84,11 @@ impl Engine {
         }
     }
 
-    /// All that is in tables, at a moment when that is a prefix of the commits: what came in from outside may be younger than a generation
-    /// that is not flushed yet. The shapes keep their tables from being unlinked.
+    /// Captures the manifest state at a point when the tables contain a prefix of the commit order.
+    /// The returned versions keep their tables from being unlinked.
+    ///
+    /// A table from an ingest or a large batch can be newer than an unflushed generation. In that
+    /// case this function waits for the generation to be flushed.
     fn whole_commits(&self) -> Result<(VersionEdit, Shapes)> {
         let look = || {
             let versions = self.versions.lock();
@@ -93,7 +101,8 @@ impl Engine {
         if let (_, Some(found)) = look() {
             return Ok(found);
         }
-        // Nothing more comes in from outside while the commits are held, and a flush does not need them.
+        // Holding the commit lock blocks further ingests and large batches. Flushes do not need the
+        // lock, so they can still finish.
         let _commit = self.commit.lock();
         loop {
             match look() {
@@ -104,7 +113,7 @@ impl Engine {
     }
 }
 
-/// The directory must be for the checkpoint alone.
+/// Checks that `directory` is missing or empty.
 fn check_target(disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
     let relevant = |mut names: Vec<String>| {
         names.retain(|entry| !name::is_ignored(entry));
@@ -116,7 +125,7 @@ fn check_target(disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
         Ok(names) if names.is_empty() => Ok(()),
         Ok(names) => {
             let detail = format!(
-                "{} holds {:?} already; choose a directory that is empty or not there yet",
+                "the checkpoint directory {} already contains {:?}; use an empty or new directory",
                 directory.display(),
                 names[0]
             );
@@ -129,7 +138,7 @@ fn cannot_link(to: &Path, error: std::io::Error) -> Error {
     match error.raw_os_error() {
         Some(libc::EXDEV) => {
             let detail = format!(
-                "{} is on another file system, which hard links do not reach; choose one beside the database",
+                "cannot create the hard link {} on a different file system; use a directory on the database's file system",
                 to.display()
             );
             Error::invalid_option("directory", detail)

@@ -1,9 +1,11 @@
-//! Export: a range of a keyspace as sorted files, for another database to ingest.
+//! Exports a key range to SST files that another database can ingest.
 //!
-//! Promises:
-//! 1. The files hold what a reader of one moment sees: the newest values, operands merged, nothing that was deleted or has expired.
-//! 2. After an error, or a crash before the call returns, what was made is of no use; after an error it is removed.
-//! 3. The database is not changed, and nothing goes through its block cache.
+//! Guarantees:
+//! 1. The files contain what a reader sees at one point in time: the latest values, with merge
+//!    operands applied and without deleted or expired entries.
+//! 2. An export that fails or is interrupted by a crash is incomplete and must not be used. After
+//!    an error, its files are removed.
+//! 3. The export does not change the database or fill its block cache.
 
 use crate::base::error::{Error, Result};
 use crate::base::guard_keys::GuardKeys;
@@ -19,7 +21,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 impl Engine {
-    /// Writes what `options` let a cursor see into files in `directory`, which is made if needed.
+    /// Writes the entries that a cursor with `options` would return to files in `directory`,
+    /// creating the directory if necessary.
     pub(crate) fn export(
         self: &Arc<Self>,
         keyspace: KeyspaceId,
@@ -45,7 +48,8 @@ impl Engine {
     }
 }
 
-/// The files of one export.
+/// Writes the files of one export. Starts a new file at each guard key, and when the current file
+/// reaches the keyspace's table size.
 struct Files<'a> {
     engine: &'a Arc<Engine>,
     directory: &'a Path,
@@ -76,7 +80,7 @@ impl Files<'_> {
                 }
             }
             self.done.push(writer.finish()?);
-            // A database that is closed meanwhile does not wait for us for long.
+            // Stop between files if the database is closing.
             self.engine.jobs.check_open()?;
         }
         Ok(())
@@ -90,7 +94,7 @@ impl Files<'_> {
         created.map_err(|error| match error {
             Error::Io { source, .. } if source.kind() == ErrorKind::AlreadyExists => {
                 let detail = format!(
-                    "{} holds {name:?} already; choose a directory without such files, or remove them",
+                    "the export directory {} already contains {name:?}; remove the file or use another directory",
                     self.directory.display()
                 );
                 Error::invalid_option("directory", detail)

@@ -1,20 +1,27 @@
-//! Ingest: sorted files become tables of a keyspace, all at once, under one sequence number.
+//! Ingests SST files: adds them to a keyspace as tables, atomically and with one sequence number.
 //!
 //! ```text
-//! read what the files say → check every byte → link (or copy) into the directory → sync
-//!   → lock commits → freeze, flush what meets the keys → sync the WAL → manifest → view with a new active generation → unlock
+//! read metadata → verify → link or copy into the directory → sync
+//!   → take commit lock → freeze memtables, flush overlapping ones → sync WAL → write manifest
+//!   → publish read state with a new active generation → release commit lock
 //! ```
 //!
-//! Promises:
-//! 1. An ingest is a commit like any other: a reader or snapshot sees all of it or nothing, and what it sees of the commits around it is a
-//!    prefix of their order. To that end the active generation is changed with the view: whoever still has the older view sees no later commit.
-//! 2. It is durable when it returns, with all that was committed before it: the log is synced before the manifest says that the sequence number is taken.
-//! 3. No memtable holds a key between the smallest and the largest of a file when it comes in, so newest-first order over memtables, L0 and levels holds;
-//!    nor a range delete of its keyspace, so that all range deletes up to the newest entry of any table are in the manifest (see `Retain::applied`).
-//! 4. The files are not changed. After an error, or a crash before the manifest, the database has nothing of them.
+//! Guarantees:
+//! 1. An ingest is an ordinary commit. A reader or snapshot sees all of it or none of it, and
+//!    always sees a prefix of the commit order. For this reason the new read state also has a new
+//!    active generation of memtables, so that a reader with the old read state sees no later
+//!    commit.
+//! 2. On return, the ingest and all earlier logged commits are durable. The WAL is synced before
+//!    the manifest records the ingest's sequence number.
+//! 3. When a file is installed, no memtable contains a key in its key range. This preserves the
+//!    newest-first order of memtables, L0 and deeper levels. No memtable contains a range delete
+//!    for the keyspace either, so every range delete up to the newest entry of any table is in the
+//!    manifest (see [`TableInfo::applied`]).
+//! 4. The source files are not modified. After an error, or a crash before the manifest write, the
+//!    database contains none of their data.
 //!
-//! Writers wait while the commit lock is held: for a flush only where somebody writes to the keys of the files meanwhile, else for a sync of log
-//! and manifest.
+//! Writers are blocked while the commit lock is held. That normally covers one WAL sync and one
+//! manifest sync. It also covers a flush if concurrent writes overlap the files' key ranges.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
@@ -30,15 +37,20 @@ use crate::job::output::remove_all;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Choices for [`Keyspace::ingest`](crate::Keyspace::ingest).
+/// Options for [`Keyspace::ingest`](crate::Keyspace::ingest).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct IngestOptions {
-    /// Read all of every file first and check it: checksums, order, index, filter. Default true. Without it damage is still never silent: every
-    /// block is checked when it is read.
+    /// Whether to read each file in full before ingesting it, verifying its checksums, key order,
+    /// index and filter. Defaults to `true`.
+    ///
+    /// If `false`, corruption is still detected later, because each block is verified when it is
+    /// read.
     pub verify: bool,
-    /// Copy the files also where a hard link would do. Default false. For files that somebody may write to afterwards: a linked file is
-    /// shared with the database, and changing it damages both. (Removing it is fine.)
+    /// Whether to copy the files even if they could be hard-linked. Defaults to `false`.
+    ///
+    /// Set this if the source files may be modified later: the database shares a linked file, so
+    /// writing to it corrupts the database. Deleting a source file is always safe.
     pub copy: bool,
 }
 
@@ -48,15 +60,15 @@ impl Default for IngestOptions {
     }
 }
 
-/// A file to come in.
+/// A file to be ingested.
 struct Source {
     path: PathBuf,
-    /// What it says of itself.
+    /// The metadata stored in the file.
     info: TableInfo,
 }
 
 impl Engine {
-    /// See [`Keyspace::ingest`](crate::Keyspace::ingest).
+    /// Implements [`Keyspace::ingest`](crate::Keyspace::ingest).
     pub(crate) fn ingest(
         &self,
         keyspace: KeyspaceId,
@@ -88,22 +100,25 @@ impl Engine {
         Ok(edit.last_sequence.unwrap_or(0))
     }
 
-    /// What the files say, in the order of their keys.
+    /// Reads each file's metadata and returns the files in key order. Fails if a file was not
+    /// created for ingestion or if two files overlap.
     fn look_at(&self, paths: &[PathBuf]) -> Result<Vec<Source>> {
         let disk = &self.environment.disk;
         let source = |path: &PathBuf| {
             if !TableReader::is_table(disk, path)? {
                 let detail = format!(
-                    "{} is no sorted file, or lacks its end; ingest what SortedFileWriter or Keyspace::export has made",
+                    "{} is not an SST file or is truncated; ingest files created by SstFileWriter or Keyspace::export",
                     path.display()
                 );
                 return Err(Error::invalid_option("files", detail));
             }
             let info = TableReader::info_from_file(disk, path)?;
-            // In the last level a table may have lost all its numbers. What was deleted from it by ranges since is said by its manifest alone, and would be back.
+            // Reject tables from a database. A last-level table may have only zero sequence
+            // numbers, so check `applied` too. Range deletes newer than such a table exist only in
+            // its manifest, and ingesting it would resurrect the deleted keys.
             if info.sequence_max != 0 || info.applied != 0 || info.entry_count == 0 {
                 let detail = format!(
-                    "{} is a table of a database; ingest what SortedFileWriter or Keyspace::export has made",
+                    "{} is a table file from a database directory; ingest files created by SstFileWriter or Keyspace::export",
                     path.display()
                 );
                 return Err(Error::invalid_option("files", detail));
@@ -116,7 +131,7 @@ impl Engine {
             None => Ok(sources),
             Some(pair) => {
                 let detail = format!(
-                    "{} and {} overlap; ingest them one after the other, the newer one last",
+                    "the key ranges of {} and {} overlap; ingest them in separate calls, oldest first",
                     pair[0].path.display(),
                     pair[1].path.display()
                 );
@@ -125,11 +140,11 @@ impl Engine {
         }
     }
 
-    /// Reads all of a file.
+    /// Reads the whole file and verifies it.
     fn verify_source(&self, source: &Source) -> Result<()> {
         self.jobs.check_open()?;
         let (disk, tables) = (&self.environment.disk, &self.tables);
-        // Once from front to back: nothing for the page cache.
+        // The file is read once, sequentially, so bypass the page cache.
         let direct = true;
         let (path, info) = (&source.path, &source.info);
         let cache = Arc::clone(&tables.cache);
@@ -137,7 +152,8 @@ impl Engine {
         reader.verify().map(drop)
     }
 
-    /// Gives the files names in the directory of the database, durably. What was made is in `made`, also after an error.
+    /// Links or copies the files into the database directory and makes them durable. Appends each
+    /// target path to `created`, so that the caller can clean up after an error.
     fn bring_in(
         &self,
         sources: &[Source],
@@ -154,7 +170,7 @@ impl Engine {
             if must_copy || !self.link(path, &target)? {
                 copy(disk, path, &target, || self.jobs.check_open())?;
             }
-            // The sequence number comes later.
+            // The sequence number is assigned at commit.
             tables.push(info.clone().ingested_as(number.0, 0));
         }
         let directory = &self.directory;
@@ -162,7 +178,9 @@ impl Engine {
         Ok(tables)
     }
 
-    /// Links a file, durably; false if the file system has no links, or not between these places, or not for us.
+    /// Hard-links `from` to `to` and syncs the file's data. Returns `false` if the link is not
+    /// supported, not permitted or crosses file systems, in which case the caller must copy the
+    /// file.
     fn link(&self, from: &Path, to: &Path) -> Result<bool> {
         let disk = &self.environment.disk;
         if let Err(error) = disk.hard_link(from, to) {
@@ -172,7 +190,7 @@ impl Engine {
                 _ => Err(Error::io("link", from, error)),
             };
         }
-        // Whoever made it may not have synced it.
+        // The file's creator may not have synced it.
         let file = disk.open(to, OpenMode::READ).map_err(|error| Error::io("open", to, error))?;
         file.sync_data().map_err(|error| Error::io("sync", to, error))?;
         Ok(true)

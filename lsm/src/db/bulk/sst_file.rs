@@ -1,12 +1,16 @@
-//! Sorted files: tables that are made outside of a database and taken in by [`Keyspace::ingest`](crate::Keyspace::ingest).
+//! External SST files: tables that are built outside a database and added to it by
+//! [`Keyspace::ingest`](crate::Keyspace::ingest).
 //!
-//! A sorted file is a table like any other, but for two things: all its entries have sequence number 0, and its checksums are made with a
-//! number of its own (of its path), not with that of a file of a database. The manifest of the database that takes it in says both, so the file stays as
-//! it is and can be shared by a hard link.
+//! An external file uses the normal table format, with two differences. All entries have sequence
+//! number 0, and the checksums are seeded with a hash of the file's path instead of a file number.
+//! The ingesting database records the real sequence number and the seed in its manifest, so it can
+//! hard-link the file without rewriting it.
 //!
-//! Promises:
-//! 1. A file that is not finished is removed; one that is finished is durable, its name included.
-//! 2. Keys ascend, each has one entry, and keys and values keep to the limits, or the call that breaks this is refused and changes nothing.
+//! Guarantees:
+//! 1. An unfinished file is removed when its writer is dropped. A finished file is durable,
+//!    including its directory entry.
+//! 2. Keys are unique and ascending, and keys and values are within the size limits. A call that
+//!    would violate this fails and changes nothing.
 
 use crate::base::error::{Error, Result};
 use crate::base::hash::key_hash;
@@ -22,39 +26,47 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What a sorted file may grow to: half of what the format can say leaves room for index and filter.
+/// The size above which a file accepts no more entries. Half of the format's limit leaves room for
+/// the index and the filter.
 const FILE_BYTES_SOFT: u64 = TABLE_BYTES_MAX / 2;
 
-/// A finished sorted file.
+/// Describes a finished SST file that is ready for [`Keyspace::ingest`](crate::Keyspace::ingest).
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct SortedFile {
-    /// Its absolute path.
+    /// The absolute path of the file.
     pub path: PathBuf,
-    /// Its first key.
+    /// The smallest key in the file.
     pub smallest: Vec<u8>,
-    /// Its last key.
+    /// The largest key in the file.
     pub largest: Vec<u8>,
-    /// Entries, deletes included.
+    /// The number of entries, including tombstones.
     pub entries: u64,
-    /// Size in bytes.
+    /// The file size in bytes.
     pub bytes: u64,
 }
 
-/// Writes a sorted file: for loading much data without going through log, memtables and compactions.
+/// Builds an SST file from sorted entries, for bulk loading with
+/// [`Keyspace::ingest`](crate::Keyspace::ingest). Bulk loading bypasses the WAL and the memtables,
+/// and can avoid compactions.
+///
+/// Add keys in strictly ascending order, then call [`finish`](Self::finish). Dropping an unfinished
+/// writer removes the file.
+///
+/// # Examples
 ///
 /// ```
-/// use treering_lsm::{Db, IngestOptions, KeyspaceOptions, SortedFileWriter};
+/// use treering_lsm::{Db, IngestOptions, KeyspaceOptions, SstFileWriter};
 /// # let directory = tempfile::tempdir()?;
 /// # let (path, file) = (directory.path().join("db"), directory.path().join("trees.sst"));
-/// let mut writer = SortedFileWriter::create(&file, &KeyspaceOptions::default())?;
+/// let mut writer = SstFileWriter::create(&file, &KeyspaceOptions::default())?;
 /// writer.put(b"oak", b"600 years")?;
 /// writer.put(b"yew", b"2000 years")?;
-/// let made = writer.finish()?;
-/// assert_eq!(made.entries, 2);
+/// let sst = writer.finish()?;
+/// assert_eq!(sst.entries, 2);
 ///
 /// let db = Db::open(path, Default::default())?;
-/// db.default_keyspace().ingest(&[made.path], &IngestOptions::default())?;
+/// db.default_keyspace().ingest(&[sst.path], &IngestOptions::default())?;
 /// assert_eq!(db.get(b"yew")?.as_deref(), Some(&b"2000 years"[..]));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -62,27 +74,30 @@ pub struct SortedFile {
 pub struct SortedFileWriter {
     disk: ProcessLocal<Arc<dyn Disk>>,
     path: PathBuf,
-    /// None once it is finished.
+    /// `None` once the file is finished.
     writer: ProcessLocal<Option<TableWriter>>,
     last_key: Vec<u8>,
 }
 
 impl SortedFileWriter {
-    /// Makes the file, which must not exist. Of the options it takes what the last level of a keyspace takes: block size, compression,
-    /// filter.
+    /// Creates a file at `path`, which must not exist. The file uses the block size, filter, prefix
+    /// length and last-level compression from `options`.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`]; [`Error::Io`] and [`Error::NoSpace`] from the file system.
+    /// [`Error::InvalidOption`] if an option is invalid. [`Error::Io`] or [`Error::NoSpace`] if the
+    /// file cannot be created.
     pub fn create(path: impl AsRef<Path>, options: &KeyspaceOptions) -> Result<SortedFileWriter> {
-        // A ring belongs to the thread that made it, and a writer may move to another one.
+        // Use POSIX I/O: an io_uring queue is bound to the thread that created it, but the writer
+        // may move to another thread.
         let disk = Environment::system(IoChoice::Posix)?.disk;
         SortedFileWriter::create_on(&disk, path.as_ref(), options)
     }
 
-    /// As [`create`](Self::create), on a disk of the caller's choice. On one of io_uring the writer must stay on the thread that begins to use it.
+    /// Like [`create`](Self::create), but writes through the given [`Disk`]. With an io_uring disk,
+    /// the writer must stay on the thread that first uses it.
     ///
     /// # Errors
-    /// As `create`.
+    /// Same as [`create`](Self::create).
     pub fn create_on(
         disk: &Arc<dyn Disk>,
         path: &Path,
@@ -107,17 +122,25 @@ impl SortedFileWriter {
         Ok(SortedFileWriter { disk, path, writer, last_key: Vec::new() })
     }
 
-    /// Adds an entry behind the last one.
+    /// Appends an entry that sets `key` to `value`. `key` must be greater than every key added
+    /// before.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] if `key` is not above the last one, or the file is full (over 1.5 GiB: begin another);
-    /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`]: nothing was added, go on with another entry. After [`Error::Io`] and
-    /// [`Error::NoSpace`] the file is lost.
+    /// - [`Error::InvalidOption`] if `key` is out of order, or if the file already exceeds 1.5 GiB.
+    ///   In the latter case, finish this file and start another.
+    /// - [`Error::KeyTooLarge`] or [`Error::ValueTooLarge`] if a size limit is violated.
+    ///
+    /// After these errors, nothing has been added and the writer remains usable. After
+    /// [`Error::Io`] or [`Error::NoSpace`], discard the writer.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         self.add(key, Kind::Put, value)
     }
 
-    /// Adds a delete: where the file is ingested, what the key had before is gone. Errors as [`put`](Self::put).
+    /// Appends a tombstone, which deletes any existing value of `key` when the file is ingested.
+    /// `key` must be greater than every key added before.
+    ///
+    /// # Errors
+    /// Same as [`put`](Self::put).
     pub fn delete(&mut self, key: &[u8]) -> Result<()> {
         self.add(key, Kind::Delete, &[])
     }
@@ -132,7 +155,7 @@ impl SortedFileWriter {
         }
         if key <= &self.last_key[..] {
             let detail = format!(
-                "b\"{}\" does not come after b\"{}\"; sort the entries, one for each key",
+                "key b\"{}\" does not come after b\"{}\"; add keys in ascending order, without duplicates",
                 key.escape_ascii(),
                 self.last_key.escape_ascii()
             );
@@ -140,7 +163,7 @@ impl SortedFileWriter {
         }
         let writer = self.writer.as_mut().ok_or(Error::Closed)?;
         if writer.file_bytes() > FILE_BYTES_SOFT {
-            let detail = format!("it has {} bytes; go on in another file", writer.file_bytes());
+            let detail = format!("the SST file is full at {} bytes; finish it and start a new file", writer.file_bytes());
             return Err(Error::invalid_option("file", detail));
         }
         writer.add(key, Tag::new(0, kind), value)?;
@@ -149,21 +172,24 @@ impl SortedFileWriter {
         Ok(())
     }
 
-    /// Bytes of the file so far, about; without index and filter.
+    /// Returns the approximate size of the file so far in bytes, excluding the index and the
+    /// filter.
     pub fn file_bytes(&self) -> u64 {
         self.writer.as_ref().map_or(0, TableWriter::file_bytes)
     }
 
-    /// Writes the end of the file and makes it durable.
+    /// Writes the filter, index and footer, then syncs the file and its directory. Returns a
+    /// description of the finished file.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] without an entry; [`Error::Io`], [`Error::NoSpace`]. The file is removed then.
+    /// [`Error::InvalidOption`] if no entry was added. [`Error::Io`] or [`Error::NoSpace`] if a
+    /// write or sync fails. On error, the file is removed.
     pub fn finish(mut self) -> Result<SortedFile> {
         self.writer.process().check()?;
         let writer = self.writer.take().ok_or(Error::Closed)?;
         let finished = writer.finish().and_then(|info| {
             let directory = self.path.parent().unwrap_or(Path::new("."));
-            // The parent of a bare name is the empty path, which no system call takes.
+            // The parent of a bare file name is the empty path, which system calls reject.
             let directory =
                 if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
             let synced = self.disk.sync_directory(directory);

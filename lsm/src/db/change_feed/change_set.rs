@@ -5,57 +5,61 @@ use crate::base::key::{KeyspaceId, Kind};
 use crate::format::batch::BatchReader;
 use crate::format::change::{FrameHead, FrameKind, take_ingested};
 
-/// One change to one keyspace.
+/// One operation of a commit, as reported by a [`ChangeFeed`](crate::ChangeFeed).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum Change<'a> {
-    /// The key has this value now.
+    /// A key was set to a value.
     Put {
-        /// Whose key.
+        /// The keyspace that was modified.
         keyspace: KeyspaceId,
-        /// The key.
+        /// The key that was set.
         key: &'a [u8],
-        /// Its value.
+        /// The new value.
         value: &'a [u8],
     },
-    /// The key is gone.
+    /// A key was deleted.
     Delete {
-        /// Whose key.
+        /// The keyspace that was modified.
         keyspace: KeyspaceId,
-        /// The key.
+        /// The key that was deleted.
         key: &'a [u8],
     },
-    /// An operand was added to the key's value.
+    /// An operand was merged into the value of a key.
     Merge {
-        /// Whose key.
+        /// The keyspace that was modified.
         keyspace: KeyspaceId,
-        /// The key.
+        /// The key that was merged into.
         key: &'a [u8],
-        /// The operand.
+        /// The merge operand, not the resulting value.
         operand: &'a [u8],
     },
-    /// All keys from `start` to before `end` are gone.
+    /// All keys in the range `start..end` were deleted.
     DeleteRange {
-        /// Whose keys.
+        /// The keyspace that was modified.
         keyspace: KeyspaceId,
-        /// The first.
+        /// The inclusive start of the range.
         start: &'a [u8],
-        /// The first that stays; `None`: there is none.
+        /// The exclusive end of the range, or `None` if the range is unbounded.
         end: Option<&'a [u8]>,
     },
-    /// A file was ingested. What it holds is not told: read the keys from `smallest` to `largest`, at a snapshot of this commit or later. A crash may take
-    /// back what a later one sees: who has not followed up to the number of that snapshot by the time the database ends begins anew.
+    /// An SST file was ingested.
+    ///
+    /// The feed does not include the file's entries. To get them, read `smallest..=largest` at a
+    /// snapshot taken at or after this commit. A later snapshot can include commits that a crash
+    /// then loses, so the consumer must start again from a new copy of the data if the database
+    /// stops before the feed has reached that snapshot's sequence number.
     Ingest {
-        /// Whose keys.
+        /// The keyspace that was modified.
         keyspace: KeyspaceId,
-        /// The first key of the file.
+        /// The smallest key in the file.
         smallest: &'a [u8],
-        /// The last.
+        /// The largest key in the file.
         largest: &'a [u8],
     },
 }
 
-/// A commit: all of its changes happened together.
+/// The changes of one atomic commit: a single write, a batch, a transaction or an ingest.
 #[derive(Clone, Debug)]
 pub struct ChangeSet {
     pub(super) head: FrameHead,
@@ -63,20 +67,22 @@ pub struct ChangeSet {
 }
 
 impl ChangeSet {
-    /// The sequence number of its first change.
+    /// Returns the first sequence number of the commit.
     pub fn first(&self) -> u64 {
         self.head.sequence
     }
 
-    /// The sequence number of its last change: to go on from here later, ask for the changes after it.
+    /// Returns the last sequence number of the commit. To resume after this commit later, pass the
+    /// number to [`Db::changes`](crate::Db::changes).
     pub fn last(&self) -> u64 {
         self.head.last()
     }
 
-    /// Its changes, in their order.
+    /// Returns an iterator over the commit's changes, in the order in which they were applied.
     ///
     /// # Errors
-    /// Each may be [`Error::Corruption`]: bytes under a right checksum that this release cannot read.
+    /// The iterator returns [`Error::Corruption`] and then ends if a record has a valid checksum
+    /// but cannot be decoded.
     pub fn changes(&self) -> impl Iterator<Item = Result<Change<'_>>> {
         let is_batch = self.head.kind == FrameKind::Batch;
         let mut batch = is_batch.then(|| BatchReader::new(&self.payload, self.head.count));
@@ -109,7 +115,7 @@ impl ChangeSet {
                     Some((keyspace, smallest, largest)) => {
                         Ok(Change::Ingest { keyspace, smallest, largest })
                     }
-                    None => Err(wrong("an ingest that says nothing".to_owned())),
+                    None => Err(wrong("malformed ingest record".to_owned())),
                 }),
             };
             done = !matches!(next, Some(Ok(_)));

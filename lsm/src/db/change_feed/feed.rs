@@ -1,12 +1,18 @@
-//! The change feed: every commit from a sequence number on, in order, each once.
+//! [`ChangeFeed`], which reads commits from the change log, starting at a given sequence number.
 //!
-//! Promises:
-//! 1. What it yields are whole commits in their order, without a gap: where the next one is not to be had, it says so
-//!    ([`Error::ChangesGone`]) and never goes on behind it.
-//! 2. It yields a commit only when readers see it.
-//! 3. Who has seen a commit that a crash took back is told so when he goes on, wherever he is in what that crash left. So is one who came after the crash and
-//!    stopped there; whoever is behind it is not.
-//! 4. It holds nothing back: neither files nor memory wait for a feed that is slow.
+//! The change log consists of in-memory buffers for unflushed commits and change files for flushed
+//! ones. Both hold frames. A frame is either a commit or a gap marker, which covers sequence
+//! numbers that were lost in a crash (`Lost`) or never used by a commit (`Void`).
+//!
+//! Guarantees:
+//! 1. The feed returns whole commits, in order and exactly once. If the next commit is unavailable,
+//!    it returns [`Error::ChangesGone`] and never skips ahead.
+//! 2. The feed returns a commit only after it is visible to readers.
+//! 3. A consumer that saw a commit which a crash then lost gets `ChangesGone` when it resumes,
+//!    whether it stopped at that commit or at a later one that was recovered from the same crash. A
+//!    consumer that read the recovered commits after the crash and stopped among them gets the
+//!    error too, because the two cases are indistinguishable. Later positions are unaffected.
+//! 4. A slow consumer does not delay the release of files or memory.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
@@ -19,11 +25,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Follows a database. Made by [`Db::changes`](crate::Db::changes); keeps the database open.
+/// A stream of a database's commits in sequence number order. Returned by
+/// [`Db::changes`](crate::Db::changes), which describes the guarantees.
+///
+/// A feed keeps the database open, but does not hold back the change log: a consumer that falls too
+/// far behind gets [`Error::ChangesGone`].
 pub struct ChangeFeed {
     handle: Arc<Handle>,
     log: Arc<ChangeLog>,
-    /// What is yielded next holds this number.
+    /// A sequence number within the next commit to return.
     next: SequenceNumber,
     reader: Option<ChangeReader>,
 }
@@ -39,9 +49,11 @@ impl ChangeFeed {
             });
         }
         let good_from = match feed.look(after)? {
-            // The commit that was seen last is no more.
+            // The last commit that the consumer saw was lost in a crash.
             (None, Some(head), _) if head.kind == FrameKind::Lost => Some(head.last() + 1),
-            // One before it is no more, and who had seen this one had seen that one: what a replay writes behind a loss is in one file with it.
+            // The commit survived, but an earlier one, which the consumer also saw, may not have.
+            // Recovery writes a `Lost` frame and the recovered commits that follow it to the same
+            // file, so checking this file is enough.
             (Some(_), ..) => {
                 let is_behind = feed.reader.as_ref().is_some_and(ChangeReader::has_passed_loss);
                 is_behind.then_some(visible + 1)
@@ -52,18 +64,22 @@ impl ChangeFeed {
             return Err(Error::ChangesGone { wanted: after.saturating_add(1), oldest });
         }
         feed.reader = None;
-        // Whether it is to be had is said now, not at the first commit. What was read to know it is read again.
+        // Report an unavailable position now rather than from the first `next`. Reset the reader
+        // afterwards, so that `next` reads the same commit again.
         feed.find()?;
         feed.reader = None;
         Ok(feed)
     }
 
-    /// The next commit; `None` if readers see none yet.
+    /// Returns the next commit, or `None` if the feed has caught up. A later call can return more
+    /// commits.
     ///
     /// # Errors
-    /// [`Error::ChangesGone`]: the next commit is not to be had, and no later call will have it; begin a new feed, from a copy of the data.
-    /// [`Error::Corruption`], [`Error::Io`] of a change file; [`Error::Closed`].
-    #[allow(clippy::should_implement_trait, reason = "its end is not final")]
+    /// - [`Error::ChangesGone`] if the next commit is no longer available. This is permanent: take
+    ///   a new copy of the data and start a new feed.
+    /// - [`Error::Corruption`] or [`Error::Io`] if a change file cannot be read.
+    /// - [`Error::Closed`] if the database has been closed.
+    #[allow(clippy::should_implement_trait, reason = "a feed continues after None")]
     pub fn next(&mut self) -> Result<Option<ChangeSet>> {
         let engine = &self.handle.engine;
         engine.health.check_open()?;
@@ -74,10 +90,11 @@ impl ChangeFeed {
         Ok(found)
     }
 
-    /// As [`next`](Self::next), but waits up to `timeout` for a commit. `None` may come sooner than that.
+    /// Like [`next`](Self::next), but waits up to `timeout` for a commit if the feed has caught up.
+    /// May return `None` before the timeout has elapsed.
     ///
     /// # Errors
-    /// As `next`.
+    /// Same as [`next`](Self::next).
     pub fn wait(&mut self, timeout: Duration) -> Result<Option<ChangeSet>> {
         if let Some(set) = self.next()? {
             return Ok(Some(set));
@@ -88,12 +105,14 @@ impl ChangeFeed {
         self.next()
     }
 
-    /// The sequence number that the next commit will hold.
+    /// Returns the sequence number at which the feed continues, which is the first one that it has
+    /// not yet returned.
     pub fn position(&self) -> u64 {
         self.next
     }
 
-    /// The commit that holds `self.next`, which goes over numbers that belong to none; `None` if there is none yet.
+    /// Returns the commit that contains `self.next`, or `None` if the feed has caught up. Advances
+    /// `self.next` past sequence numbers that belong to no commit.
     fn find(&mut self) -> Result<Option<ChangeSet>> {
         while self.next <= self.handle.engine.current.visible() {
             let wanted = self.next;
@@ -106,7 +125,7 @@ impl ChangeFeed {
                     self.next = head.last() + 1;
                     continue;
                 }
-                // Whoever comes from inside has seen a commit that is no more.
+                // The position is inside the gap, so the consumer has seen a lost commit.
                 oldest = Some(head.last() + 1);
             }
             let visible = self.handle.engine.current.visible();
@@ -116,7 +135,7 @@ impl ChangeFeed {
         Ok(None)
     }
 
-    /// The commit that holds a number; or what says that it was lost, and the next number that was met.
+    /// Looks up `target` in the open change file, then in the buffers and the other files.
     fn look(&mut self, wanted: SequenceNumber) -> Result<Looked> {
         let (mut lost, mut oldest) = (None, None);
         let mut judge = |reader: &mut ChangeReader| -> Result<Option<ChangeSet>> {
@@ -148,7 +167,8 @@ impl ChangeFeed {
                 }
                 Found::Files(firsts) => firsts,
             };
-            // A file may take the place of a buffer, and an old one may go, between two looks.
+            // Between two lookups, a flush can replace a buffer with a file and an old file can be
+            // deleted. Therefore fetch the list of files again on each iteration.
             let Some(first) = firsts.into_iter().find(|first| !tried.contains(first)) else {
                 break;
             };
@@ -169,20 +189,22 @@ impl ChangeFeed {
     }
 }
 
-/// A commit, or what says that it was lost, and the next number that was met.
+/// The result of looking up a sequence number: the commit that contains it, the gap marker that
+/// covers it, and the smallest later sequence number found. The last two are set only if there is
+/// no such commit.
 type Looked = (Option<ChangeSet>, Option<FrameHead>, Option<SequenceNumber>);
 
-/// What a file has of a number.
+/// The result of scanning one change file for a sequence number.
 enum Scanned {
     Commit(ChangeSet),
-    /// That there is no such commit.
+    /// A gap marker covers the sequence number.
     Lost(FrameHead),
-    /// Nothing, but something of this one.
+    /// The file skips the sequence number and continues at this later one.
     Beyond(SequenceNumber),
     Nothing,
 }
 
-/// Goes on to the frame that holds a number.
+/// Advances `reader` to the frame that contains `target`.
 fn scan(reader: &mut ChangeReader, wanted: SequenceNumber) -> Result<Scanned> {
     if reader.last() < wanted {
         return Ok(Scanned::Nothing);

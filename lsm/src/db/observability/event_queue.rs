@@ -1,11 +1,12 @@
-//! The way of an event to the listener: raised under any lock, told under none.
+//! The queue that delivers events to the listener. An event can be raised while holding any lock,
+//! but the listener is called with no lock held.
 //!
 //! ```text
-//! raise (any thread, any lock) ─► waiting, WAITING_MAX at most ─► one teller at a time ─► listener
+//! raise (any thread) ─► queue (up to PENDING_EVENTS_MAX) ─► one dispatcher at a time ─► listener
 //! ```
 //!
-//! The queue's lock is the last of all locks and held for a push or a pop. What events promise stands in
-//! [`listener`](crate::db::observability::listener).
+//! The queue's mutex is last in the lock order and is held only for a push or a pop.
+//! [`EventListener`] documents the delivery guarantees.
 
 use crate::base::error::Result;
 use crate::base::sync::{Condvar, Mutex};
@@ -19,13 +20,13 @@ use std::sync::Arc;
 struct Queue {
     waiting: VecDeque<Event>,
     missed: u64,
-    /// Somebody tells events: whoever comes meanwhile leaves his to him.
+    /// Whether a thread is dispatching events. Other threads leave their events for that thread.
     telling: bool,
     closing: bool,
     told: Told,
 }
 
-/// What the listener knows, so that it is told changes only.
+/// The state last reported to the listener, used to report only transitions.
 #[derive(Debug, Default)]
 pub(crate) struct Told {
     pub(crate) flushes_fail: bool,
@@ -41,10 +42,11 @@ struct Shared {
     arrived: Condvar,
 }
 
-/// See the head of the file.
+/// A database's bounded event queue, together with its listener and dispatch thread.
 #[derive(Debug)]
 pub(crate) struct Events {
-    /// `None` if nobody listens; empty once the database is closed.
+    /// The outer `Option` is `None` if no listener was registered. The inner one becomes `None`
+    /// when the database is closed.
     listener: Option<Mutex<Option<Arc<dyn EventListener>>>>,
     is_manual: bool,
     shared: Arc<Shared>,
@@ -61,7 +63,8 @@ impl Events {
         }
     }
 
-    /// True if somebody listens: what an event holds is made for nobody else.
+    /// Returns `true` if a listener was registered. Callers check this to avoid building events
+    /// that would be discarded.
     #[inline]
     pub(crate) fn wanted(&self) -> bool {
         self.listener.is_some()
@@ -71,19 +74,20 @@ impl Events {
         self.listener.as_ref().and_then(|listener| listener.lock().clone())
     }
 
-    /// Starts the thread that tells, if somebody listens.
+    /// Starts the dispatch thread if there is a listener.
     pub(crate) fn start(&self) -> Result<()> {
         let Some(listener) = self.listener() else { return Ok(()) };
         let shared = Arc::clone(&self.shared);
         self.thread.start("treering-events", Urgency::Soon, move || shared.run(&*listener))
     }
 
-    /// Leaves an event for the listener. From any thread, under any lock.
+    /// Queues an event for the listener. May be called from any thread, with any lock held.
     pub(crate) fn raise(&self, event: impl FnOnce() -> Event) {
         self.raise_if(|_| Some(event()));
     }
 
-    /// As `raise`, if what the listener was told last calls for it.
+    /// Like `raise`, but `event` receives the last reported state and decides whether to raise an
+    /// event.
     pub(crate) fn raise_if(&self, event: impl FnOnce(&mut Told) -> Option<Event>) {
         if !self.wanted() {
             return;
@@ -98,7 +102,7 @@ impl Events {
         }
     }
 
-    /// In manual mode, tells what waits. The caller holds no lock.
+    /// In manual mode, dispatches the pending events on this thread. The caller must hold no lock.
     pub(crate) fn tell(&self) {
         if self.is_manual
             && let Some(listener) = self.listener()
@@ -107,7 +111,8 @@ impl Events {
         }
     }
 
-    /// Tells all that waits, and lets go of the listener. The caller holds no lock.
+    /// Dispatches the pending events, stops the dispatch thread and drops the listener. The caller
+    /// must hold no lock.
     pub(crate) fn close(&self) {
         self.tell();
         self.shared.queue.lock().closing = true;
@@ -115,7 +120,7 @@ impl Events {
         self.thread.join();
         if let Some(listener) = &self.listener {
             let gone = listener.lock().take();
-            // Not under the lock: it may hold a handle of this database.
+            // Drop the listener outside the lock, because it may own a handle to this database.
             drop(gone);
         }
     }
@@ -157,12 +162,13 @@ impl Shared {
                 next
             };
             let Some(event) = next else { return };
-            // The panic has printed its message, and the listener is not ours: nothing of the database can be half done.
-            let _panicked = catch_unwind(AssertUnwindSafe(|| event.tell(listener)));
+            // The panic can be ignored: the panic hook has reported it, and no database operation
+            // is in progress on this stack that it could have left incomplete.
+            let _panicked = catch_unwind(AssertUnwindSafe(|| event.deliver(listener)));
         }
     }
 
-    /// The body of the thread.
+    /// The main loop of the dispatch thread.
     fn run(&self, listener: &dyn EventListener) {
         loop {
             {

@@ -1,12 +1,14 @@
-//! How long operations take: one histogram for each, kept if [`Options::histograms`](crate::Options::histograms) says so.
+//! Latency histograms, one per operation type, enabled by
+//! [`Options::histograms`](crate::Options::histograms).
 //!
-//! Off, an operation pays for one look at an `Option`. On, it pays for two looks at the clock and a record.
+//! When they are disabled, an operation only checks an `Option`. When they are enabled, it reads
+//! the clock twice and updates a histogram.
 
 use crate::base::clock::Clock;
 use crate::base::histogram::Histogram;
 use std::sync::Arc;
 
-/// What is timed.
+/// The operation types that have a histogram.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Timed {
     Get,
@@ -21,7 +23,7 @@ pub(crate) enum Timed {
 
 const COUNT: usize = Timed::WalSync as usize + 1;
 
-/// See the head of the file.
+/// The latency histograms of a database, indexed by [`Timed`].
 #[derive(Debug)]
 pub(crate) struct Histograms {
     clock: Arc<dyn Clock>,
@@ -37,7 +39,7 @@ impl Histograms {
         &self.list[what as usize]
     }
 
-    /// Does the work and counts how long it took, whatever came of it.
+    /// Runs `work` and records its duration, whether or not it succeeds.
     #[cold]
     pub(crate) fn timed<T>(&self, what: Timed, work: impl FnOnce() -> T) -> T {
         let began = self.clock.now();

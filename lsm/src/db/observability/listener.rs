@@ -1,16 +1,8 @@
-//! Events: what an embedder is told while a database works.
+//! [`EventListener`] and the events that it receives.
 //!
-//! Promises, kept by [`events`](crate::db::observability::event_queue):
-//! 1. No lock of the database is held while a listener is called. It may use the database: read, write, ask for statistics, close.
-//! 2. Events come one at a time, in the order in which they happened. A call under way never delays the database: with
-//!    [`Background::Threads`](crate::Background::Threads) they come on a thread of their own, "treering-events".
-//! 3. With [`Background::Manual`](crate::Background::Manual) they come on the thread of the caller, at the end of the step, flush,
-//!    compaction, open or close in which they happened (or in the next one of these), and the same calls give the same events.
-//! 4. A listener that panics loses that event and nothing else: the panic is caught, and the next event comes.
-//! 5. What a slow listener leaves waiting is bounded ([`WAITING_MAX`]): what is too much is dropped and counted by
-//!    [`EventsMissed`].
-//!
-//! Without a listener an event costs one comparison, and none happens in a read or in a write that has room in its memtable.
+//! The `events!` macro generates a struct and a listener method for each event. The
+//! [`event_queue`](crate::db::observability::event_queue) module implements the delivery guarantees
+//! that the trait documents.
 
 use crate::base::error::Error;
 use crate::base::key::KeyspaceId;
@@ -19,24 +11,25 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Events that wait for a slow listener at most.
+/// The maximum number of events queued for a slow [`EventListener`]. Further events are dropped and
+/// counted in [`EventsMissed`].
 pub const WAITING_MAX: usize = 4096;
 
-/// A table in an event.
+/// Describes a table (SST file) in an event.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct EventTable {
-    /// Whose it is.
+    /// The keyspace that the table belongs to.
     pub keyspace: KeyspaceId,
-    /// Number of its file.
+    /// The table's file number.
     pub number: u64,
-    /// 0 to 6.
+    /// The table's level, from 0 to 6.
     pub level: usize,
-    /// Bytes of the file.
+    /// The file size in bytes.
     pub file_bytes: u64,
-    /// Entries, tombstones included.
+    /// The number of entries, including tombstones.
     pub entries: u64,
-    /// Tombstones.
+    /// The number of tombstones.
     pub tombstones: u64,
 }
 
@@ -53,45 +46,46 @@ impl EventTable {
     }
 }
 
-/// Why a compaction runs.
+/// The reason for a compaction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum CompactionReason {
-    /// L0 has too many tables, or too many bytes, or nobody writes and merging it costs little.
+    /// L0 has too many tables or bytes, or the database is idle and compacting L0 is cheap.
     Level0,
-    /// A level is larger than its target, or should be empty, or nobody writes and merging it costs little.
+    /// A level exceeds its target size or should be empty, or the database is idle and compacting
+    /// the level is cheap.
     LevelSize,
-    /// Somebody asked for it.
+    /// The application requested the compaction.
     Manual,
-    /// Ranges have deleted all that the inputs hold: they are forgotten unread.
+    /// Range deletes cover the input tables entirely, so the tables are dropped without being read.
     Deleted,
 }
 
-/// Which background work.
+/// A type of background job.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum Job {
-    /// A memtable to tables.
+    /// A flush, which writes memtables to tables.
     Flush,
-    /// Tables to tables.
+    /// A compaction, which merges tables.
     Compaction,
 }
 
-/// How hard writers are held back.
+/// How heavily writes are throttled. Throttling delays each write in proportion to its size.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum Pace {
-    /// Not at all.
+    /// Writes are not throttled.
     #[default]
     Free,
-    /// A written byte costs something, less than 100 ns: above 10 MB a second.
+    /// The delay is less than 100 ns per byte, which allows more than 10 MB/s.
     Slowed,
-    /// A written byte costs 100 ns or more.
+    /// The delay is 100 ns per byte or more, which allows at most 10 MB/s.
     Crawling,
 }
 
 impl Pace {
-    /// The pace at a price.
+    /// Returns the throttle level for a write delay of `nanos_per_byte`.
     pub fn at(nanos_per_byte: f64) -> Pace {
         match nanos_per_byte {
             price if price <= 0.0 => Pace::Free,
@@ -120,11 +114,35 @@ macro_rules! events {
             }
         )*
 
-        /// Is told what a database does. Every method does nothing unless it is written; see the head of the file for threads, locks,
-        /// order, panics and cost.
+        /// Receives notifications of flushes, compactions, write stalls, failures and other
+        /// database events. Every method does nothing by default.
         ///
-        /// It is given with [`Environment::with_listener`](crate::Environment::with_listener) and let go of when the database is closed.
-        /// One that holds a handle of the database keeps it open: close it with [`Db::close`](crate::Db::close) then.
+        /// Register a listener with
+        /// [`Environment::with_listener`](crate::Environment::with_listener). The database drops it
+        /// on close. A listener that owns a handle to the database keeps the database open, so
+        /// [`Db::close`](crate::Db::close) must then be called explicitly.
+        ///
+        /// # Delivery
+        /// - No database lock is held during a callback. A listener may read, write, request
+        ///   statistics or close the database.
+        /// - Events are delivered one at a time, in the order in which they occurred.
+        /// - With [`Background::Threads`], callbacks run on a dedicated thread named
+        ///   `treering-events` and never delay database operations.
+        /// - With [`Background::Manual`], callbacks run on the caller's thread, at the end of the
+        ///   step, flush, compaction, open or close that raised the event, or of the next such
+        ///   call. The same sequence of calls produces the same events.
+        /// - A panic in a callback is caught and affects only that event.
+        /// - At most [`PENDING_EVENTS_MAX`] events are queued. Further events are dropped and
+        ///   counted in [`EventsMissed`].
+        ///
+        /// [`Background::Threads`]: crate::Background::Threads
+        /// [`Background::Manual`]: crate::Background::Manual
+        ///
+        /// # Cost
+        /// Without a listener, an event costs one comparison. Reads raise no events, nor do writes
+        /// that fit in the active memtable.
+        ///
+        /// # Examples
         ///
         /// ```
         /// use std::sync::Arc;
@@ -147,22 +165,22 @@ macro_rules! events {
         /// let db = Db::open_in(environment, path, options)?;
         /// db.put(b"oak", b"600 years")?;
         /// db.flush()?;
-        /// db.close()?; // every event has come when this returns
+        /// db.close()?; // Waits until all events have been delivered.
         /// assert!(flushed.0.load(Ordering::Relaxed) > 0);
         /// # Ok::<(), Box<dyn std::error::Error>>(())
         /// ```
         pub trait EventListener: Send + Sync {
-            $($(#[$doc])* fn $method(&self, event: &$event) { let _nobody_listens = event; })*
+            $($(#[$doc])* fn $method(&self, event: &$event) { let _unused = event; })*
         }
 
-        /// Any event.
+        /// An event of any type, as stored in the queue.
         #[derive(Clone, Debug)]
         pub(crate) enum Event {
             $($event($event),)*
         }
 
         impl Event {
-            pub(crate) fn tell(&self, listener: &dyn EventListener) {
+            pub(crate) fn deliver(&self, listener: &dyn EventListener) {
                 match self {
                     $(Event::$event(event) => listener.$method(event),)*
                 }
@@ -172,152 +190,158 @@ macro_rules! events {
 }
 
 events! {
-    /// The database is open.
+    /// The database was opened.
     opened Opened {
-        /// Where.
+        /// The database directory.
         path: PathBuf,
-        /// There was none before.
+        /// Whether this open created the database.
         is_new: bool,
-        /// Commits that were found in the log and are in tables now.
+        /// The number of commits replayed from the WAL.
         records_replayed: u64,
-        /// What opening took.
+        /// The time that the open took.
         duration: Duration,
     }
-    /// The database is closed; the last event.
+    /// The database was closed. This is the last event.
     closed Closed {
-        /// What [`Db::close`](crate::Db::close) answers.
+        /// The error that [`Db::close`](crate::Db::close) returns, if any.
         error: Option<Error>,
     }
-    /// A full memtable begins to be written out.
+    /// A flush started.
     flush_begun FlushBegun {
-        /// Number of the generation of memtables; rises.
+        /// The number of the generation being flushed. A generation is the set of memtables, one
+        /// per keyspace, that are flushed together. Later generations have higher numbers.
         generation: u64,
-        /// Bytes of its keys and values.
+        /// The size of the generation's keys and values in bytes.
         bytes: u64,
     }
-    /// A flush has ended, well or not. One that failed is tried again.
+    /// A flush finished or failed. A failed flush is retried.
     flush_ended FlushEnded {
-        /// As when it began.
+        /// The generation number from the matching [`FlushBegun`].
         generation: u64,
-        /// What it wrote: one table per keyspace that had something.
+        /// The tables written. Keyspaces with an empty memtable produce none.
         tables: Vec<EventTable>,
-        /// Bytes of these.
+        /// The total size of `tables` in bytes.
         written_bytes: u64,
-        /// Wall time.
+        /// The wall-clock time that the flush took.
         duration: Duration,
-        /// Why it failed.
+        /// The error, if the flush failed.
         error: Option<Error>,
     }
-    /// A compaction begins.
+    /// A compaction started.
     compaction_begun CompactionBegun {
-        /// Whose tables.
+        /// The keyspace being compacted.
         keyspace: KeyspaceId,
-        /// Why.
+        /// The reason for the compaction.
         reason: CompactionReason,
-        /// What it merges.
+        /// The input tables.
         inputs: Vec<EventTable>,
-        /// Where its tables go.
+        /// The level that receives the output.
         output_level: usize,
-        /// The inputs go there by name, without being read.
+        /// Whether this is a trivial move, which reassigns the inputs to the output level without
+        /// reading or rewriting them.
         is_move: bool,
     }
-    /// A compaction has ended, well or not. One that failed has changed nothing.
+    /// A compaction finished or failed. A failed compaction changes nothing.
     compaction_ended CompactionEnded {
-        /// Whose tables.
+        /// The keyspace that was compacted.
         keyspace: KeyspaceId,
-        /// Why.
+        /// The reason for the compaction.
         reason: CompactionReason,
-        /// What it merged.
+        /// The input tables.
         inputs: Vec<EventTable>,
-        /// What it made; the inputs on their new level if it moved them.
+        /// The output tables. For a trivial move, these are the inputs at their new level.
         outputs: Vec<EventTable>,
-        /// Where its tables went.
+        /// The level that received the output.
         output_level: usize,
-        /// The inputs went there by name.
+        /// Whether this was a trivial move.
         is_move: bool,
-        /// Bytes read: 0 for a move.
+        /// The number of bytes read, which is 0 for a trivial move.
         read_bytes: u64,
-        /// Bytes written: 0 for a move.
+        /// The number of bytes written, which is 0 for a trivial move.
         written_bytes: u64,
-        /// Wall time.
+        /// The wall-clock time that the compaction took.
         duration: Duration,
-        /// Why it failed.
+        /// The error, if the compaction failed.
         error: Option<Error>,
     }
-    /// Files from outside are tables now.
+    /// External SST files were ingested.
     ingested Ingested {
-        /// The sequence number of all their entries.
+        /// The sequence number assigned to all ingested entries.
         sequence: u64,
-        /// They.
+        /// The ingested tables.
         tables: Vec<EventTable>,
     }
-    /// A table is in the manifest and can be read. Not told for tables that opening made of the log.
+    /// A table was added to the manifest and is readable. Tables that recovery writes from the WAL
+    /// are not reported.
     table_created TableCreated {
-        /// It.
+        /// The new table.
         table: EventTable,
     }
-    /// The file of a table that no reader needs any more is gone.
+    /// An obsolete table file was deleted after its last reader released it.
     table_deleted TableDeleted {
-        /// Number of the file.
+        /// The table's file number.
         number: u64,
     }
-    /// The log goes on in another segment.
+    /// The WAL switched to a new segment.
     log_segment_started LogSegmentStarted {
-        /// Its first byte in the log, counted from the beginning of the database.
+        /// The log sequence number (LSN) at which the segment starts. An LSN is a byte offset in
+        /// the WAL, counted from the creation of the database.
         lsn: u64,
     }
-    /// What was logged before is in tables: its segments may be used again.
+    /// All WAL records before `lsn` have been flushed to tables, so their segments can be recycled.
     log_released LogReleased {
-        /// The first byte that is still needed.
+        /// The WAL offset of the first byte that is still needed.
         lsn: u64,
     }
-    /// A writer waits for a free memtable; others wait behind it.
+    /// A write stall began: a writer is waiting for a free memtable, and other writers queue behind
+    /// it.
     stall_begun StallBegun {
-        /// Memtables that wait for their flush.
+        /// The number of immutable memtables waiting to be flushed.
         memtables_waiting: u64,
     }
-    /// That writer goes on, or gave up.
+    /// A write stall ended: the waiting writer resumed or failed.
     stall_ended StallEnded {
-        /// How long it waited.
+        /// The length of the stall.
         duration: Duration,
     }
-    /// Writers are held back more, or less, by a class.
+    /// Write throttling changed to a different [`WriteThrottle`] level.
     pace_changed PaceChanged {
-        /// From now on.
+        /// The new throttle level.
         pace: Pace,
-        /// What a written byte costs now.
+        /// The new write delay in nanoseconds per byte.
         nanos_per_byte: f64,
     }
-    /// Background work failed for the first time since it last succeeded. It goes on trying.
+    /// A type of background job started failing. The job is retried, and further failures are not
+    /// reported until it has succeeded again.
     background_failed BackgroundFailed {
-        /// Which.
+        /// The type of job that failed.
         job: Job,
-        /// Why.
+        /// The cause of the failure.
         error: Error,
     }
-    /// Background work that had failed has succeeded.
+    /// A type of background job that had been failing succeeded.
     background_recovered BackgroundRecovered {
-        /// Which.
+        /// The type of job that recovered.
         job: Job,
     }
-    /// The disk is full, and writes are refused until there is space.
+    /// The disk is full. Writes are rejected until space is available.
     disk_full DiskFull {
-        /// The file that could not grow.
+        /// The file that could not be written.
         path: PathBuf,
     }
-    /// There is space again, and writes are taken.
+    /// Disk space is available again, and writes are accepted.
     disk_has_space DiskHasSpace {
-        /// Of the file system, in bytes, about.
+        /// The approximate free space of the file system in bytes.
         free_bytes: u64,
     }
-    /// Log or manifest failed: no write is taken until the database is opened again.
+    /// The WAL or the manifest failed. Writes are rejected until the database is reopened.
     poisoned Poisoned {
-        /// The first failure.
+        /// The failure that poisoned the database.
         error: Error,
     }
-    /// The listener was too slow: so many events were dropped since the one before this.
+    /// Events were dropped because the listener was too slow.
     events_missed EventsMissed {
-        /// How many.
+        /// The number of events dropped since the previous delivered event.
         count: u64,
     }
 }

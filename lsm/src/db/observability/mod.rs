@@ -1,5 +1,5 @@
-//! Instrumentation that the other parts record into: event listeners and their queue, latency
-//! histograms, write counters and tracing spans. The `stats` part builds reports from it.
+//! Instrumentation for the rest of the `db` module: event listeners and their queue, latency
+//! histograms, write counters and tracing spans. The `stats` module builds reports from this data.
 
 mod event_queue;
 mod histograms;

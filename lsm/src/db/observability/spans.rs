@@ -1,10 +1,11 @@
-//! Spans of the crate `tracing` around open, recovery, flush, compaction, checkpoint and close. Only with the cargo feature `tracing`;
-//! without it a span is a value without a size, and its fields are not computed.
+//! `tracing` spans for long operations such as open, recovery, flush, compaction, checkpoint and
+//! close. Without the Cargo feature `tracing`, a span is a zero-sized value and its fields are not
+//! evaluated.
 //!
-//! Each is entered on the thread that does the work, at level INFO, with target `treering`. Reads and writes have none: a span costs
-//! more than a read.
+//! Each span is entered on the thread that does the work, at level INFO and with target `treering`.
+//! Ordinary reads and writes have no spans, because a span costs more than a read.
 
-/// Opens a span that lasts until the end of the scope in which its value is bound.
+/// Enters a span, which is exited when the returned guard is dropped.
 #[cfg(feature = "tracing")]
 macro_rules! span {
     ($name:literal $($fields:tt)*) => {
@@ -12,7 +13,7 @@ macro_rules! span {
     };
 }
 
-/// As above, without the feature.
+/// Expands to [`NoSpan`], because the `tracing` feature is disabled.
 #[cfg(not(feature = "tracing"))]
 macro_rules! span {
     ($name:literal $($fields:tt)*) => {
@@ -22,6 +23,6 @@ macro_rules! span {
 
 pub(crate) use span;
 
-/// Nothing, in the place of a span.
+/// A placeholder for the span guard when the `tracing` feature is disabled.
 #[cfg(not(feature = "tracing"))]
 pub(crate) struct NoSpan;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Counters of the write path.
+/// Cumulative counters of the write path, reported in [`Stats`](crate::Stats).
 #[derive(Debug, Default)]
 pub(crate) struct WriteCounters {
     pub(crate) operations: AtomicU64,

@@ -1,7 +1,8 @@
-//! How the database is, for whoever has to decide something by it: typed, and cheap enough to be asked every second.
+//! Health reports for monitoring and load shedding. A report is cheap enough to poll every second.
 //!
-//! [`health`](crate::db::state::Health) decides whether writes are taken; this file puts beside it what else a caller may want to act on. The
-//! counters behind it are in [`Db::stats`](crate::Db::stats).
+//! [`Health`](crate::db::state::Health) determines whether writes are accepted. This module
+//! combines that state with background errors, compaction debt and write throttling.
+//! [`Db::stats`](crate::Db::stats) has the detailed counters.
 
 use crate::base::error::Error;
 use crate::base::options::MEMTABLE_COUNT_MAX;
@@ -10,72 +11,80 @@ use crate::job::pick;
 use std::fmt;
 use std::path::PathBuf;
 
-/// In which state a database is; see [`HealthReport`].
+/// The overall state of a database in a [`HealthReport`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum HealthState {
-    /// Reads and writes at full speed.
+    /// Reads and writes run at full speed.
     Healthy,
-    /// Opened by [`Db::open_read_only`](crate::Db::open_read_only): reads are answered, writes are not taken.
+    /// The database was opened with [`Db::open_read_only`](crate::Db::open_read_only). It serves
+    /// reads and rejects writes.
     ReadOnly,
-    /// It works, but not as it should: at least one reason, the gravest first.
+    /// The database serves reads, but writes or background work are impaired.
     Degraded {
-        /// Why.
+        /// The causes, most severe first. Never empty.
         reasons: Vec<Degradation>,
     },
-    /// The log or the manifest failed. Reads go on; reopen the database to write again.
+    /// The WAL or the manifest failed. Reads still work, but writes are rejected until the database
+    /// is reopened.
     Poisoned {
-        /// The [`Error::Poisoned`] that every write gets, or [`Error::Forked`] in a forked child.
+        /// The [`Error::Poisoned`] that every write returns, or [`Error::Forked`] in a forked
+        /// child.
         error: Error,
     },
-    /// It was closed.
+    /// The database has been closed.
     Closed,
 }
 
-/// What keeps a database from being healthy.
+/// A reason why a database is [degraded](HealthState::Degraded).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Degradation {
-    /// The disk is full: writes get [`Error::NoSpace`] until there is space again. Free some.
+    /// The disk is full. Writes return [`Error::NoSpace`] until space is freed.
     DiskFull {
-        /// The file that could not grow.
+        /// The file that could not be written.
         path: PathBuf,
     },
-    /// The last flush failed and is tried again. Once all memtables are full, writes wait for it.
+    /// The last flush failed and is being retried. Writes stall once all memtables are full.
     FlushFailing {
-        /// Why.
+        /// The error of the last attempt.
         error: Error,
     },
-    /// The last compaction failed and is tried again. Meanwhile reads and space suffer.
+    /// The last compaction failed and is being retried. Meanwhile, read and space amplification
+    /// grow.
     CompactionFailing {
-        /// Why.
+        /// The error of the last attempt.
         error: Error,
     },
-    /// The last memtable is in use: the next one that is full makes writers wait for a flush.
+    /// No spare memtable is left. If the active memtable fills up, writes stall until a flush
+    /// finishes.
     LastMemtable,
-    /// Compaction or flush is behind, and each written byte pays for it.
+    /// Writes are throttled because flushes or compactions are behind.
     WritersSlowed {
-        /// Nanoseconds that a written byte costs.
+        /// The write delay in nanoseconds per byte.
         nanos_per_byte: f64,
     },
 }
 
-/// How a database is at one moment. Made by [`Db::health`](crate::Db::health).
+/// The health of a database at one point in time. Returned by [`Db::health`](crate::Db::health).
+/// Its `Display` output is a one-line summary.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct HealthReport {
-    /// The verdict.
+    /// The overall state.
     pub state: HealthState,
-    /// Bytes that compaction has to move to bring all levels into shape. Some are normal.
+    /// The compaction debt: the number of bytes that must be compacted to bring all levels within
+    /// their targets. Some debt is normal.
     pub debt_bytes: u64,
-    /// Nanoseconds that a written byte costs now; 0 is full speed. In the last eighth of the last memtable it costs more.
+    /// The current write throttling delay in nanoseconds per byte, or 0 if writes are not
+    /// throttled. The actual delay is higher once the last memtable is more than 87.5% full.
     pub pace_nanos_per_byte: f64,
-    /// Memtables that are free beside the one that takes writes: 2 to 0.
+    /// The number of spare memtables in addition to the active one, from 0 to 2.
     pub memtables_free: u64,
 }
 
 impl HealthReport {
-    /// True if a write would be taken now, fast or slowly.
+    /// Returns `true` if the database currently accepts writes, even if it throttles them.
     pub fn takes_writes(&self) -> bool {
         match &self.state {
             HealthState::Healthy => true,
@@ -89,7 +98,7 @@ impl HealthReport {
 }
 
 impl Engine {
-    /// See [`Db::health`](crate::Db::health).
+    /// Implements [`Db::health`](crate::Db::health).
     pub(crate) fn health_report(&self) -> HealthReport {
         if let Err(error) = self.check_process() {
             let state = HealthState::Poisoned { error };
@@ -121,7 +130,7 @@ impl Engine {
             Err(Error::NoSpace { path }) => reasons.push(Degradation::DiskFull { path }),
             Err(error) => return HealthState::Poisoned { error },
         }
-        // A full disk fails both; it is named once.
+        // A full disk also fails flushes and compactions. Report it only once, as `DiskFull`.
         let other = |error: &Error| !matches!(error, Error::NoSpace { .. });
         let (flush, compaction) = self.schedule.errors();
         let flush = flush.filter(other).map(|error| Degradation::FlushFailing { error });
@@ -153,7 +162,7 @@ impl fmt::Display for HealthReport {
         }
         write!(
             f,
-            " (debt {:.1} MiB, {} of {} spare memtables free)",
+            " (compaction debt {:.1} MiB, {} of {} spare memtables free)",
             self.debt_bytes as f64 / f64::from(1 << 20),
             self.memtables_free,
             MEMTABLE_COUNT_MAX - 1
@@ -164,12 +173,12 @@ impl fmt::Display for HealthReport {
 impl fmt::Display for Degradation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Degradation::DiskFull { path } => write!(f, "no space for {}", path.display()),
-            Degradation::FlushFailing { error } => write!(f, "flushes fail: {error}"),
-            Degradation::CompactionFailing { error } => write!(f, "compactions fail: {error}"),
-            Degradation::LastMemtable => write!(f, "the last memtable is in use"),
+            Degradation::DiskFull { path } => write!(f, "disk full while writing {}", path.display()),
+            Degradation::FlushFailing { error } => write!(f, "flushes are failing: {error}"),
+            Degradation::CompactionFailing { error } => write!(f, "compactions are failing: {error}"),
+            Degradation::LastMemtable => write!(f, "no spare memtable is free"),
             Degradation::WritersSlowed { nanos_per_byte } => {
-                write!(f, "a written byte costs {nanos_per_byte:.1} ns")
+                write!(f, "writes are throttled by {nanos_per_byte:.1} ns/byte")
             }
         }
     }

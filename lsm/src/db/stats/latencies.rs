@@ -5,31 +5,34 @@ use crate::db::observability::Timed;
 use crate::db::state::Engine;
 use std::fmt;
 
-/// How long the operations of a database took, since it was opened or [`Db::reset_stats`](crate::Db::reset_stats). Made by
-/// [`Db::histograms`](crate::Db::histograms); its `Display` is a table for a person.
+/// Latency distributions by operation type, since the database was opened or
+/// [`Db::reset_stats`](crate::Db::reset_stats) was last called. Returned by
+/// [`Db::histograms`](crate::Db::histograms).
+///
+/// The `Display` output is a human-readable table in microseconds.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Latencies {
-    /// Gets of one key. Not those by `get_async`.
+    /// Single-key reads, excluding `get_async`.
     pub get: Latency,
-    /// Calls of `multi_get`, each with all its keys.
+    /// Calls to `multi_get`. Each call is one sample, regardless of the number of keys.
     pub multi_get: Latency,
-    /// Puts, deletes and batches: all that the caller waits for, the pace and the sync included. Not transactions.
+    /// Single writes and batches, including throttling and the WAL sync. Excludes transactions.
     pub write: Latency,
-    /// The part of writes of class Sync that waits for the device, alone or in a group.
+    /// The time that each `Sync` write spent waiting for its WAL sync.
     pub sync_wait: Latency,
-    /// Seeks of cursors, to a key or an end.
+    /// Cursor seeks, including seeks to the first or last key.
     pub seek: Latency,
-    /// Flushes, those that failed included.
+    /// Flushes, including failed ones.
     pub flush: Latency,
-    /// Compactions, moves and those that failed included.
+    /// Compactions, including trivial moves and failed compactions.
     pub compaction: Latency,
-    /// Syncs of the log: one serves all writes that wait for it.
+    /// WAL syncs. One sync can serve many writes (group commit).
     pub wal_sync: Latency,
 }
 
 impl Latencies {
-    /// Every row with its name.
+    /// Returns each distribution with its display name.
     pub fn rows(&self) -> [(&'static str, &Latency); 8] {
         [
             ("get", &self.get),
@@ -46,7 +49,7 @@ impl Latencies {
 
 impl fmt::Display for Latencies {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:<10} {:>10}", "us", "count")?;
+        write!(f, "{:<10} {:>10}", "op (us)", "count")?;
         for title in ["min", "mean", "p50", "p90", "p99", "p99.9", "p99.99", "max"] {
             write!(f, " {title:>9}")?;
         }
@@ -62,7 +65,7 @@ impl fmt::Display for Latencies {
 }
 
 impl Engine {
-    /// See [`Db::histograms`](crate::Db::histograms).
+    /// Implements [`Db::histograms`](crate::Db::histograms).
     pub(crate) fn latencies(&self) -> Option<Latencies> {
         let histograms = self.histograms.as_ref()?;
         let of = |what| histograms.of(what).snapshot();

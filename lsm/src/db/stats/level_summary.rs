@@ -1,4 +1,4 @@
-//! The shape of a keyspace as a person sees it: how full its levels are, and of what.
+//! A per-level summary of a keyspace's LSM tree, and its rendering as a text table.
 
 use crate::base::key::KeyspaceId;
 use crate::base::limits::LEVEL_COUNT;
@@ -6,63 +6,67 @@ use crate::db::state::Engine;
 use crate::job::pick;
 use std::fmt;
 
-/// Characters of the longest bar.
+/// The width in characters of the bar for the largest level.
 const BAR_WIDTH: u64 = 24;
 
-/// One level of a [`LevelShape`].
+/// One level of a [`LevelSummary`].
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct ShapeLevel {
-    /// 0 to 6.
+    /// The level number, from 0 to 6.
     pub level: usize,
-    /// Tables.
+    /// The number of tables.
     pub tables: u64,
-    /// Those of the tables that a compaction has at present.
+    /// The number of tables that are currently being compacted.
     pub busy_tables: u64,
-    /// Bytes of the tables.
+    /// The total size of the tables in bytes.
     pub bytes: u64,
-    /// Bytes that the level should have; `None` for L0, which is measured in tables, and for levels that should be empty.
+    /// The level's target size in bytes. `None` for L0, which is limited by its table count, and
+    /// for levels that should be empty.
     pub target_bytes: Option<u64>,
-    /// How much the level asks for compaction; 1 and more means that it gets some.
+    /// The compaction score. A level with a score of 1 or more is due for compaction.
     pub score: f64,
-    /// Entries, tombstones and hidden versions included.
+    /// The number of entries, including tombstones and overwritten versions.
     pub entries: u64,
-    /// Tombstones.
+    /// The number of tombstones.
     pub tombstones: u64,
 }
 
 impl ShapeLevel {
-    /// Share of the entries that are tombstones, 0 to 1.
+    /// Returns the fraction of entries that are tombstones, from 0 to 1.
     pub fn tombstone_share(&self) -> f64 {
         self.tombstones as f64 / self.entries.max(1) as f64
     }
 }
 
-/// The levels of a keyspace at one moment. Made by [`Keyspace::shape`](crate::Keyspace::shape); its `Display` is a small table with
-/// a bar for the bytes of each level.
+/// The levels of a keyspace at one point in time. Returned by
+/// [`Keyspace::level_summary`](crate::Keyspace::level_summary).
+///
+/// The `Display` output is a human-readable table of the non-empty levels, with a bar for the size
+/// of each.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct LevelShape {
-    /// Name of the keyspace.
+    /// The name of the keyspace.
     pub keyspace: String,
-    /// Its levels, L0 first, all seven.
+    /// All 7 levels, starting with L0.
     pub levels: Vec<ShapeLevel>,
 }
 
 impl LevelShape {
-    /// Bytes of all tables.
+    /// Returns the total size of all tables in bytes.
     pub fn bytes(&self) -> u64 {
         self.levels.iter().map(|level| level.bytes).sum()
     }
 
-    /// Tables of all levels.
+    /// Returns the total number of tables.
     pub fn tables(&self) -> u64 {
         self.levels.iter().map(|level| level.tables).sum()
     }
 }
 
 impl Engine {
-    /// See [`Keyspace::shape`](crate::Keyspace::shape).
+    /// Implements [`Keyspace::level_summary`](crate::Keyspace::level_summary).
     pub(crate) fn level_shape(&self, id: KeyspaceId) -> LevelShape {
         if self.is_forked() {
             return LevelShape::default();
@@ -103,14 +107,14 @@ impl fmt::Display for LevelShape {
             self.tables(),
             size(self.bytes())
         )?;
-        writeln!(f, "level  tables  busy       size     target  score  deleted")?;
+        writeln!(f, "level  tables  compacting       size     target  score  tombstones")?;
         let largest = self.levels.iter().map(|level| level.bytes).max().unwrap_or(0).max(1);
         for level in self.levels.iter().filter(|level| level.tables > 0) {
             let target = level.target_bytes.map_or("-".to_owned(), size);
             let width = (level.bytes.saturating_mul(BAR_WIDTH) / largest).max(1) as usize;
             writeln!(
                 f,
-                "L{:<4} {:>7} {:>5} {:>10} {target:>10} {:>6.2} {:>6.1} %  {}",
+                "L{:<4} {:>7} {:>11} {:>10} {target:>10} {:>6.2} {:>10.1}%  {}",
                 level.level,
                 level.tables,
                 level.busy_tables,
@@ -124,7 +128,7 @@ impl fmt::Display for LevelShape {
     }
 }
 
-/// Bytes in the unit that suits them.
+/// Formats a byte count in KiB, MiB or GiB.
 fn size(bytes: u64) -> String {
     let kib = bytes as f64 / 1024.0;
     match bytes {
@@ -157,9 +161,10 @@ mod tests {
         ];
         let shape = LevelShape { keyspace: "oaks".to_owned(), levels };
         let drawn = "keyspace \"oaks\": 9 tables, 97.0 MiB\n\
-            level  tables  busy       size     target  score  deleted\n\
-            L0          2     0    1.0 MiB          -   0.50    0.0 %  #\n\
-            L6          7     0   96.0 MiB  256.0 MiB   0.50   25.0 %  ########################\n";
+            level  tables  compacting       size     target  score  tombstones\n\
+            L0          2           0    1.0 MiB          -   0.50        0.0%  #\n\
+            L6          7           0   96.0 MiB  256.0 MiB   0.50       25.0%  \
+            ########################\n";
         assert_eq!(shape.to_string(), drawn);
     }
 }

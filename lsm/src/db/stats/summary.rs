@@ -1,4 +1,4 @@
-//! What the database has done and holds, for people and for db_bench.
+//! [`Stats`], the counters and gauges of a database, for monitoring and for `db_bench`.
 
 use crate::base::error::Error;
 use crate::base::limits::LEVEL_COUNT;
@@ -10,126 +10,137 @@ use std::fmt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Work at and state of one level.
+/// The current size of one level, and cumulative counters for the jobs that wrote to it. These jobs
+/// are flushes for L0 and compactions for the other levels.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct LevelStats {
-    /// 0 to 6.
+    /// The level number, from 0 to 6.
     pub level: usize,
-    /// Tables.
+    /// The number of tables.
     pub files: u64,
-    /// Bytes of the tables.
+    /// The total size of the tables in bytes.
     pub bytes: u64,
-    /// How much the level asks for compaction; 1 and more means that it gets some.
+    /// The compaction score. A level with a score of 1 or more is due for compaction.
     pub score: f64,
-    /// Flushes and compactions that wrote to this level.
+    /// The number of flushes or compactions that wrote to this level.
     pub compactions: u64,
-    /// Bytes they read from the levels above.
+    /// Bytes that the jobs read from the levels above this one.
     pub read_bytes_upper: u64,
-    /// Bytes they read from this level.
+    /// Bytes that the jobs read from this level.
     pub read_bytes_lower: u64,
-    /// Bytes they wrote.
+    /// Bytes that the jobs wrote to this level.
     pub write_bytes: u64,
-    /// Those of the compactions that only moved tables here, without reading them.
+    /// The number of `compactions` that were trivial moves, which reassign tables to this level
+    /// without rewriting them.
     pub moves: u64,
-    /// Bytes that came to this level without being read or written.
+    /// Bytes that trivial moves added to this level.
     pub moved_bytes: u64,
-    /// Their wall time.
+    /// The total wall-clock time of the jobs.
     pub time: Duration,
-    /// Their CPU time.
+    /// The total CPU time of the jobs.
     pub cpu: Duration,
-    /// Entries they read.
+    /// Entries that the jobs read.
     pub keys_in: u64,
-    /// Entries they dropped.
+    /// Entries that the jobs dropped.
     pub keys_dropped: u64,
-    /// Those of the dropped entries that were tombstones with nothing left to hide.
+    /// The number of `keys_dropped` that were tombstones with no older version left to hide.
     pub tombstones_dropped: u64,
-    /// Tombstones they wrote: something older may lie below, or a snapshot looks past them.
+    /// Tombstones that the jobs kept, because a deeper level may hold an older version or a
+    /// snapshot predates the tombstone.
     pub tombstones_kept: u64,
-    /// Older versions they wrote because a snapshot sees them: what snapshots cost.
+    /// Old versions that the jobs kept because a snapshot can see them. This measures the cost of
+    /// snapshots.
     pub versions_kept: u64,
     /// Entries that a [compaction filter](crate::CompactionFilter) removed.
     pub filter_removed: u64,
-    /// Entries that one changed.
+    /// Entries whose value a compaction filter replaced.
     pub filter_replaced: u64,
 }
 
-/// One keyspace.
+/// The statistics of one keyspace.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct KeyspaceStats {
-    /// Its name.
+    /// The name of the keyspace.
     pub name: String,
-    /// Its levels, L0 first.
+    /// The statistics of each level, starting with L0.
     pub levels: Vec<LevelStats>,
-    /// Pieces of range deletes that tables still need; those in memtables do not count.
+    /// The number of range tombstone fragments that compaction has yet to apply to tables. Excludes
+    /// range deletes that are still in memtables.
     pub range_deletes: usize,
 }
 
-/// A moment of a database; see [`Db::stats`](crate::Db::stats). Counters run from open or the last
-/// [`Db::reset_stats`](crate::Db::reset_stats).
+/// The statistics of a database at one point in time. Returned by [`Db::stats`](crate::Db::stats).
+///
+/// Counters start at 0 when the database is opened. [`Db::reset_stats`](crate::Db::reset_stats)
+/// resets all except the WAL and block cache counters. The `Display` output is a human-readable
+/// summary.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Stats {
-    /// The body of the I/O door in use, and why: "uring", or "posix: ..." with the reason.
+    /// The I/O backend in use: "uring", or "posix: " followed by the reason for that choice.
     pub io_backend: String,
-    /// Time since open.
+    /// The time since the database was opened.
     pub uptime: Duration,
-    /// Puts and deletes.
+    /// The number of puts, deletes, merges and range deletes, including those in batches.
     pub operations_written: u64,
-    /// Bytes of keys and values (with their small headers) written by the user.
+    /// Bytes of keys and values that the application wrote, including a small header per operation.
     pub user_bytes_written: u64,
-    /// Files that were ingested.
+    /// The number of ingested files.
     pub ingested_files: u64,
-    /// Bytes of these.
+    /// The total size of the ingested files in bytes.
     pub ingested_bytes: u64,
     /// Bytes appended to the WAL.
     pub wal_bytes: u64,
-    /// Device syncs of the WAL.
+    /// The number of WAL syncs.
     pub wal_syncs: u64,
     /// Bytes written by flushes.
     pub flush_bytes: u64,
-    /// Flushed memtables.
+    /// The number of memtables flushed.
     pub flush_count: u64,
     /// Bytes read by compactions.
     pub compaction_read_bytes: u64,
     /// Bytes written by compactions.
     pub compaction_write_bytes: u64,
-    /// Compactions.
+    /// The number of compactions.
     pub compaction_count: u64,
-    /// Bytes of the files of the change log.
+    /// The current size of the change log's files in bytes.
     pub change_log_bytes: u64,
-    /// Entries that stayed because a compaction filter failed on them.
+    /// Entries that were kept because the compaction filter failed on them.
     pub filter_failures: u64,
-    /// Compactions that were done again without their filter, for a snapshot that had been taken meanwhile.
+    /// Compactions that were rerun without their compaction filter because a snapshot was taken
+    /// while they ran.
     pub filter_redone: u64,
-    /// Time that writers were held back: paced, or waiting for a free memtable.
+    /// The total time that writers were throttled or stalled waiting for a free memtable.
     pub stall: Duration,
-    /// How often.
+    /// The number of throttling sleeps and write stalls.
     pub stall_count: u64,
-    /// Nanoseconds of delay that a written byte costs now.
+    /// The current write throttling delay in nanoseconds per byte, or 0 if writes are not
+    /// throttled.
     pub pace_nanos_per_byte: f64,
-    /// Bytes that compaction has to move to bring all levels into shape.
+    /// The compaction debt: the number of bytes that must be compacted to bring all levels within
+    /// their targets.
     pub debt_bytes: u64,
-    /// Block reads that the cache answered.
+    /// Block reads served from the block cache.
     pub block_cache_hits: u64,
-    /// Block reads that went to the file.
+    /// Block reads that missed the block cache.
     pub block_cache_misses: u64,
-    /// Bytes in the block cache.
+    /// The current size of the block cache in bytes.
     pub block_cache_bytes: u64,
-    /// Bytes resident for memtables.
+    /// The resident memory of the memtables in bytes.
     pub memtable_bytes: u64,
-    /// Bytes of filters and indexes in memory.
+    /// The memory used by table filters and indexes in bytes.
     pub table_metadata_bytes: u64,
-    /// The memory knob.
+    /// The memory budget in bytes, from [`Options::memory_limit`](crate::Options::memory_limit).
     pub memory_limit: u64,
-    /// The sum of what is charged to it.
+    /// The number of bytes currently charged to the memory budget.
     pub memory_used: u64,
-    /// Live snapshots.
+    /// The number of live snapshots.
     pub snapshot_count: usize,
-    /// The last background error, until the job succeeds.
+    /// The most recent flush or compaction error. It is cleared when the job succeeds.
     pub background_error: Option<Error>,
-    /// All keyspaces.
+    /// The statistics of each keyspace.
     pub keyspaces: Vec<KeyspaceStats>,
 }
 
@@ -252,11 +263,12 @@ fn level_stats(level: usize, files: u64, bytes: u64, score: f64, work: &LevelWor
 }
 
 impl fmt::Display for Stats {
-    /// The shape of every keyspace and what matters around it, for a person.
+    /// Writes a human-readable summary of memory usage, write throttling and each keyspace's
+    /// levels.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const MIB: f64 = (1 << 20) as f64;
         let mib = |bytes: u64| bytes as f64 / MIB;
-        writeln!(f, "io {}  uptime {:.1} s", self.io_backend, self.uptime.as_secs_f64())?;
+        writeln!(f, "I/O backend {}, uptime {:.1} s", self.io_backend, self.uptime.as_secs_f64())?;
         writeln!(
             f,
             "memory {:.1} of {:.1} MiB (cache {:.1}, memtables {:.1}, filters and indexes {:.1})",
@@ -268,7 +280,7 @@ impl fmt::Display for Stats {
         )?;
         writeln!(
             f,
-            "debt {:.1} MiB  delay {:.2} ns/byte  held back {:.3} s in {} pauses",
+            "compaction debt {:.1} MiB, write delay {:.2} ns/byte, blocked {:.3} s in {} stalls",
             mib(self.debt_bytes),
             self.pace_nanos_per_byte,
             self.stall.as_secs_f64(),
@@ -281,7 +293,7 @@ impl fmt::Display for Stats {
             write!(f, "keyspace {:?}", keyspace.name)?;
             match keyspace.range_deletes {
                 0 => writeln!(f)?,
-                count => writeln!(f, "  {count} range deletes to apply")?,
+                count => writeln!(f, ", {count} pending range deletes")?,
             }
             for level in
                 keyspace.levels.iter().filter(|level| level.files > 0 || level.write_bytes > 0)
@@ -326,7 +338,7 @@ mod tests {
         db.compact().unwrap();
         let free = last(&db);
         assert_eq!((free.versions_kept, free.tombstones_kept), (2, 1));
-        // The old value of each key, and the tombstone.
+        // The dropped entries are the old value of each key and the tombstone.
         assert_eq!((free.keys_dropped, free.tombstones_dropped), (3, 1));
         db.put(b"other", b"1").unwrap();
         db.flush().unwrap();

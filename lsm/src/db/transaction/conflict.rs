@@ -1,9 +1,12 @@
-//! Whether something was changed since a sequence number: what a transaction asks before it commits.
+//! Conflict detection for transactions: checks whether a key or range was modified after the
+//! sequence number `since`.
 //!
-//! Promises:
-//! 1. While the caller holds a snapshot at `since` and the commit lock, the answer is exact: nothing newer than a live snapshot loses
-//!    its sequence number or is dropped, tombstones included, and nothing is committed meanwhile.
-//! 2. A table is opened only if it holds something newer than `since`. For a short transaction that is none, so it reads no device.
+//! Guarantees:
+//! 1. The result is exact as long as the caller holds a snapshot at `since` and the commit lock.
+//!    Compaction neither drops an entry or tombstone that is newer than a live snapshot nor zeroes
+//!    its sequence number, and the lock excludes new commits.
+//! 2. Only tables with entries newer than `since` are opened. A short transaction usually has no
+//!    such tables, so its validation does no I/O.
 
 use crate::base::cursor::EntryCursor;
 use crate::base::error::Result;
@@ -16,24 +19,25 @@ use crate::version::view::View;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What was changed after a sequence number, as one view shows it.
+/// Finds writes newer than `since` in one read state. Every key of a dropped keyspace counts as
+/// modified.
 pub(crate) struct Changes {
     view: Arc<View>,
     since: SequenceNumber,
-    /// By keyspace, once asked for: the tables that hold something newer.
+    /// The tables with entries newer than `since`, computed lazily for each keyspace.
     newer: BTreeMap<KeyspaceId, Vec<Arc<Table>>>,
 }
 
 impl Changes {
-    /// Those that the view of now shows.
+    /// Creates a checker over the current read state.
     pub(crate) fn after(since: SequenceNumber, engine: &Engine) -> Changes {
         Changes { view: engine.current.view_full(), since, newer: BTreeMap::new() }
     }
 
-    /// True if a later commit wrote or deleted `key`.
+    /// Returns `true` if a commit after `since` wrote or deleted `key`.
     ///
     /// # Errors
-    /// Those of reading tables.
+    /// Fails if a table cannot be read.
     pub(crate) fn has_key(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
         let is_dropped = self.view.shape(keyspace).is_none();
         if is_dropped || self.view.deleted(keyspace, key, SEQUENCE_MAX) > self.since {
@@ -60,10 +64,12 @@ impl Changes {
         Ok(false)
     }
 
-    /// A key from `lower` to below `upper` that a later commit wrote or deleted, or the first that it may have, where it deleted a range.
+    /// Returns a key in `lower..upper` that a commit after `since` wrote or deleted, if there is
+    /// one. For a range delete, returns the first key of the overlap, whether or not that key
+    /// existed.
     ///
     /// # Errors
-    /// Those of reading tables.
+    /// Fails if a table cannot be read.
     pub(crate) fn key_within(
         &mut self,
         keyspace: KeyspaceId,
@@ -111,7 +117,7 @@ impl Changes {
     }
 }
 
-/// The first key between the bounds with an entry newer than `since`.
+/// Returns the first key in `lower..upper` that has an entry newer than `since`.
 fn first_newer(
     cursor: &mut impl EntryCursor,
     lower: Option<&[u8]>,

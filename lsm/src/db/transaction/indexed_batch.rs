@@ -1,7 +1,7 @@
-//! A batch that can be read: what is put into it shows in its own reads, over the database, before it is written.
+//! [`IndexedBatch`], a write batch that can read its own writes, like RocksDB's
+//! `WriteBatchWithIndex`.
 //!
-//! The same overlay as that of a transaction, without a snapshot and without a look for conflicts: reads show the newest state, and
-//! whoever writes in between is overwritten. The idea is that of RocksDB's WriteBatchWithIndex.
+//! It uses the same overlay as a transaction, but has no snapshot and no conflict detection.
 
 use crate::base::error::{Error, Result};
 use crate::base::key_range::KeyRange;
@@ -15,10 +15,13 @@ use crate::db::write::WriteOptions;
 use std::fmt;
 use std::sync::Arc;
 
-/// Writes that happen together or not at all, and that its own reads see before they happen. Made by [`Db::indexed_batch`].
+/// An atomic write batch that can be read before it is written. Reads see the batch's own writes on
+/// top of the latest state of the database. Returned by [`Db::indexed_batch`].
 ///
-/// It guards against nothing: what others write meanwhile shows in its reads, and is overwritten by [`write`](IndexedBatch::write). Who reads,
-/// decides and writes takes a [`Transaction`](crate::Transaction). A [`WriteBatch`](crate::WriteBatch) is cheaper where nothing is read back.
+/// An indexed batch provides no isolation. Its reads see concurrent commits, and
+/// [`write`](IndexedBatch::write) overwrites them without a conflict check. Use a
+/// [`Transaction`](crate::Transaction) for read-modify-write, or the cheaper
+/// [`WriteBatch`](crate::WriteBatch) if the writes need not be read back.
 #[derive(Clone)]
 pub struct IndexedBatch {
     handle: Arc<Handle>,
@@ -26,7 +29,9 @@ pub struct IndexedBatch {
 }
 
 impl Db {
-    /// An empty batch over any keyspaces of the database, which reads its own writes.
+    /// Creates an empty [`IndexedBatch`], which can write to any keyspace of this database.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::{Db, WriteOptions};
@@ -39,7 +44,8 @@ impl Db {
     /// batch.delete_range(trees, ..&b"f"[..])?;
     /// batch.put(trees, b"yew", b"2000 years")?;
     /// assert!(batch.get(trees, b"elm")?.is_none() && trees.get(b"elm")?.is_some());
-    /// let keys: Result<Vec<_>, _> = batch.range(trees, ..)?.map(|entry| entry.map(|(key, _)| key)).collect();
+    /// let keys: Result<Vec<_>, _> =
+    ///     batch.range(trees, ..)?.map(|entry| entry.map(|(key, _)| key)).collect();
     /// assert_eq!(keys?, [b"oak", b"yew"]);
     /// batch.write(&WriteOptions::sync())?;
     /// assert!(trees.get(b"elm")?.is_none());
@@ -52,10 +58,11 @@ impl Db {
 }
 
 impl IndexedBatch {
-    /// The value that `key` would have if the batch were written now.
+    /// Returns the value that `key` would have if the batch were written now.
     ///
     /// # Errors
-    /// As [`Keyspace::get_with`]; [`Error::InvalidOption`] for a keyspace of another database.
+    /// [`Error::InvalidOption`] if `keyspace` belongs to another database. Otherwise the same as
+    /// [`Keyspace::get_with`].
     pub fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<PinnedSlice>> {
         self.check_owner(keyspace)?;
         let decided = self.overlay.decides(keyspace.id(), key);
@@ -63,66 +70,83 @@ impl IndexedBatch {
         self.overlay.value(keyspace, key, stored)
     }
 
-    /// The entries that a key range would have if the batch were written now, from both ends. Shows one moment of the database.
+    /// Returns an iterator over the entries that `range` would contain if the batch were written
+    /// now. The iterator reads the database at one point in time.
     ///
     /// # Errors
-    /// As [`Keyspace::range`]; [`Error::InvalidOption`] for a keyspace of another database.
+    /// [`Error::InvalidOption`] if `keyspace` belongs to another database. Otherwise the same as
+    /// [`Keyspace::range`].
     ///
     /// # Cost
-    /// That of a range, and a look into the batch for each entry. What a range delete of the batch hides is passed entry by entry.
+    /// A range scan, plus a lookup in the batch for each entry. Entries that a range delete in the
+    /// batch covers are skipped one at a time.
     pub fn range(&self, keyspace: &Keyspace, range: impl KeyRange) -> Result<OverlayRange<'_>> {
         self.check_owner(keyspace)?;
         self.overlay.range(keyspace, &range, ReadOptions::default())
     }
 
-    /// Sets `key` to `value`.
+    /// Sets `key` to `value` in the batch.
     ///
     /// # Errors
-    /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`], [`Error::InvalidOption`] for a keyspace of another database; the batch is unchanged then.
+    /// - [`Error::KeyTooLarge`] or [`Error::ValueTooLarge`] if a size limit is violated.
+    /// - [`Error::InvalidOption`] if `keyspace` belongs to another database.
+    ///
+    /// On error, the batch is unchanged.
     pub fn put(&mut self, keyspace: &Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
         self.check_owner(keyspace)?;
         self.overlay.put(keyspace, key, value)
     }
 
-    /// Removes `key`, if it is there. Errors as [`put`](IndexedBatch::put).
+    /// Deletes `key` in the batch. It is not an error if the key does not exist.
+    ///
+    /// # Errors
+    /// Same as [`put`](IndexedBatch::put).
     pub fn delete(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<()> {
         self.check_owner(keyspace)?;
         self.overlay.delete(keyspace, key)
     }
 
-    /// Adds `operand` to the value of `key`, as by [`Keyspace::merge_with`]. Errors as [`put`](IndexedBatch::put), and
-    /// [`Error::InvalidOption`] for a keyspace without a merge operator.
+    /// Merges `operand` into the value of `key` in the batch. See [`Keyspace::merge_with`].
+    ///
+    /// # Errors
+    /// [`Error::InvalidOption`] if the keyspace has no merge operator. Otherwise the same as
+    /// [`put`](IndexedBatch::put).
     pub fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
         self.check_owner(keyspace)?;
         self.overlay.merge(keyspace, key, operand)
     }
 
-    /// Removes all keys of a range, those included that the batch put there before. Errors as [`put`](IndexedBatch::put), and
-    /// [`Error::InvalidOption`] for a range that ends before it begins.
+    /// Deletes all keys in `range`, including keys written earlier in this batch.
+    ///
+    /// # Errors
+    /// [`Error::InvalidOption`] if the start of the range is greater than its end. Otherwise the
+    /// same as [`put`](IndexedBatch::put).
     pub fn delete_range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<()> {
         self.check_owner(keyspace)?;
         self.overlay.delete_range(keyspace, &range)
     }
 
-    /// Keys and ranges that it would write.
+    /// Returns the number of distinct keys and deleted ranges in the batch.
     pub fn len(&self) -> usize {
         self.overlay.len()
     }
 
-    /// True if it would write nothing.
+    /// Returns `true` if the batch contains no writes.
     pub fn is_empty(&self) -> bool {
         self.overlay.is_empty()
     }
 
-    /// Forgets all writes.
+    /// Discards all writes in the batch.
     pub fn clear(&mut self) {
         self.overlay = Overlay::default();
     }
 
-    /// Applies all of it or nothing. The batch stays as it is: written again, its merges add again.
+    /// Applies the batch atomically, like [`Db::write`]. The batch is not cleared, so writing it
+    /// again applies its merge operands again.
     ///
     /// # Errors
-    /// [`Error::BatchTooLarge`]: nothing was written. Others as [`Keyspace::put_with`].
+    /// [`Error::BatchTooLarge`] if the encoded batch exceeds the size limit, in which case nothing
+    /// is written. Otherwise the same as [`Keyspace::put_with`].
     pub fn write(&self, options: &WriteOptions) -> Result<()> {
         let engine = &self.handle.engine;
         let operations = self.overlay.operations()?;

@@ -1,18 +1,23 @@
-//! Optimistic transactions: read at one moment, write in memory, and commit only if nobody got in between.
+//! Optimistic transactions, which read from a snapshot, buffer their writes in memory, and check
+//! for conflicts at commit.
 //!
-//! Backward validation (Kung and Robinson, "On optimistic methods for concurrency control", 1981) over the snapshots of the engine: under the
-//! commit lock, where nothing else can be committed, a transaction looks whether what it relies on was changed after its snapshot.
-//! First committer wins. No lock is held while a transaction runs, so none can wait for another and there are no deadlocks.
+//! The check is backward validation (Kung and Robinson, "On optimistic methods for concurrency
+//! control", 1981). While holding the commit lock, a transaction checks whether any key that it
+//! depends on was modified after its snapshot. The first committer wins. A running transaction
+//! holds no locks, so transactions never wait for each other and cannot deadlock.
 //!
-//! Promises:
-//! 1. Reads see the snapshot and, over it, the transaction's own writes.
-//! 2. A commit applies all writes as one batch or, with [`Error::Conflict`] or any other error, nothing; but where a synced commit meets a full disk, or the device fails, it may have been made.
-//! 3. `Isolation::Snapshot`: no key that was written or merged here, none of a range that was deleted here, or read by `get_for_update`, was changed since the snapshot.
-//!    `Isolation::Serializable`: neither was any key or range that was read, so committed transactions that write equal some
-//!    serial order, the order of their commits; phantoms included.
-//! 4. Writes outside of transactions count as changes, too.
+//! Guarantees:
+//! 1. Reads see the transaction's own writes on top of its snapshot.
+//! 2. A commit applies all writes as one batch. If it returns [`Error::Conflict`] or another error,
+//!    it applies none, with two exceptions: the batch may have been applied if a `Sync` commit
+//!    finds the disk full, or if the disk fails.
+//! 3. Under `Isolation::Snapshot`, a commit succeeds only if no key that the transaction wrote,
+//!    merged, range-deleted or read with `get_for_update` was modified after the snapshot.
+//! 4. Under `Isolation::Serializable`, the same applies to every key and range that it read, which
+//!    also prevents phantoms. Committed transactions that write are serializable in commit order.
+//! 5. Writes outside transactions also cause conflicts.
 //!
-//! Left out: waiting for locks (pessimistic transactions), savepoints.
+//! Pessimistic locking and savepoints are not supported.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::KeyspaceId;
@@ -31,39 +36,52 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-/// What a transaction is protected from.
+/// The isolation level of a [`Transaction`], which determines the conflicts that fail its commit.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Isolation {
-    /// Lost updates: a key that it writes must not have been changed since it began. Two transactions that each write what the
-    /// other read may both commit (write skew); [`Transaction::get_for_update`] guards single reads against that.
+    /// Snapshot isolation. The commit fails if a key that the transaction writes was modified after
+    /// the transaction began, which prevents lost updates.
+    ///
+    /// Write skew is possible: two transactions can both commit although each writes a key that the
+    /// other read. Use [`Transaction::get_for_update`] to protect individual reads.
     #[default]
     Snapshot,
-    /// Everything: what it read, ranges and absent keys included, must not have been changed either.
+    /// Serializable isolation. The commit also fails if any key or range that the transaction read
+    /// was modified, including keys that did not exist when they were read.
     Serializable,
 }
 
-/// First key of a range, and the key after its last.
+/// The inclusive lower bound and exclusive upper bound of a range. `None` is unbounded.
 type Bounds = (Option<Vec<u8>>, Option<Vec<u8>>);
 
-/// Reads and writes that take effect together, at [`commit`](Transaction::commit), or never. Made by [`Db::transaction`].
+/// An optimistic transaction over any number of keyspaces. Returned by [`Db::transaction`].
 ///
-/// It keeps its writes in memory and a [`Snapshot`] for as long as it lives: short transactions are cheap, and conflict less.
-/// Dropping it without a commit is a rollback. It belongs to one thread at a time.
+/// Reads see a snapshot taken at the start, plus the transaction's own writes. Writes are buffered
+/// in memory until [`commit`](Transaction::commit) checks for conflicts and applies them
+/// atomically. Any other commit can cause a conflict, including a plain write. No locks are held
+/// before the commit, so transactions cannot deadlock.
+///
+/// Keep transactions short: they hold a [`Snapshot`], and conflicts become more likely over time.
+/// Dropping a transaction rolls it back. A transaction is used by one thread at a time.
 pub struct Transaction {
     handle: Arc<Handle>,
     isolation: Isolation,
     snapshot: Snapshot,
     writes: Overlay,
-    /// Keys read for an update: their change is a conflict even if nothing is written.
+    /// Keys read with `get_for_update`. They are validated even if the transaction writes nothing.
     keys_guarded: BTreeSet<(KeyspaceId, Vec<u8>)>,
-    /// Other keys whose change is a conflict although they are not written here.
+    /// Keys read with `get` under serializable isolation. They are validated if the transaction
+    /// writes.
     keys_read: BTreeSet<(KeyspaceId, Vec<u8>)>,
-    /// Likewise ranges.
+    /// Ranges read under serializable isolation, validated like `keys_read`.
     ranges_read: BTreeSet<(KeyspaceId, Bounds)>,
 }
 
 impl Db {
-    /// Begins an optimistic transaction over any keyspaces of the database. Costs what a snapshot costs.
+    /// Begins an optimistic [`Transaction`] with the given isolation level. This costs as much as
+    /// taking a snapshot.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use treering_lsm::{Db, Error, Isolation, WriteOptions};
@@ -74,12 +92,12 @@ impl Db {
     /// accounts.put(b"bob", &[0])?;
     /// loop {
     ///     let mut transfer = db.transaction(Isolation::Serializable);
-    ///     let of = |found: Option<treering_lsm::PinnedSlice>| found.map_or(0, |value| value[0]);
-    ///     let (ann, bob) = (of(transfer.get(accounts, b"ann")?), of(transfer.get(accounts, b"bob")?));
+    ///     let ann = transfer.get(accounts, b"ann")?.map_or(0, |value| value[0]);
+    ///     let bob = transfer.get(accounts, b"bob")?.map_or(0, |value| value[0]);
     ///     transfer.put(accounts, b"ann", &[ann - 3])?;
     ///     transfer.put(accounts, b"bob", &[bob + 3])?;
     ///     match transfer.commit(&WriteOptions::sync()) {
-    ///         Err(Error::Conflict { .. }) => continue, // somebody was faster: look again
+    ///         Err(Error::Conflict { .. }) => continue, // Another writer won. Retry.
     ///         other => break other?,
     ///     }
     /// }
@@ -100,21 +118,25 @@ impl Db {
 }
 
 impl Transaction {
-    /// The state that it reads, without its own writes.
+    /// Returns the snapshot that the transaction reads from. The snapshot does not include the
+    /// transaction's own writes.
     pub fn snapshot(&self) -> &Snapshot {
         &self.snapshot
     }
 
-    /// The value of `key`: what this transaction wrote, else that of its snapshot. Serializable: a later change of it by others is a conflict.
+    /// Returns the value of `key`, as seen through the transaction's own writes and its snapshot.
+    ///
+    /// Under [`Isolation::Serializable`], a concurrent modification of `key` is a conflict.
     ///
     /// # Errors
-    /// As [`Keyspace::get_with`]; [`Error::InvalidOption`] for a keyspace of another database.
+    /// [`Error::InvalidOption`] if `keyspace` belongs to another database. Otherwise the same as
+    /// [`Keyspace::get_with`].
     pub fn get(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<PinnedSlice>> {
         self.check_owner(keyspace)?;
         if self.writes.decides(keyspace.id(), key) {
             return self.writes.value(keyspace, key, None);
         }
-        // What could not be read was not relied on.
+        // Read first, so that a failed read does not add the key to the read set.
         let stored = keyspace.get_with(key, &self.read_options())?;
         if self.isolation == Isolation::Serializable {
             self.keys_read.insert((keyspace.id(), key.to_vec()));
@@ -122,8 +144,11 @@ impl Transaction {
         self.writes.value(keyspace, key, stored)
     }
 
-    /// As [`get`](Transaction::get), and a change of the key by others is a conflict at any isolation, also if this
-    /// transaction writes nothing.
+    /// Like [`get`](Transaction::get), but a concurrent modification of `key` is a conflict at
+    /// every isolation level, even if this transaction writes nothing. The key is not locked.
+    ///
+    /// # Errors
+    /// Same as [`get`](Transaction::get).
     pub fn get_for_update(
         &mut self,
         keyspace: &Keyspace,
@@ -138,11 +163,15 @@ impl Transaction {
         self.writes.value(keyspace, key, stored)
     }
 
-    /// The entries of a key range, from both ends, with the transaction's own writes among them. Serializable: any change inside of the
-    /// whole range by others is a conflict, however far the iterator was used.
+    /// Returns an iterator over the entries in `range`, as seen through the transaction's own
+    /// writes and its snapshot.
+    ///
+    /// Under [`Isolation::Serializable`], a concurrent modification anywhere in `range` is a
+    /// conflict, even in a part that the iterator never reached.
     ///
     /// # Errors
-    /// As [`Keyspace::range`]; [`Error::InvalidOption`] for a keyspace of another database.
+    /// [`Error::InvalidOption`] if `keyspace` belongs to another database. Otherwise the same as
+    /// [`Keyspace::range`].
     pub fn range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<OverlayRange<'_>> {
         self.check_owner(keyspace)?;
         let options = self.read_options();
@@ -153,60 +182,80 @@ impl Transaction {
         Ok(entries)
     }
 
-    /// Sets `key` to `value` at the commit.
+    /// Sets `key` to `value` when the transaction commits.
     ///
     /// # Errors
-    /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`], [`Error::InvalidOption`] for a keyspace of another database; nothing is changed then.
+    /// - [`Error::KeyTooLarge`] or [`Error::ValueTooLarge`] if a size limit is violated.
+    /// - [`Error::InvalidOption`] if `keyspace` belongs to another database.
+    ///
+    /// On error, the transaction is unchanged.
     pub fn put(&mut self, keyspace: &Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
         self.check_owner(keyspace)?;
         self.writes.put(keyspace, key, value)
     }
 
-    /// Removes `key` at the commit, if it is there. Errors as [`put`](Transaction::put).
+    /// Deletes `key` when the transaction commits. It is not an error if the key does not exist.
+    ///
+    /// # Errors
+    /// Same as [`put`](Transaction::put).
     pub fn delete(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<()> {
         self.check_owner(keyspace)?;
         self.writes.delete(keyspace, key)
     }
 
-    /// Adds `operand` to the value of `key` at the commit, as by [`Keyspace::merge_with`]. It is a write of the key: a change by others is a conflict.
+    /// Merges `operand` into the value of `key` when the transaction commits. See
+    /// [`Keyspace::merge_with`].
+    ///
+    /// A merge counts as a write, so a concurrent modification of `key` is a conflict.
     ///
     /// # Errors
-    /// As [`put`](Transaction::put); [`Error::InvalidOption`] for a keyspace without a merge operator.
+    /// [`Error::InvalidOption`] if the keyspace has no merge operator. Otherwise the same as
+    /// [`put`](Transaction::put).
     pub fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
         self.check_owner(keyspace)?;
         self.writes.merge(keyspace, key, operand)
     }
 
-    /// Removes all keys of a range at the commit, those included that it put there before. It is a write of every key of the range: a
-    /// change by others of any of them, or a new one, is a conflict.
+    /// Deletes all keys in `range` when the transaction commits, including keys written earlier in
+    /// this transaction.
+    ///
+    /// This counts as a write to the whole range, so a concurrent modification or insertion of any
+    /// key in it is a conflict.
     ///
     /// # Errors
-    /// As [`put`](Transaction::put); [`Error::InvalidOption`] for a range that ends before it begins.
+    /// [`Error::InvalidOption`] if the start of the range is greater than its end. Otherwise the
+    /// same as [`put`](Transaction::put).
     pub fn delete_range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<()> {
         self.check_owner(keyspace)?;
         self.writes.delete_range(keyspace, &range)
     }
 
-    /// Keys and ranges that a commit would write.
+    /// Returns the number of distinct keys and deleted ranges that a commit would write.
     pub fn len(&self) -> usize {
         self.writes.len()
     }
 
-    /// True if a commit would write nothing.
+    /// Returns `true` if the transaction has no writes.
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()
     }
 
-    /// Applies all writes as one batch, if nothing that the transaction relies on was changed since it began. Without writes only what
-    /// was read by [`get_for_update`](Transaction::get_for_update) must not have been: all else is the state at one moment.
+    /// Checks for conflicts and, if there are none, applies all writes atomically with the
+    /// durability mode in `options`. [`Isolation`] defines what counts as a conflict.
+    ///
+    /// A transaction without writes has read a consistent snapshot, so only the keys that it read
+    /// with [`get_for_update`](Transaction::get_for_update) are checked.
     ///
     /// # Errors
-    /// [`Error::Conflict`]: nothing was written; run the transaction again from its beginning. [`Error::BatchTooLarge`]: nothing was
-    /// written. Others as [`Keyspace::put_with`].
+    /// - [`Error::Conflict`] if a conflicting write was committed first. Nothing is written. Retry
+    ///   with a new transaction.
+    /// - [`Error::BatchTooLarge`] if the writes exceed the batch size limit. Nothing is written.
+    /// - The errors of [`Keyspace::put_with`].
     ///
     /// # Cost
-    /// That of a batch, and under the commit lock a look into the memtables for each key that counts. Ranges are walked there,
-    /// entry by entry: keep them short where others write. Tables are read only if they hold something newer than the transaction.
+    /// A batch write, plus a memtable lookup for each checked key. Checked ranges are scanned entry
+    /// by entry. The checks hold the commit lock and block other writers, so keep ranges small.
+    /// Tables are read only if they contain entries newer than the transaction's snapshot.
     pub fn commit(self, options: &WriteOptions) -> Result<()> {
         let engine = &self.handle.engine;
         if self.is_empty() {
@@ -219,10 +268,10 @@ impl Transaction {
         written.map_err(|refusal| refusal.into_error(engine))
     }
 
-    /// Forgets all writes; the same as dropping it.
+    /// Discards the transaction's writes. This is equivalent to dropping it.
     pub fn rollback(self) {}
 
-    /// For a transaction without writes.
+    /// Validates a transaction without writes, for which only the `get_for_update` keys matter.
     fn check_guarded(&self, engine: &Engine) -> std::result::Result<(), Refusal> {
         if self.keys_guarded.is_empty() {
             return Ok(());
@@ -231,10 +280,11 @@ impl Transaction {
         check_keys(&mut Changes::after(self.snapshot.sequence(), engine), &self.keys_guarded)
     }
 
-    /// Called with the commit lock held.
+    /// Validates the read and write sets. The caller must hold the commit lock.
     fn check(&self, engine: &Engine) -> std::result::Result<(), Refusal> {
         let since = self.snapshot.sequence();
-        // A drop has no sequence number.
+        // Fast path: nothing was committed since the snapshot. Dropping a keyspace consumes no
+        // sequence number, so check for that separately.
         let no_drops = engine.current.view().shapes.iter().all(Option::is_some);
         if no_drops && engine.current.visible() == since {
             return Ok(());
@@ -308,9 +358,9 @@ fn check_range(
     }
 }
 
-/// Why a commit wrote nothing.
+/// The reason why a commit failed.
 enum Refusal {
-    /// This key was changed.
+    /// This key was modified after the snapshot.
     Changed(KeyspaceId, Vec<u8>),
     Failed(Error),
 }
@@ -322,7 +372,8 @@ impl From<Error> for Refusal {
 }
 
 impl Refusal {
-    /// Asks for a name, which may have to wait for the manifest: not for when the commit lock is held.
+    /// Converts this to a public error. Looking up the keyspace name can wait for a manifest write,
+    /// so the caller must not hold the commit lock.
     #[cold]
     fn into_error(self, engine: &Engine) -> Error {
         match self {

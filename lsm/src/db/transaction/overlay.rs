@@ -1,14 +1,19 @@
-//! Writes that are not committed yet, and what a reader sees who looks at the database through them.
+//! The overlay that buffers the uncommitted writes of a transaction or indexed batch, and merges
+//! them with the database for reads.
 //!
-//! Of each key only what matters is kept: the last put or delete, and the operands after it. A range delete removes what was written before
-//! it in the range, and hides what the database has there; neighbouring ranges become one. So a batch is made from it by all ranges first
-//! and then all keys, whatever the order of the calls was.
+//! For each key, the overlay keeps only the last put or delete and the merge operands that follow
+//! it. A range delete removes the earlier buffered writes in its range and hides the database's
+//! entries there. Overlapping and adjacent ranges are coalesced. Every remaining key is thus newer
+//! than any range that covers it, so the commit batch lists the ranges first and then the keys,
+//! regardless of the order of the calls.
 //!
-//! Promises:
-//! 1. A read through it shows what the same read would show after the writes were committed to what it reads from.
-//! 2. Memory is what the last writes of each key take; a key that is written a thousand times takes the place of one, but for operands.
+//! Guarantees:
+//! 1. A read through the overlay returns what the same read would return after the writes were
+//!    committed to the underlying state.
+//! 2. Overwriting a key uses no additional memory. Only merge operands accumulate.
 //!
-//! Left out: passing what a range delete of its own hides by a seek. It is passed entry by entry, until it is committed.
+//! Limitation: a scan skips the entries under a buffered range delete one at a time, instead of
+//! seeking past them.
 
 use crate::base::error::Result;
 use crate::base::key::KeyspaceId;
@@ -23,17 +28,18 @@ use std::fmt;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// What was written to one key.
+/// The buffered writes to one key.
 #[derive(Clone, Debug, Default)]
 struct OwnKey {
-    /// The last put (`Some`) or delete; `None` if there was none, so that what the database has counts.
+    /// The last put (`Some(Some(value))`) or delete (`Some(None)`). `None` if there was neither, in
+    /// which case the operands apply to the value in the database.
     base: Option<Option<Vec<u8>>>,
-    /// What was merged after it, oldest first.
+    /// The merge operands written after `base`, oldest first.
     operands: Vec<Vec<u8>>,
 }
 
 impl OwnKey {
-    /// The value that a reader sees, over what is `stored` in the database.
+    /// Returns the result of applying these writes to `stored`, the key's value in the database.
     fn value(
         &self,
         key: &[u8],
@@ -54,22 +60,24 @@ impl OwnKey {
     }
 }
 
-/// The writes to one keyspace.
+/// The buffered writes to one keyspace.
 #[derive(Clone, Debug, Default)]
 struct OwnKeyspace {
     keys: BTreeMap<Vec<u8>, OwnKey>,
-    /// Deleted ranges by their first keys, apart from one another; the key after each, empty for none.
+    /// Disjoint deleted ranges, as a map from inclusive start to exclusive end. An empty end means
+    /// that the range is unbounded.
     ranges: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl OwnKeyspace {
-    /// True if a range delete hides what the database has of a key.
+    /// Returns `true` if a buffered range delete covers `key`.
     fn hides(&self, key: &[u8]) -> bool {
         let mut before = self.ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
         before.next_back().is_some_and(|(_, end)| end.is_empty() || key < &end[..])
     }
 
-    /// The place of a key that is written now.
+    /// Returns the buffered writes for `key`, inserting an entry if necessary. A new entry inside a
+    /// deleted range starts as a delete.
     fn key(&mut self, key: &[u8]) -> &mut OwnKey {
         let base = if self.hides(key) { Some(None) } else { None };
         self.keys.entry(key.to_vec()).or_insert_with(|| OwnKey { base, operands: Vec::new() })
@@ -79,7 +87,7 @@ impl OwnKeyspace {
         let is_inside =
             |key: &[u8], start: &[u8], end: &[u8]| key >= start && (end.is_empty() || key < end);
         self.keys.retain(|key, _| !is_inside(key, &start, &end));
-        // Those that meet it, or end where it begins, become one with it.
+        // Absorb all ranges that overlap or are adjacent to the new one.
         let meets = |from: &[u8], to: &[u8], start: &[u8], end: &[u8]| {
             (end.is_empty() || from <= end) && (to.is_empty() || start <= to)
         };
@@ -99,21 +107,21 @@ impl OwnKeyspace {
     }
 }
 
-/// See the head of the file.
+/// The uncommitted writes of a transaction or indexed batch, indexed by keyspace and key.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Overlay {
     keyspaces: BTreeMap<KeyspaceId, OwnKeyspace>,
 }
 
 impl Overlay {
-    /// Writes that set a key.
+    /// Validates and buffers a put.
     pub(crate) fn put(&mut self, keyspace: &Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
         let _checked = OperationHeader::put(keyspace.id(), key, value)?;
         self.set(keyspace, key, Some(value.to_vec()));
         Ok(())
     }
 
-    /// Writes that remove one.
+    /// Validates and buffers a delete.
     pub(crate) fn delete(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<()> {
         let _checked = OperationHeader::delete(keyspace.id(), key)?;
         self.set(keyspace, key, None);
@@ -125,7 +133,7 @@ impl Overlay {
         own.keys.insert(key.to_vec(), OwnKey { base: Some(value), operands: Vec::new() });
     }
 
-    /// Writes that add to the value of one.
+    /// Validates and buffers a merge operand.
     pub(crate) fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
         keyspace.handle.engine.check_mergeable(keyspace.id())?;
         let _checked = OperationHeader::merge(keyspace.id(), key, operand)?;
@@ -134,7 +142,7 @@ impl Overlay {
         Ok(())
     }
 
-    /// Writes that remove all keys of a range.
+    /// Validates and buffers a range delete.
     pub(crate) fn delete_range(
         &mut self,
         keyspace: &Keyspace,
@@ -146,13 +154,15 @@ impl Overlay {
         Ok(())
     }
 
-    /// True if the writes say what the value of a key is, whatever the database has.
+    /// Returns `true` if the buffered writes alone determine the value of `key`, so that the
+    /// database need not be read.
     pub(crate) fn decides(&self, keyspace: KeyspaceId, key: &[u8]) -> bool {
         let Some(own) = self.keyspaces.get(&keyspace) else { return false };
         own.keys.get(key).map_or_else(|| own.hides(key), |key| key.base.is_some())
     }
 
-    /// The value of a key over what is `stored`, which counts only where the writes do not decide.
+    /// Returns the result of applying the buffered writes to `stored`, the key's value in the
+    /// database. `stored` is ignored if the overlay shadows the key.
     pub(crate) fn value(
         &self,
         keyspace: &Keyspace,
@@ -167,7 +177,8 @@ impl Overlay {
         }
     }
 
-    /// The entries of a key range over those that `options` read.
+    /// Returns an iterator over `range` that merges the buffered writes with the database, which it
+    /// reads with `options`.
     pub(crate) fn range(
         &self,
         keyspace: &Keyspace,
@@ -177,7 +188,7 @@ impl Overlay {
         let options = options.within(bounds_of(range));
         let (lower, upper) = (options.lower_bound.clone(), options.upper_bound.clone());
         let stored = Ends::of(Range::new(keyspace, options)?);
-        // A map does not take a range whose end is before its start.
+        // `BTreeMap::range` panics if the start is greater than the end.
         let is_empty = lower.as_ref().zip(upper.as_ref()).is_some_and(|(low, high)| low >= high);
         let writes = self.keyspaces.get(&keyspace.id()).filter(|_| !is_empty);
         let from = lower.as_deref().map_or(Bound::Unbounded, Bound::Included);
@@ -187,23 +198,23 @@ impl Overlay {
         Ok(OverlayRange { stored, own, operator, done: false })
     }
 
-    /// Keys and ranges that are written.
+    /// Returns the number of buffered keys and deleted ranges.
     pub(crate) fn len(&self) -> usize {
         self.keyspaces.values().map(|own| own.keys.len() + own.ranges.len()).sum()
     }
 
-    /// True without writes.
+    /// Returns `true` if no writes are buffered.
     pub(crate) fn is_empty(&self) -> bool {
         self.keyspaces.values().all(|own| own.keys.is_empty() && own.ranges.is_empty())
     }
 
-    /// All keys that are written.
+    /// Returns all keys that have buffered writes.
     pub(crate) fn keys(&self) -> impl Iterator<Item = (KeyspaceId, &[u8])> {
         let keyspaces = self.keyspaces.iter();
         keyspaces.flat_map(|(id, own)| own.keys.keys().map(|key| (*id, &key[..])))
     }
 
-    /// All ranges that are deleted: the first key, and the key after the last, if there is one.
+    /// Returns all deleted ranges, each with its inclusive start and its exclusive end, if bounded.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = (KeyspaceId, &[u8], Option<&[u8]>)> {
         self.keyspaces.iter().flat_map(|(id, own)| {
             own.ranges
@@ -212,10 +223,10 @@ impl Overlay {
         })
     }
 
-    /// The writes as the operations of a batch.
+    /// Encodes the buffered writes as a batch.
     ///
     /// # Errors
-    /// [`Error::BatchTooLarge`](crate::Error::BatchTooLarge).
+    /// [`Error::BatchTooLarge`](crate::Error::BatchTooLarge) if the batch exceeds the size limit.
     pub(crate) fn operations(&self) -> Result<BatchBuilder> {
         let mut operations = BatchBuilder::new();
         for (id, own) in &self.keyspaces {
@@ -244,7 +255,7 @@ fn operator_of(keyspace: &Keyspace) -> Result<Option<Arc<dyn MergeOperator>>> {
     Ok(shape.operator().cloned())
 }
 
-/// An iterator of which the next item of either end can be looked at.
+/// A double-ended iterator adapter that can peek at both ends.
 struct Ends<I: Iterator> {
     inner: I,
     front: Option<I::Item>,
@@ -256,7 +267,8 @@ impl<I: DoubleEndedIterator> Ends<I> {
         Ends { inner, front: None, back: None }
     }
 
-    /// The next item of one end: where nothing is left between the ends, it is the one that the other end has looked at.
+    /// Returns the next item at one end without consuming it. If the inner iterator is exhausted,
+    /// takes over the item that was peeked at the other end.
     fn peek(&mut self, at: End) -> Option<&I::Item> {
         let Ends { inner, front, back } = self;
         match at {
@@ -287,9 +299,11 @@ enum End {
 
 type OwnKeys<'o> = btree_map::Range<'o, Vec<u8>, OwnKey>;
 
-/// The entries of a range, from both ends, as a transaction or an indexed batch sees them. It ends after an error.
+/// A [`DoubleEndedIterator`] over a key range as a transaction or indexed batch sees it, with the
+/// uncommitted writes applied. It ends after the first error.
 ///
-/// Made by [`Transaction::range`](crate::Transaction::range) and [`IndexedBatch::range`](crate::IndexedBatch::range).
+/// Returned by [`Transaction::range`](crate::Transaction::range) and
+/// [`IndexedBatch::range`](crate::IndexedBatch::range).
 pub struct OverlayRange<'o> {
     stored: Ends<Range>,
     own: Option<(&'o OwnKeyspace, Ends<OwnKeys<'o>>)>,
@@ -319,7 +333,7 @@ impl OverlayRange<'_> {
                 (Some(stored), Some((key, _))) if at == End::Front => stored.cmp(key),
                 (Some(stored), Some((key, _))) => stored.cmp(key).reverse(),
             };
-            // Less: what is stored comes first, and nothing was written to its key.
+            // The stored entry comes first, so its key has no buffered put, delete or merge.
             if order.is_lt() {
                 match self.stored.take(at) {
                     Some(Ok((key, _))) if writes.hides(&key) => continue,
