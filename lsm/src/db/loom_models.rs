@@ -1,8 +1,9 @@
-//! Publication of commits, snapshots against flushes, and the life of a table, under every order of a few threads. See
-//! base/sync.rs for how to run them.
+//! Loom models that check, under every interleaving of a few threads, commit visibility, snapshots
+//! racing with flushes, and the deletion of obsolete tables. `base::sync` explains how to run them.
 //!
-//! Views, memtables, snapshots, tables and burial are those of the engine; what stands for a flush is the real choice of versions,
-//! written to another memtable instead of a table, for a table would be thousands of steps on the disk.
+//! The models use the real read state, memtables, snapshots and table deletion. The flush uses the
+//! real retention logic, but writes to another memtable, because writing a table would add
+//! thousands of disk steps to the model.
 
 use crate::base::cursor::EntryCursor;
 use crate::base::hash::key_hash;
@@ -29,19 +30,19 @@ use std::sync::Arc;
 const KEY: &[u8] = b"key";
 
 fn generation(number: u64, keyspaces: usize) -> Arc<Generation> {
-    let arena = ArenaPool::new(16 << 10, 0).take(0).expect("memory for an arena");
+    let arena = ArenaPool::new(16 << 10, 0).take(0).expect("failed to allocate an arena");
     Arc::new(Generation::new(number, arena, &vec![Vec::new(); keyspaces]))
 }
 
-/// Puts the sequence number as the value of the key.
+/// Inserts a version of the key whose value is its sequence number.
 fn apply(generation: &Generation, keyspace: u32, sequence: SequenceNumber) {
     let tag = Tag::new(sequence, Kind::Put);
     let value = sequence.to_le_bytes();
     let fits = generation.insert(KeyspaceId(keyspace), KEY, key_hash(KEY), tag, &value);
-    assert_eq!(fits, Some(true), "made with the generation");
+    assert_eq!(fits, Some(true), "the generation should have a memtable with room for the entry");
 }
 
-/// The version of the key that a reader of `view` sees at `sequence`.
+/// Returns the sequence number of the version that a reader of `read_state` sees at `sequence`.
 fn find(view: &View, keyspace: u32, sequence: SequenceNumber) -> Option<SequenceNumber> {
     let keyspace = KeyspaceId(keyspace);
     let hash = key_hash(KEY);
@@ -64,8 +65,10 @@ fn freeze(current: &Current, next: &Arc<Generation>) {
     });
 }
 
-/// Red if `Current::publish` stores Relaxed, if a commit publishes before it applies or publishes each operation by itself, or if
-/// a commit goes into the new generation before the view has it.
+/// Fails if any of these bugs is introduced:
+/// - `Current::publish` uses a relaxed store.
+/// - A commit is published before it is inserted, or one operation at a time.
+/// - A commit is inserted into a new generation before the read state contains that generation.
 #[test]
 fn loom_a_reader_sees_all_of_a_batch_and_every_acknowledged_commit() {
     check("commit", 5, || {
@@ -91,19 +94,19 @@ fn loom_a_reader_sees_all_of_a_batch_and_every_acknowledged_commit() {
         let before = acknowledged.load(Ordering::Acquire);
         let (view, sequence) = current.read(None);
         let (left, right) = (find(&view, 0, sequence), find(&view, 1, sequence));
-        assert_eq!(left.map(|left| left + 1), right, "half of a batch");
-        assert!(right.unwrap_or(0) >= before, "an acknowledged commit is not seen");
+        assert_eq!(left.map(|left| left + 1), right, "the reader saw a partial batch");
+        assert!(right.unwrap_or(0) >= before, "the reader missed an acknowledged commit");
         drop(view);
-        committer.join().expect("the committer ends");
+        committer.join().expect("the committer thread panicked");
     });
 }
 
-/// What a flush leaves of a generation.
+/// Simulates a flush. Returns a generation with the versions that a real flush would keep.
 fn flush(frozen: &Generation, snapshots: Vec<SequenceNumber>) -> Arc<Generation> {
     let kept = generation(frozen.number(), 1);
     let mut retain = Retain::new(snapshots, false);
-    let mut cursor = frozen.memtable(KeyspaceId(0)).expect("made with the generation").cursor();
-    cursor.seek_to_first().expect("a memtable cursor does not fail");
+    let mut cursor = frozen.memtable(KeyspaceId(0)).expect("the generation should have a memtable for keyspace 0").cursor();
+    cursor.seek_to_first().expect("memtable cursors are infallible");
     let (mut same_key, mut sequences) = (false, Vec::new());
     while cursor.valid() {
         let verdict = retain.decide(cursor.key(), same_key, cursor.tag(), || true);
@@ -111,14 +114,16 @@ fn flush(frozen: &Generation, snapshots: Vec<SequenceNumber>) -> Arc<Generation>
             sequences.push(cursor.tag().sequence());
         }
         same_key = true;
-        cursor.next().expect("a memtable cursor does not fail");
+        cursor.next().expect("memtable cursors are infallible");
     }
     sequences.into_iter().rev().for_each(|sequence| apply(&kept, 0, sequence));
     kept
 }
 
-/// Red if `Snapshots::take` reads the visible number outside its lock, if a flush lists the snapshots before the last commit of its
-/// generation is visible, or if `Current::read` takes the number first and the view second.
+/// Fails if any of these bugs is introduced:
+/// - `Snapshots::take` reads the visible sequence number outside its lock.
+/// - A flush lists the snapshots before the last commit of its generation is visible.
+/// - `Current::read` loads the sequence number before the read state.
 #[test]
 fn loom_no_flush_drops_what_a_reader_or_a_snapshot_must_see() {
     check("snapshot", 4, || {
@@ -138,33 +143,35 @@ fn loom_no_flush_drops_what_a_reader_or_a_snapshot_must_see() {
             })
         };
         let (view, sequence) = current.read(None);
-        assert_eq!(find(&view, 0, sequence), Some(sequence), "a reader without a snapshot");
+        assert_eq!(find(&view, 0, sequence), Some(sequence), "read without a snapshot");
         drop(view);
         let snapshot = snapshots.take(&current);
         let (view, sequence) = current.read(Some(snapshot.sequence()));
-        assert_eq!(find(&view, 0, sequence), Some(sequence), "a snapshot");
+        assert_eq!(find(&view, 0, sequence), Some(sequence), "read at a snapshot");
         drop(view);
-        writer.join().expect("the writer ends");
+        writer.join().expect("the writer thread panicked");
         let (view, _) = current.read(None);
-        assert_eq!(find(&view, 0, sequence), Some(sequence), "a snapshot, later");
-        assert_eq!(find(&view, 0, 2), Some(2), "a reader, later");
+        assert_eq!(find(&view, 0, sequence), Some(sequence), "read at the snapshot after the flush");
+        assert_eq!(find(&view, 0, 2), Some(2), "read of the latest version after the flush");
     });
 }
 
-/// Red if a table goes to the graveyard when it is marked and not when it is dropped, if it is marked only after the view has
-/// let go of it (nobody buries it), or if a reader lets go of the view before it opens the table.
+/// Fails if any of these bugs is introduced:
+/// - A table is queued for deletion when it is marked obsolete, instead of when it is dropped.
+/// - A table is marked obsolete only after the read state has released it, so it is never deleted.
+/// - A reader releases the read state before it opens the table.
 #[test]
 fn loom_a_table_is_unlinked_once_and_never_under_a_reader() {
     check("table", 4, || {
         let disk = SimDisk::new(1);
         let directory = PathBuf::from("/db");
-        disk.create_directory(&directory).expect("a simulated disk");
+        disk.create_directory(&directory).expect("failed to create the directory on the simulated disk");
         let note: Arc<std::sync::Mutex<Vec<PathBuf>>> = Arc::default();
         {
             let note = Arc::clone(&note);
             let watch = move |call: Call, path: &Path| {
                 if call == Call::Remove {
-                    note.lock().expect("no holder panics").push(path.to_owned());
+                    note.lock().expect("the mutex is poisoned").push(path.to_owned());
                 }
                 false
             };
@@ -181,11 +188,11 @@ fn loom_a_table_is_unlinked_once_and_never_under_a_reader() {
         });
         let table = |number: u64| {
             disk.open(&name::table(&directory, FileNumber(number)), OpenMode::CREATE)
-                .expect("a new file");
+                .expect("failed to create the table file");
             let info = TableInfo { table_id: number, sequence_max: number, ..TableInfo::default() };
             Arc::new(Table::new(info, Arc::clone(&context)))
         };
-        let shape = Shape::default().apply(&[], &[(0, table(1))], &directory).expect("a shape");
+        let shape = Shape::default().apply(&[], &[(0, table(1))], &directory).expect("failed to build the initial version");
         let (old, new) = (Arc::new(shape), table(2));
         let view = View {
             active: generation(1, 0),
@@ -199,7 +206,7 @@ fn loom_a_table_is_unlinked_once_and_never_under_a_reader() {
             thread::spawn(move || {
                 let gone = Arc::clone(&old.level(0).tables()[0]);
                 let shape =
-                    old.apply(&[(0, FileNumber(1))], &[(0, new)], &directory).expect("a shape");
+                    old.apply(&[(0, FileNumber(1))], &[(0, new)], &directory).expect("failed to apply the compaction's edit");
                 drop(old);
                 gone.mark_obsolete();
                 drop(gone);
@@ -211,10 +218,10 @@ fn loom_a_table_is_unlinked_once_and_never_under_a_reader() {
             let (current, context) = (Arc::clone(&current), Arc::clone(&context));
             move || {
                 let view = current.view();
-                for table in view.shapes[0].as_ref().expect("it is there").level(0).tables() {
+                for table in view.shapes[0].as_ref().expect("keyspace 0 should have a version").level(0).tables() {
                     let path = name::table(&context.directory, table.number());
                     let opened = context.disk.open(&path, OpenMode::READ);
-                    assert!(opened.is_ok(), "{} is gone under a reader", path.display());
+                    assert!(opened.is_ok(), "{} was deleted while a reader was using it", path.display());
                 }
                 drop(view);
                 while context.bury_one().is_some() {}
@@ -222,10 +229,10 @@ fn loom_a_table_is_unlinked_once_and_never_under_a_reader() {
         };
         let reader = thread::spawn(read.clone());
         read();
-        reader.join().expect("the reader ends");
-        compaction.join().expect("the compaction ends");
+        reader.join().expect("the reader thread panicked");
+        compaction.join().expect("the compaction thread panicked");
         while context.bury_one().is_some() {}
-        let removed = note.lock().expect("no holder panics").clone();
+        let removed = note.lock().expect("the mutex is poisoned").clone();
         assert_eq!(removed, [name::table(&directory, FileNumber(1))]);
     });
 }

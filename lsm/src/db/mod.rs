@@ -7,7 +7,7 @@
 //! | part | contents |
 //! | --- | --- |
 //! | `observability` | Event listeners, latency histograms, write counters and tracing spans |
-//! | `snapshot` | Snapshots, and the list of those that are live |
+//! | `snapshot` | Snapshots and the list of live snapshots |
 //! | `lookup` | The search for one key in memtables and tables |
 //! | `async_read` | The threads and futures of asynchronous reads |
 //! | `state` | The state that all handles and threads of a database share |

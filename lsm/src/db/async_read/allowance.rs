@@ -1,11 +1,13 @@
-//! Limits the bytes of medium-sized blocks that the reactor reads before their futures are polled.
+//! Limits the total size of the medium-sized blocks that the reactor has read for futures that have
+//! not been polled yet.
 //!
-//! A get that finds the allowance used up does not wait for it. It is deferred like a large one.
+//! A get that would exceed the allowance does not wait for it. The reactor defers the get to
+//! `large_reads`, as it does for a large block.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Blocks up to this size are not counted.
+/// Blocks up to this size do not count against the allowance.
 pub(super) const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Debug)]
@@ -19,8 +21,9 @@ impl Allowance {
         Arc::new(Allowance { bytes_max, used_bytes: AtomicUsize::new(0) })
     }
 
-    /// Grows `share` to cover a block of `bytes`. Returns false if that would exceed the allowance.
-    /// Only the reactor thread calls this, so the check cannot race with another increase.
+    /// Grows `reservation` to cover a block of `bytes`. Returns false if that would exceed the
+    /// allowance. Only the reactor thread calls this, so the check cannot race with another
+    /// increase.
     #[inline]
     pub(super) fn cover(self: &Arc<Self>, share: &mut Option<Share>, bytes: usize) -> bool {
         if bytes <= UNCOUNTED_BYTES_MAX {
@@ -37,7 +40,7 @@ impl Allowance {
     }
 }
 
-/// A part of the allowance, held until the future returns its result.
+/// Bytes reserved from the allowance. The reservation is held until the future returns its result.
 #[derive(Debug)]
 pub(crate) struct Share {
     allowance: Arc<Allowance>,

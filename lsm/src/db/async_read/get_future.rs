@@ -1,4 +1,4 @@
-//! The future of an asynchronous get, and the promise that the reactor keeps to it.
+//! The futures of asynchronous gets, and the promise through which the reactor completes them.
 
 use crate::base::error::{Error, Result};
 use crate::base::process::Process;
@@ -16,31 +16,32 @@ use std::task::{Context, Poll, Waker, ready};
 
 /// The reactor's response to a get.
 enum Outcome {
-    /// The share of the reactor's allowance covers the block of the result.
+    /// The get has finished. The reservation accounts for the block that the result pins.
     Found(Found, Option<Share>),
     Deferred(Box<DeferredGet>),
 }
 
-/// The place where promise and future meet.
+/// The state that a promise and its future share.
 #[derive(Default)]
 struct Meeting {
     answer: Option<Outcome>,
     waker: Option<Waker>,
 }
 
-/// The duty to answer. One that is dropped without an answer says that the database is closed, so nobody waits for ever.
+/// The sending half of a [`GetFuture`]. Dropping an unfulfilled promise completes the future with
+/// [`Error::Closed`], so a future never waits forever.
 pub(crate) struct Promise {
     meeting: Arc<Mutex<Meeting>>,
     kept: bool,
 }
 
 impl Promise {
-    /// Answers, and wakes whoever waits.
+    /// Stores the result and wakes the future.
     pub(crate) fn keep(mut self, found: Found, share: Option<Share>) {
         self.answer(Outcome::Found(found, share));
     }
 
-    /// Returns the unfinished get to its future, and wakes that.
+    /// Hands the unfinished get back to its future and wakes the future.
     pub(crate) fn defer(mut self, get: DeferredGet) {
         self.answer(Outcome::Deferred(Box::new(get)));
     }
@@ -52,7 +53,7 @@ impl Promise {
             meeting.answer = Some(outcome);
             meeting.waker.take()
         };
-        // Outside the lock: a waker may do anything.
+        // Wake outside the lock, because a waker can run arbitrary code.
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -67,15 +68,17 @@ impl Drop for Promise {
     }
 }
 
-/// The value of a key, now or once its block has been read. Made by [`Keyspace::get_async`](crate::Keyspace::get_async).
+/// A future that resolves to the value of a key. Returned by
+/// [`Keyspace::get_async`](crate::Keyspace::get_async).
 ///
-/// Works with any executor and may move between threads. Dropping it is fine at any time: a read that is under way ends
-/// by itself, and its block is in the cache then.
+/// It works with any executor and may move between threads. It can be dropped at any time: a read
+/// that is already in flight still completes and adds its block to the cache.
 ///
 /// A block above 128 KiB is read only after the future has been polled, and only while the large
-/// values that other futures have not yet returned are below 1/32 of the memory limit. Futures may
-/// be awaited in any order: a value that blocks another future is dropped and read again later.
-#[must_use = "a future does nothing visible until it is awaited"]
+/// values that other futures have not yet returned total less than 1/32 of the memory limit.
+/// Futures may be awaited in any order: a value that blocks another future is discarded and read
+/// again later.
+#[must_use = "the result of the get is lost unless the future is awaited"]
 pub struct GetFuture {
     state: State,
 }
@@ -88,12 +91,12 @@ enum State {
 }
 
 impl GetFuture {
-    /// A future whose answer is known.
+    /// Creates a future that is immediately ready.
     pub(crate) fn known(found: Found) -> GetFuture {
         GetFuture { state: State::Known(found) }
     }
 
-    /// A future that waits for the promise.
+    /// Creates a pending future and the promise that completes it.
     pub(crate) fn promised() -> (GetFuture, Promise) {
         let meeting: Arc<Mutex<Meeting>> = Arc::default();
         let promise = Promise { meeting: Arc::clone(&meeting), kept: false };
@@ -129,7 +132,7 @@ impl GetFuture {
                 }
             }
             State::Deferred(_) | State::Taken => {
-                panic!("a future is not polled after it was ready")
+                panic!("GetFuture polled after completion")
             }
         }
     }
@@ -139,7 +142,7 @@ impl Future for GetFuture {
     type Output = Result<Option<PinnedSlice>>;
 
     /// # Panics
-    /// If it is polled again after it was ready.
+    /// Panics if the future is polled again after it has completed.
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         loop {
             if let State::Deferred(ticket) = &mut self.state {
@@ -158,39 +161,40 @@ impl Future for GetFuture {
 impl fmt::Debug for GetFuture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.state {
-            State::Known(_) => "GetFuture(known)",
-            State::Promised(..) => "GetFuture(promised)",
+            State::Known(_) => "GetFuture(ready)",
+            State::Promised(..) => "GetFuture(pending)",
             State::Deferred(_) => "GetFuture(deferred)",
-            State::Taken => "GetFuture(taken)",
+            State::Taken => "GetFuture(completed)",
         })
     }
 }
 
 impl fmt::Debug for Promise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Promise(kept: {})", self.kept)
+        write!(f, "Promise(fulfilled: {})", self.kept)
     }
 }
 
-/// The values of several keys as of one moment. Made by [`Keyspace::multi_get_async`](crate::Keyspace::multi_get_async).
+/// A future that resolves to the values of several keys, all read from one consistent state.
+/// Returned by [`Keyspace::multi_get_async`](crate::Keyspace::multi_get_async).
 ///
-/// Like [`GetFuture`]: any executor, `Send`, may be dropped at any time.
+/// Like [`GetFuture`], it works with any executor, is `Send`, and can be dropped at any time.
 ///
-/// Its large values are read together, and are all in memory when it returns them.
-#[must_use = "a future does nothing visible until it is awaited"]
+/// Its large values are read together, so all of them are in memory when it completes.
+#[must_use = "the results of the gets are lost unless the future is awaited"]
 pub struct MultiGetFuture {
     parts: Vec<GetFuture>,
     answers: Vec<Found>,
     shares: Vec<Share>,
-    /// Gets that the reactor has deferred, until all parts have responded.
+    /// Gets that the reactor has deferred. They are collected here until all parts have responded.
     deferred: Vec<DeferredGet>,
-    /// The indexes of their answers.
+    /// For each deferred get, its index in `results`.
     deferred_indexes: Vec<usize>,
     ticket: Option<Ticket>,
 }
 
 impl MultiGetFuture {
-    /// Combines gets that were started at `snapshot`. Each holds the tables that it may read, so
+    /// Combines gets that were started at `snapshot`. Each get pins the tables that it may read, so
     /// the snapshot is released here. Keeping it would make compactions retain old versions.
     pub(crate) fn new(parts: Vec<GetFuture>, snapshot: Option<Snapshot>) -> MultiGetFuture {
         drop(snapshot);
@@ -209,10 +213,11 @@ impl Future for MultiGetFuture {
     type Output = Vec<Result<Option<PinnedSlice>>>;
 
     /// # Panics
-    /// If it is polled again after it was ready, unless it was for no keys.
+    /// Panics if the future is polled again after it has completed, unless it has no keys.
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
-        // All reads are under way since the call. Waiting for one after the other takes one waker at a time.
+        // All reads were started when this future was created, so polling the parts in order loses
+        // no concurrency and registers only one waker at a time.
         while let Some(part) = this.parts.get_mut(this.answers.len()) {
             match ready!(part.poll_outcome(context)) {
                 Outcome::Found(found, share) => {
@@ -226,7 +231,8 @@ impl Future for MultiGetFuture {
                 }
             }
         }
-        // One request for all, so that no future holds some large values and waits for more.
+        // Submit all deferred gets as one request, so that a future never holds some large values
+        // while it waits for more.
         if !this.deferred.is_empty() {
             this.ticket = Some(Ticket::new(std::mem::take(&mut this.deferred)));
         }

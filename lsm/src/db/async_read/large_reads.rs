@@ -1,17 +1,19 @@
 //! Reads large blocks for asynchronous gets, on demand and within a memory budget.
 //!
-//! The reactor returns a get that needs a large block to its future. The future queues it here when
-//! it is polled. A thread of its own serves the queue, so small reads never wait for a large one.
-//! The thread starts a request only while the unclaimed results are below the budget.
+//! When a get needs a large block, the reactor hands it back to its future. The future queues it
+//! here the next time it is polled. A dedicated thread serves the queue, so small reads never wait
+//! behind a large one. A result is *unclaimed* until its future returns it. The thread starts a
+//! request only while the total size of the unclaimed results is below the budget.
 //!
 //! A caller may poll a future once and then await another, so unclaimed results must not block the
-//! queue for ever. When nothing is claimed for a grace period, the thread wakes and dequeues all
-//! waiting requests; those that are still awaited queue again. If nothing is claimed for another
-//! grace period while a request waits, it discards the unclaimed results. Their futures repeat the
-//! read when they are next polled. A caller that pauses all polling therefore causes no reads.
+//! queue forever. When no result is claimed for a grace period, the thread dequeues and wakes all
+//! waiting requests; those that are still being awaited queue themselves again. If no result is
+//! claimed for a second grace period while a request waits, the thread discards the unclaimed
+//! results. Their futures repeat the read when they are next polled. A caller that stops polling
+//! altogether therefore causes no reads.
 //!
 //! Guarantees:
-//! 1. Results that are being read or are unclaimed take at most the budget plus one request.
+//! 1. Results that are being read or are unclaimed use at most the budget plus one request.
 //! 2. A future that is polled whenever it is woken completes. The grace period doubles each time
 //!    its result is discarded.
 
@@ -27,18 +29,19 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-/// Time for a woken future to claim its result before the queue counts as blocked.
+/// How long a woken future has to claim its result before the queue is considered blocked.
 const GRACE: Duration = Duration::from_millis(25);
 
-/// The grace period doubles at most this often.
+/// Maximum number of times that the grace period doubles.
 const DOUBLINGS_MAX: u32 = 16;
 
-/// A get that was suspended before a large block. It can be resumed any number of times.
+/// A get that was suspended before reading a large block. It can be resumed any number of times.
 #[derive(Debug)]
 pub(crate) struct DeferredGet {
     pub(super) key: Box<[u8]>,
     pub(super) fill_cache: bool,
-    /// Holds tables only. The memtables have been searched, and must be freed after their flush.
+    /// Contains only tables. The memtables have already been searched, and this get must not keep
+    /// them alive after their flush.
     pub(super) view: Arc<View>,
     pub(super) progress: Progress,
     pub(super) reader: Arc<TableReader>,
@@ -54,7 +57,7 @@ impl DeferredGet {
             let block = reader.block(handle, self.fill_cache)?;
             match progress.take(&block, &self.view, &self.key)? {
                 Looked::Wants(next, at) => (reader, handle) = (next, at),
-                // A small value must not pin the large one that shares its block.
+                // Copy a small value, so that it does not pin a large value in the same block.
                 Looked::Known(Some(value)) if value.len() < block.byte_length() / 4 => {
                     return Ok(Some(PinnedSlice::from(value.to_vec())));
                 }
@@ -66,7 +69,7 @@ impl DeferredGet {
 
 #[derive(Debug)]
 enum Stage {
-    /// Waits to be polled again.
+    /// Not queued. The next poll of the future queues the request.
     Idle,
     Queued,
     Reading,
@@ -89,20 +92,21 @@ struct State {
     /// May contain ids of requests whose futures were dropped.
     queue: VecDeque<u64>,
     unclaimed_bytes: usize,
-    /// Doublings of the grace period that the unclaimed results are due.
+    /// How many times the grace period is doubled for the current unclaimed results.
     doublings: u32,
-    /// The thread waits for a request.
+    /// True while the thread waits for a request.
     is_idle: bool,
     is_closed: bool,
 }
 
-/// The queue of large reads of one database.
+/// The queue of large reads for one database.
 #[derive(Debug)]
 pub(crate) struct LargeReads {
     budget_bytes: usize,
     state: Mutex<State>,
     changed: Condvar,
-    /// A forked child has no thread to serve the queue, and must not take its lock.
+    /// The owning process. A forked child has no thread to serve the queue and must not lock
+    /// `state`.
     process: Process,
 }
 
@@ -120,7 +124,7 @@ impl LargeReads {
         })
     }
 
-    /// Ends the thread, and makes all requests without a result fail with `Closed`.
+    /// Stops the thread. All requests that have no result yet fail with `Closed`.
     pub(super) fn close(&self) {
         let wakers: Vec<Waker> = {
             let mut state = self.state.lock();
@@ -131,7 +135,7 @@ impl LargeReads {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// The body of the thread.
+    /// Serves the queue until it is closed. This is the thread's main loop.
     pub(super) fn run(&self) {
         struct CloseOnExit<'a>(&'a LargeReads);
         impl Drop for CloseOnExit<'_> {
@@ -195,7 +199,8 @@ impl LargeReads {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Removes a request. The caller drops it after unlocking, because a waker may run any code.
+    /// Removes a request. The caller must drop it after unlocking, because dropping a waker can run
+    /// arbitrary code.
     fn remove(&self, state: &mut State, id: u64) -> Option<Request> {
         let request = state.requests.remove(&id)?;
         if let Stage::Ready(results) = &request.stage
@@ -242,7 +247,7 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
-    /// Registers gets of one database, at least one. They are read after the first poll.
+    /// Registers one or more gets, all from the same database. Reading starts after the first poll.
     pub(crate) fn new(gets: Vec<DeferredGet>) -> Ticket {
         let (reads, get_count) = (Arc::clone(&gets[0].reads), gets.len());
         let request =
@@ -257,7 +262,8 @@ impl Ticket {
         Ticket { reads, id, get_count }
     }
 
-    /// Returns one result for each get, in order. Must not be called again after that.
+    /// Returns one result for each get, in order. Must not be called again after it returns
+    /// `Ready`.
     pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<Vec<Found>> {
         if let Err(error) = self.reads.process.check() {
             return Poll::Ready(vec![Err(error); self.get_count]);
@@ -265,7 +271,7 @@ impl Ticket {
         let waker = waker.clone();
         let mut guard = self.reads.state.lock();
         let state = &mut *guard;
-        let request = state.requests.get_mut(&self.id).expect("a ticket is redeemed once");
+        let request = state.requests.get_mut(&self.id).expect("ticket polled after completion");
         if state.is_closed || matches!(request.stage, Stage::Ready(_)) {
             let request = self.reads.remove(state, self.id);
             drop(guard);
@@ -278,7 +284,8 @@ impl Ticket {
         if matches!(request.stage, Stage::Idle) {
             request.stage = Stage::Queued;
             state.queue.push_back(self.id);
-            // A notification during the grace period would cut it short.
+            // Notify only an idle thread. A notification during the grace period would cut it
+            // short.
             if std::mem::take(&mut state.is_idle) {
                 self.reads.changed.notify_one();
             }

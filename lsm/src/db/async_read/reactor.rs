@@ -1,26 +1,33 @@
-//! The reactor: one thread that reads the blocks of asynchronous gets, many at once.
+//! The reactor: a single thread that reads table blocks for many asynchronous gets concurrently.
 //!
 //! ```text
-//!   get_async ──(block is cached)──────────────────────────────────────────> known
-//!       └──> inbox ──(doorbell)──> reactor: push, wait, check, search ──> promise kept
-//!                                     ^                         │
-//!                                     └── another block wanted ─┘
+//!   get_async ──(block is cached)──────────────────────────────────────────> future is ready
+//!       └──> inbox ──(doorbell)──> reactor: submit, wait, verify, search ──> promise fulfilled
+//!                                     ^                          │
+//!                                     └── another block needed ──┘
 //! ```
 //!
-//! It is started by the first get that needs a block from the device. While completions are there it takes them all before it looks
-//! at the inbox and enters the kernel again, so reads are submitted and reaped in batches. A doorbell (a read of an eventfd in the same
-//! ring) wakes it for arrivals; it is rung only if the reactor waits. Where there is no ring, arrivals wait for the next completion, and
-//! an idle reactor waits at a condition variable.
+//! The first get that needs a block from disk starts the thread. The reactor processes all
+//! available completions before it checks the inbox and enters the kernel again, so reads are
+//! submitted and reaped in batches. A doorbell (a read of an eventfd in the same io_uring queue)
+//! wakes the reactor for new gets, and is signalled only if the reactor is waiting. Without
+//! io_uring, new gets wait for the next completion, and an idle reactor waits on a condition
+//! variable.
 //!
-//! Promises:
-//! 1. Every promise is kept: with what was found, with the error of its read, or with `Closed`. So it is after a panic.
-//! 2. After `close` returned and the thread was joined, nothing is read any more.
-//! 3. A get holds the view that it began with, so what it may see is not compacted away; it holds no handle of the database.
+//! Guarantees:
+//! 1. Every future completes, with the value, the error of its read, or `Closed`. This also holds
+//!    if the reactor panics.
+//! 2. No reads happen after `close` has returned and the thread has been joined.
+//! 3. A get pins the read state that it started with, so compaction cannot delete data that it may
+//!    read. A get holds no database handle.
 //!
-//! At most [`DEPTH`] reads are in flight; gets above that wait in the inbox, whose length is the number of futures that callers keep.
-//! A get that needs a large block, or exceeds the allowance for medium-sized ones, is deferred: it
-//! returns to its future and continues in `large_reads.rs` once that future is polled.
-//! In manual mode, and under the model checkers, there is no reactor: the caller reads.
+//! At most [`QUEUE_DEPTH`] reads are in flight. Further gets wait in the inbox, which is limited
+//! only by the number of futures that callers create. A get that needs a large block, or exceeds
+//! the allowance for medium-sized blocks, is deferred: it is handed back to its future and
+//! continues in `large_reads` once that future is polled.
+//!
+//! In manual mode and under the model checkers there is no reactor, and the calling thread does the
+//! read.
 
 use crate::base::error::Result;
 use crate::base::sync::{Condvar, Mutex};
@@ -40,16 +47,17 @@ use crate::version::view::View;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
-/// Reads in flight.
+/// Maximum number of block reads in flight.
 const DEPTH: usize = 127;
 
-/// Token of the doorbell's read; those of blocks are below [`DEPTH`].
+/// The token of the doorbell read. Block reads use tokens below [`QUEUE_DEPTH`].
 const BELL: u64 = u64::MAX;
 
-/// Unreturned medium-sized blocks may take this share of the memory limit, and so may large ones.
+/// Medium-sized blocks that futures have not returned yet may use the memory limit divided by this.
+/// Large blocks have a separate budget of the same size.
 const RESULT_SHARE: u64 = 32;
 
-/// A get whose block must be read.
+/// A get that is waiting for a block to be read from disk.
 #[derive(Debug)]
 pub(crate) struct ColdGet {
     pub(crate) key: Box<[u8]>,
@@ -64,8 +72,9 @@ pub(crate) struct ColdGet {
 }
 
 impl ColdGet {
-    /// Returns the uncompressed size that the block in `completion` declares, if it may be one that
-    /// the allowance counts, and otherwise 0. Errors are left to `go_on`.
+    /// Returns the uncompressed size that the block in `completion` declares, or 0 if the table has
+    /// no block large enough to count against the allowance. Errors are left for `resume` to
+    /// report.
     fn declared_bytes(&self, completion: &Completion) -> usize {
         if self.reader.properties().largest_block as usize <= UNCOUNTED_BYTES_MAX {
             return 0;
@@ -76,7 +85,8 @@ impl ColdGet {
         completion.buffer.get(start..end).filter(|_| is_read).map_or(0, frame::declared_bytes)
     }
 
-    /// Takes the block that was read and goes on; gives itself back if it wants another one.
+    /// Continues the search with the block that was read. Returns the get if it needs another
+    /// block, and otherwise fulfills its promise.
     fn go_on(mut self, completion: Completion) -> Option<ColdGet> {
         let block = self.reader.admit(self.handle, completion, self.fill_cache);
         let looked = block.and_then(|block| self.progress.take(&block, &self.view, &self.key));
@@ -96,9 +106,9 @@ impl ColdGet {
 struct Admission {
     allowance: Arc<Allowance>,
     large_reads: Arc<LargeReads>,
-    /// Stands in for the memtables in the views of deferred gets.
+    /// An empty generation that replaces the memtables in the read states of deferred gets.
     empty: Arc<Generation>,
-    /// The last view that was copied without its memtables, and the copy.
+    /// The last read state that was copied without its memtables, and that copy.
     last_view: (Weak<View>, Weak<View>),
 }
 
@@ -132,11 +142,11 @@ impl Admission {
 struct Inbox {
     arrivals: VecDeque<ColdGet>,
     running: bool,
-    /// Set once its thread runs.
+    /// Set once the thread for large reads is running.
     large_reads: Option<Arc<LargeReads>>,
-    /// No more arrivals: the database closes, or the thread has ended.
+    /// True if the database is closing or the thread has exited. New gets are then rejected.
     closed: bool,
-    /// The reactor waits, or is about to, and has not seen what arrives from now on.
+    /// True if the reactor is waiting or about to wait, so it must be woken to see a new get.
     waiting: bool,
 }
 
@@ -144,7 +154,7 @@ struct Inbox {
 struct Shared {
     inbox: Mutex<Inbox>,
     arrived: Condvar,
-    /// Rung for arrivals; made with the thread, absent where the system has none to give.
+    /// Signalled when a get arrives. Created with the thread, and unset if no eventfd is available.
     bell: OnceLock<Arc<Doorbell>>,
 }
 
@@ -159,19 +169,20 @@ impl Shared {
     }
 }
 
-/// The door to the reactor.
+/// The handle through which gets are submitted to the reactor thread.
 #[derive(Debug)]
 pub(crate) struct Reactor {
     shared: Arc<Shared>,
 }
 
 impl Reactor {
-    /// A reactor that has not been started.
+    /// Creates a reactor without starting its thread.
     pub(crate) fn new() -> Reactor {
         Reactor { shared: Arc::default() }
     }
 
-    /// Hands a get over, starting the thread for the first one. A get that is refused is answered with `Closed`.
+    /// Submits a get, starting the threads on first use. If the reactor is closed, the get fails
+    /// with `Closed`.
     pub(crate) fn submit(
         &self,
         disk: &Arc<dyn Disk>,
@@ -230,7 +241,7 @@ impl Reactor {
         Ok(())
     }
 
-    /// Makes the threads end. Their pool joins them.
+    /// Signals the threads to exit. The thread pool joins them.
     pub(crate) fn close(&self) {
         let (was_waiting, large_reads) = {
             let mut inbox = self.shared.inbox.lock();
@@ -242,7 +253,7 @@ impl Reactor {
     }
 }
 
-/// However the thread ends, what is in the inbox is answered, and nothing comes in any more.
+/// Closes the inbox and fails the gets in it when the thread exits, including by panic.
 struct EndGuard<'a> {
     shared: &'a Shared,
 }
@@ -254,12 +265,12 @@ impl Drop for EndGuard<'_> {
             inbox.closed = true;
             std::mem::take(&mut inbox.arrivals)
         };
-        // Outside the lock: it wakes their callers.
+        // Drop the gets outside the lock, because dropping them wakes their futures.
         drop(arrivals);
     }
 }
 
-/// The body of the thread.
+/// Runs the reactor's main loop until it is closed.
 fn run(shared: &Shared, disk: &dyn Disk, admission: Admission) {
     let _end = EndGuard { shared };
     let ring = shared.bell.get().and_then(|_| disk.ring(DEPTH + 1));
@@ -286,10 +297,11 @@ fn run(shared: &Shared, disk: &dyn Disk, admission: Admission) {
     }
 }
 
-/// What the thread has in flight.
+/// The reactor thread's I/O queue and the gets that are in flight on it.
 struct Work {
     queue: Box<dyn Queue>,
-    /// In the ring while `bell_pushed`; gone if the ring has failed.
+    /// `None` without io_uring, or after the doorbell read has failed. The read is in the queue
+    /// while `doorbell_armed` is true.
     bell: Option<Arc<Doorbell>>,
     bell_pushed: bool,
     slots: Vec<Option<ColdGet>>,
@@ -302,8 +314,8 @@ impl Work {
         DEPTH - self.free.len()
     }
 
-    /// Moves the inbox to `ready`; waits for arrivals if there is nothing else to do and no bell to wait with. False when it is time
-    /// to end.
+    /// Moves the gets in the inbox to `ready`. If the reactor is idle and has no doorbell, first
+    /// blocks until a get arrives. Returns false when the thread should exit.
     fn take_arrivals(&self, shared: &Shared, ready: &mut VecDeque<ColdGet>) -> bool {
         let mut inbox = shared.inbox.lock();
         let is_idle = ready.is_empty() && self.reads_in_flight() == 0;
@@ -340,7 +352,8 @@ impl Work {
         self.slots[slot] = Some(get);
     }
 
-    /// Waits for a completion and takes all that are there; gets that want another block go to `ready`.
+    /// Waits for one completion, then processes all that are available. Gets that need another
+    /// block are appended to `ready`.
     fn take_completions(&mut self, ready: &mut VecDeque<ColdGet>) {
         loop {
             let Some(completion) = self.queue.wait() else { return };
@@ -352,7 +365,7 @@ impl Work {
             } else {
                 let slot = completion.token as usize;
                 self.free.push(slot);
-                let get = self.slots[slot].take().expect("a slot is answered once");
+                let get = self.slots[slot].take().expect("completion for a slot with no get in flight");
                 let bytes = get.declared_bytes(&completion);
                 let get = self.admission.admit(get, bytes);
                 ready.extend(get.and_then(|get| get.go_on(completion)));
@@ -366,7 +379,8 @@ impl Work {
 
 impl Drop for Work {
     fn drop(&mut self) {
-        // The queue is dropped next, and waits for what is in flight: for the bell, too.
+        // Dropping the queue waits for all reads in flight, including the doorbell read, so
+        // complete that read first.
         if let Some(bell) = self.bell.as_ref().filter(|_| self.bell_pushed) {
             bell.ring();
         }

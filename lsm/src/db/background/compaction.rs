@@ -19,14 +19,15 @@ use crate::version::set::VersionSet;
 use crate::version::view::View;
 use std::time::Duration;
 
-/// So long after the last write a database counts as left alone.
+/// The database is considered idle once there has been no write for this long.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
 
-/// Longest pause between two tries of a compaction that fails in a database that is left alone.
+/// Maximum delay before idle compactions are retried after a failure.
 const REST_MAX: Duration = Duration::from_secs(3600);
 
 impl Engine {
-    /// Runs the most urgent compaction; false if none is due. Also buries dead tables.
+    /// Runs TTL expiry, deletes obsolete tables, and runs the most urgent compaction. Returns false
+    /// if there was nothing to do.
     pub(crate) fn compaction_step(&self) -> Result<bool> {
         if self.health.is_closed() {
             return Ok(false);
@@ -46,7 +47,8 @@ impl Engine {
             state.compacting -= 1;
             state.events += 1;
             state.compaction_error = result.as_ref().err().cloned();
-            // Where nobody writes and nobody waits, what fails again and again is tried less and less often.
+            // Back off exponentially, so that an idle database does not keep retrying a failing
+            // compaction. The delay does not apply while a caller waits for compactions.
             state.rest = match result {
                 Ok(()) => (Duration::ZERO, Duration::ZERO),
                 Err(_) => {
@@ -54,7 +56,8 @@ impl Engine {
                     (pause, self.environment.clock.now() + pause)
                 }
             };
-            // A full disk holds up all of them alike.
+            // A full disk or a shutdown affects all keyspaces, so it does not count against this
+            // one.
             let is_own = |error: &Error| !matches!(error, Error::NoSpace { .. } | Error::Closed);
             state.setbacks.note(plan.keyspace, result.as_ref().is_err_and(is_own));
         }
@@ -64,7 +67,7 @@ impl Engine {
         result.map(|()| true)
     }
 
-    /// What a pick has to know of each keyspace now.
+    /// Returns a function that gives the compaction picker the current conditions for a keyspace.
     pub(crate) fn circumstances(
         &self,
         versions: &VersionSet,
@@ -78,7 +81,8 @@ impl Engine {
         }
     }
 
-    /// True if nothing was written for a while, or somebody waits for compactions, and there is room for what is not urgent.
+    /// Returns true if non-urgent compactions may run: the database is idle or a caller is waiting
+    /// for compactions, and the disk has room for a second copy of all tables.
     fn is_quiet(&self, versions: &VersionSet, state: &mut State) -> bool {
         let (visible, now) = (self.current.visible(), self.environment.clock.now());
         if state.last_commit.0 != visible {
@@ -94,7 +98,7 @@ impl Engine {
         free.is_ok_and(|free| free >= bytes)
     }
 
-    /// Picks the most urgent plan over all keyspaces and reserves its inputs.
+    /// Picks the most urgent compaction across all keyspaces and reserves its input tables.
     pub(crate) fn next_plan(&self) -> Option<Plan> {
         let versions = self.versions.lock();
         let mut state = self.schedule.state.lock();
@@ -124,7 +128,7 @@ impl Engine {
         Some(plan)
     }
 
-    /// Carries out a reserved plan and gives the reservation back.
+    /// Runs a plan whose inputs are reserved, then releases the reservation.
     pub(crate) fn run_plan(&self, plan: &Plan, reason: CompactionReason) -> Result<()> {
         let started = self.environment.clock.now();
         let _span = span!(
@@ -137,7 +141,7 @@ impl Engine {
         let result = self.merge_or_move(plan);
         plan.release();
         if result.is_err() {
-            // Its tables count again.
+            // The input tables count towards the compaction backlog again.
             self.update_pace(&self.versions.lock());
         }
         let took = self.environment.clock.now() - started;
@@ -146,7 +150,8 @@ impl Engine {
         result.map(drop)
     }
 
-    /// Merges the inputs of a plan. Where a filter has changed something, nobody can take a snapshot until what comes with the answer is dropped.
+    /// Merges the inputs of a plan. If a compaction filter changed any entry, also returns a guard
+    /// that blocks new snapshots. The caller must hold it until the outputs are installed.
     fn merge(&self, plan: &Plan) -> Result<(Compacted, Option<MutexGuard<'_, ()>>)> {
         let skip = planted(Bug::SnapshotsIgnored);
         let snapshots = || if skip { Vec::new() } else { self.snapshots.list() };
@@ -157,7 +162,8 @@ impl Engine {
         if is_unseen || planted(Bug::FilterIgnoresSnapshots) {
             return Ok((made, Some(quiet)));
         }
-        // A snapshot that was taken meanwhile would see another state than before.
+        // A snapshot taken during the compaction would see its data change when the filtered
+        // outputs are installed. Discard them and compact again without the filter.
         drop(quiet);
         let numbers = made.tables.iter().map(|info| FileNumber(info.table_id));
         let paths: Vec<_> = numbers.map(|number| name::table(&self.directory, number)).collect();
@@ -167,6 +173,7 @@ impl Engine {
         Ok((again, None))
     }
 
+    /// Merges, moves or drops the input tables, as the plan specifies, and installs the edit.
     fn merge_or_move(&self, plan: &Plan) -> Result<VersionEdit> {
         let clock = &self.environment.clock;
         let (started, cpu_before) = (clock.now(), clock.thread_cpu());
@@ -213,7 +220,7 @@ impl Engine {
     }
 }
 
-/// Why a plan that nobody asked for is carried out.
+/// Returns the reason to report for an automatic compaction.
 pub(crate) fn reason(plan: &Plan) -> CompactionReason {
     if plan.action == Action::Drop {
         return CompactionReason::Deleted;

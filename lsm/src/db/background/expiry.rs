@@ -1,24 +1,33 @@
-//! Time to live: entries that are older than their keyspace allows are deleted, all at once, by their sequence number.
+//! Time to live (TTL): deletes entries that are older than their keyspace's TTL, in bulk and by
+//! sequence number.
 //!
-//! Now and then the database notes the time and the last sequence number (a *time mark*, in the manifest). When a mark is older than a
-//! keyspace's time to live, everything up to its number has expired: a range delete of all keys under that number goes to the manifest, as
-//! if a flush had brought it. Hiding, dropping whole tables and forgetting it in the end are those of every range delete. So an entry carries no
-//! time, a read asks no clock, and retention costs one small manifest record per interval.
+//! The database periodically writes a *time mark* to the manifest: the current time and the last
+//! sequence number. Once a mark is older than a keyspace's TTL, every entry up to its sequence
+//! number has expired. Expiry then adds a range tombstone over all keys to the manifest, as a flush
+//! would. The ordinary range tombstone code hides the entries, drops whole tables and eventually
+//! discards the tombstone. Entries therefore carry no timestamp, reads never consult a clock, and
+//! TTL costs one small manifest record per expiry interval (1/32 of the shortest TTL, between 500
+//! ms and 1 hour).
 //!
-//! Promises:
-//! 1. Nothing expires before its time (on a wall clock that is not set ahead), also after a crash: the numbers up to a mark are never given
-//!    out again, because the record with the mark says that they are taken.
-//!    A clock that is ahead for a moment makes what was written before expire early, and no more: from then on the database goes by a time of its own,
-//!    which never goes back and is no slower than the monotonic clock.
-//! 2. While the database is open, an entry is gone within four intervals after its time: the mark, the look at it, the flush
-//!    of a memtable that holds it, and the range delete may each be one away.
-//! 3. What has expired does not come back: a range hides only what is in tables already, and stays while a table holds something older. One that hid
-//!    what is still in memory would be forgotten with the last table under it.
+//! Guarantees:
+//! 1. No entry expires early, even after a crash, unless the wall clock is set ahead. Sequence
+//!    numbers up to a mark are never reused, because the mark's manifest record also records them
+//!    as used. If the wall clock briefly jumps ahead, only entries written before the jump expire
+//!    early: the database then uses its own clock, which never goes backwards and advances at least
+//!    as fast as the monotonic clock.
+//! 2. While the database is open, an entry is deleted within 4 intervals after its TTL ends. Each
+//!    of these steps can take one interval: writing the mark, noticing that the mark has expired,
+//!    flushing the entry's memtable, and writing the range tombstone.
+//! 3. Expired entries never reappear. An expiry tombstone covers only entries that are already in
+//!    tables, and is kept while any table holds an older entry. If it also covered memtable
+//!    entries, they would reappear when the tombstone is discarded with the last table it covers.
 //!
-//! Entries of such a keyspace keep their numbers in the last level, too. Operands that were folded have the number of the newest one.
+//! In a keyspace with a TTL, entries keep their sequence numbers even in the last level. Merge
+//! operands that have been combined take the sequence number of the newest operand.
 //!
-//! What was written after the last mark before a crash counts as written when the database is opened again. What is in a keyspace when it gets its first
-//! time to live (`db/admin/keyspace_options.rs`) counts as written then.
+//! Entries written between the last mark and a crash count as written when the database is
+//! reopened. Entries that exist when a keyspace first gets a TTL (see `admin::keyspace_options`)
+//! count as written at that time.
 
 use crate::base::error::Result;
 use crate::base::key::SequenceNumber;
@@ -33,21 +42,22 @@ use crate::version::set::VersionSet;
 use crate::version::view::View;
 use std::time::Duration;
 
-/// Intervals in the shortest time to live.
+/// The expiry interval is the shortest TTL divided by this.
 const INTERVALS: u32 = 32;
 
-/// Shortest interval.
+/// Lower bound of the expiry interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-/// Longest interval.
+/// Upper bound of the expiry interval.
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
-/// What is to be done now.
+/// The work for one run of expiry.
 struct Due {
     edit: VersionEdit,
-    /// No mark before the last one of this time (milliseconds since 1970) is needed any more.
+    /// The earliest expiry cutoff of any keyspace, in milliseconds since the Unix epoch. Of the
+    /// marks before this time, only the newest is still needed.
     oldest_needed: u64,
-    /// Up to here entries have expired, of some keyspace.
+    /// The highest sequence number that has expired in any keyspace.
     expired: SequenceNumber,
 }
 
@@ -57,12 +67,14 @@ fn interval(versions: &VersionSet) -> Option<Duration> {
 }
 
 impl Engine {
-    /// How often there is something to do; `None` if nothing ever expires.
+    /// Returns how often expiry runs, or `None` if no keyspace has a TTL.
     pub(crate) fn expiry_interval(&self) -> Option<Duration> {
         interval(&self.versions.lock())
     }
 
-    /// Makes what is too old expire; true if something did. Does nothing before an interval is over, or while another thread is at it.
+    /// Writes a time mark and expires old entries. Returns true if it added a range tombstone or
+    /// froze a memtable. Does nothing if the interval has not elapsed or another thread is running
+    /// expiry.
     pub(crate) fn expire(&self) -> Result<bool> {
         let Some(mut last) = self.expiry.last.try_lock() else { return Ok(false) };
         if self.check_writable().is_err() {
@@ -74,7 +86,7 @@ impl Engine {
             return Ok(false);
         }
         *last = Some(now);
-        // Before the lock of the versions, for it takes that of the commits.
+        // This takes the commit lock, so it must be called before `versions` is locked.
         let flushed = self.flushed();
         let due = self.due(&self.versions.lock(), flushed);
         let expires = !due.edit.range_deletes.is_empty();
@@ -87,7 +99,9 @@ impl Engine {
         Ok(frozen || expires)
     }
 
-    /// Where the range of an expiry comes after the last commit it takes that number, for all readers to see it and no commit to get it.
+    /// Installs an expiry edit. If a range tombstone has a sequence number above the last commit's,
+    /// consumes that number, so that all readers see the tombstone and no commit is assigned the
+    /// same number.
     fn install_due(&self, edit: VersionEdit) -> Result<()> {
         let show = |view: &View, shapes| View { shapes, ..view.clone() };
         let last = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
@@ -96,16 +110,18 @@ impl Engine {
             drop(commit);
             return self.install(&edit, show);
         };
-        // Everything before it is in tables, or it would not have come so far.
+        // The tombstone only reaches this sequence number if all earlier entries are in tables.
         self.install_taking(taken, commit, self.versions.lock(), edit)
     }
 
-    /// Nothing expires until the answer is dropped. To be taken before any other lock.
+    /// Suspends expiry until the returned guard is dropped. Must be called before taking any other
+    /// lock.
     pub(crate) fn pause_expiry(&self) -> MutexGuard<'_, Option<Duration>> {
         self.expiry.last.lock()
     }
 
-    /// Milliseconds since 1970, by a clock that never goes back and never stands still.
+    /// Returns the time in milliseconds since the Unix epoch. Unlike the wall clock, this clock
+    /// never goes backwards or stops.
     pub(crate) fn time(&self, versions: &VersionSet) -> u64 {
         let (wall, now) =
             (self.environment.clock.wall().as_millis() as u64, self.environment.clock.now());
@@ -115,14 +131,15 @@ impl Engine {
             None => versions.last_time_mark().map_or(0, |mark| mark.millis),
         };
         let millis = wall.max(before);
-        // As long as the wall clock is behind, the parts of milliseconds add up.
+        // While the wall clock is behind, keep the old reference point. Resetting it would lose a
+        // fraction of a millisecond on every call.
         if time.is_none() || wall >= before {
             *time = Some((millis, now));
         }
         millis
     }
 
-    /// Everything up to here is in tables.
+    /// Returns the sequence number up to which all entries have been flushed to tables.
     fn flushed(&self) -> SequenceNumber {
         let commit = self.commit.lock();
         let active = if commit.active.is_empty() { commit.sequence } else { commit.active_since };
@@ -130,7 +147,8 @@ impl Engine {
         state.frozen.front().map_or(active, |frozen| frozen.since)
     }
 
-    /// Has a memtable flushed that holds something expired: ranges of the manifest are for what is in tables.
+    /// Freezes the active generation if it holds expired entries, because an expiry tombstone may
+    /// only cover entries in tables. Returns true if it froze the generation.
     fn freeze_expired(&self, expired: SequenceNumber) -> Result<bool> {
         let mut commit = self.commit.lock();
         let holds_expired = !commit.active.is_empty() && commit.active_since < expired;
@@ -141,16 +159,20 @@ impl Engine {
         Ok(holds_expired && has_place)
     }
 
-    /// An edit that notes what has been written by now, if anything ever expires: also when the database closes, for nobody will know later.
+    /// Returns an edit with a time mark for all writes so far. The edit is empty if no keyspace has
+    /// a TTL or there are no new writes. Closing the database also writes a mark, because the time
+    /// of those writes cannot be determined later.
     pub(crate) fn time_note(&self, versions: &VersionSet) -> VersionEdit {
         let mut edit = VersionEdit::default();
         if interval(versions).is_none() {
             return edit;
         }
-        // In this order: what is visible was written before the time that is noted for it.
+        // Read the sequence number first, so that every write that the mark covers precedes its
+        // time.
         let visible = self.current.visible();
         let (millis, last) = (self.time(versions), versions.last_time_mark());
-        // The second mark of a millisecond is one of the next: left out, it would leave what came between to the next opening.
+        // Move a second mark within the same millisecond to the next millisecond. Omitting it could
+        // leave the latest writes without a mark until the next open.
         let millis = last.map_or(millis, |mark| millis.max(mark.millis + 1));
         if last.is_none_or(|mark| mark.sequence < visible) {
             edit.last_sequence = Some(visible);
@@ -159,7 +181,8 @@ impl Engine {
         edit
     }
 
-    /// `flushed`: what is newer may be in memory.
+    /// Computes the time mark and the range tombstones to write now. Entries above the sequence
+    /// number `flushed` may still be in memtables, so the tombstones do not cover them.
     fn due(&self, versions: &VersionSet, flushed: SequenceNumber) -> Due {
         let mut edit = self.time_note(versions);
         let time = self.time(versions);
@@ -177,18 +200,21 @@ impl Engine {
                 let newer = || ranges.all_newer(&info.smallest, &info.largest, sequence);
                 !ranges.is_empty() && newer().is_some()
             };
-            // Not by what was applied to a table: that says nothing of a range which comes now, under an older number.
+            // Do not rely on `TableInfo::applied` here. It does not account for a tombstone that is
+            // added now with an older sequence number.
             let mut tables = shape.levels().iter().flat_map(|level| level.tables());
             let is_needed = tables
                 .any(|table| table.info().sequence_min <= sequence && !is_hidden(table.info()));
             if sequence > 0 && is_needed {
-                // As a range delete has a number of its own, it hides only what is older: the mark itself is hidden by the one after it.
+                // A range tombstone hides only entries below its own sequence number. Add 1 to
+                // include the entry at the mark.
                 let after = sequence + 1;
                 let range = RangeDelete { start: vec![0], end: Vec::new(), sequence: after };
                 edit.range_deletes.push((keyspace.record.id, range));
             }
         }
-        // What had lost its number before there was a time to live counts as written when that was set.
+        // Entries whose sequence numbers were zeroed before the keyspace had a TTL count as written
+        // when the TTL was set, so marks from before that time must not expire anything.
         edit.range_deletes.retain(|(id, range)| {
             let expires_from =
                 versions.live(*id).map_or(0, |keyspace| keyspace.record.expires_from);

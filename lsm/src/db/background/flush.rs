@@ -16,14 +16,17 @@ use crate::job::flush::{Flushed, flush};
 use crate::version::view::View;
 use std::sync::Arc;
 
-/// Failed flushes in a row after which a writer that waits for a memtable is told instead of waiting on.
+/// After this many consecutive flush failures, a stalled writer gets the error instead of
+/// continuing to wait.
 pub(super) const FLUSH_FAILURES_MAX: u32 = 6;
 
 impl Engine {
-    /// Waits until another generation may be frozen, or writes are refused.
+    /// Waits until another generation can be frozen, or until the database stops accepting writes.
+    /// Releases the commit lock while it waits.
     ///
     /// # Errors
-    /// That of the flush, if it keeps failing: nobody waits for a device that is gone.
+    /// Returns the flush error if flushes keep failing, so that writers do not wait forever for a
+    /// broken device.
     pub(crate) fn wait_for_flush<'a>(
         &'a self,
         mut commit: MutexGuard<'a, Commit>,
@@ -34,9 +37,11 @@ impl Engine {
             return Ok(self.commit.lock());
         }
         let mut state = self.schedule.state.lock();
-        // The lock of the state ends with the closure: it comes after that of the commits.
+        // The closure drops the state lock before the commit lock is reacquired, as the lock order
+        // requires.
         let gave_up = MutexGuard::unlocked(&mut commit, move || {
-            // Not "until the number changes": since the caller looked at it, it may have changed for the last time.
+            // Test the condition itself instead of waiting for the count to change. Its last change
+            // may have happened since the caller checked it.
             while state.frozen_count() as u64 >= MEMTABLE_COUNT_MAX - 1
                 && !state.closing
                 && self.health.check().is_ok()
@@ -51,10 +56,12 @@ impl Engine {
         gave_up.map_or(Ok(commit), Err)
     }
 
-    /// Flushes the oldest frozen generation; false if there is none or somebody is at it.
+    /// Flushes the oldest frozen generation. Returns false if no generation is frozen or another
+    /// thread is flushing.
     pub(crate) fn flush_step(&self) -> Result<bool> {
         if !self.is_manual() && self.schedule.frozen_count() == 1 {
-            // The next switch of generations should not meet pages that were never touched. With two frozen ones all arenas exist.
+            // Pre-fault a spare arena, so that writes after the next memtable switch take no page
+            // faults. With 2 frozen generations, all arenas already exist.
             self.arenas.prepare();
         }
         let frozen = {
@@ -72,7 +79,8 @@ impl Engine {
         self.events.raise(|| FlushBegun { generation, bytes }.into());
         let result = self.flush_generation(&frozen);
         let took = self.environment.clock.now() - started;
-        // Before the lock is taken: who waits for this flush looks at the health under it, and would sleep through a full disk.
+        // Record the error before taking the lock. Waiters check the health under that lock, and
+        // would otherwise miss a full disk and keep sleeping.
         if let Err(error) = &result {
             self.note_job_error(error);
         }
@@ -93,7 +101,7 @@ impl Engine {
                 }
                 Err(error) => {
                     state.flush_error = Some(error.clone());
-                    // A full disk is told by the health, and waited out.
+                    // A full disk does not count: the health state reports it, and it can clear.
                     let failed = u32::from(!error.is_retry_safe());
                     state.flush_failures = state.flush_failures.saturating_add(failed);
                 }
@@ -107,6 +115,7 @@ impl Engine {
         result.map(|_| true)
     }
 
+    /// Writes a generation to L0 tables, installs them, and releases its part of the WAL.
     fn flush_generation(&self, frozen: &Frozen) -> Result<VersionEdit> {
         let keyspaces: Vec<_> = {
             let versions = self.versions.lock();
@@ -164,7 +173,7 @@ impl Engine {
         Ok(edit)
     }
 
-    /// Freezes what is in memory and waits until it is in tables.
+    /// Freezes the active generation and waits until all frozen generations have been flushed.
     pub(crate) fn flush_all(&self) -> Result<()> {
         self.check_process()?;
         let target = {
@@ -174,7 +183,8 @@ impl Engine {
                 if commit.active.is_empty() {
                     break;
                 }
-                // As for a writer: flushes that fail must not fill the memory.
+                // Apply the same limit as for writers, so that failing flushes cannot exhaust
+                // memory.
                 if (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1 {
                     self.freeze(&mut commit, 0, 0)?;
                     break;
@@ -186,7 +196,7 @@ impl Engine {
         self.wait_until_flushed(target)
     }
 
-    /// Waits until every frozen generation with a number below this one is in tables.
+    /// Waits until every frozen generation with a number below `target` has been flushed.
     pub(crate) fn wait_until_flushed(&self, target: u64) -> Result<()> {
         let flushed =
             |state: &State| state.frozen.iter().all(|frozen| frozen.generation.number() >= target);

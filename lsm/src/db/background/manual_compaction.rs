@@ -1,4 +1,4 @@
-//! Compactions that a caller requests or waits for.
+//! Manual compactions, and waiting for automatic compactions to finish.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::KeyspaceId;
@@ -8,7 +8,8 @@ use crate::db::state::{Engine, Exclusive, State};
 use crate::job::pick;
 
 impl Engine {
-    /// Waits until no compaction is due or running, those included that are only made where nobody writes.
+    /// Waits until no compaction is pending or running, including those that normally run only when
+    /// the database is idle.
     pub(crate) fn wait_for_compactions(&self) -> Result<()> {
         self.check_process()?;
         if self.health.is_read_only() {
@@ -33,7 +34,8 @@ impl Engine {
                 return Err(Error::Closed);
             }
             if !due && state.compacting == 0 && state.frozen.is_empty() {
-                // What failed was done by somebody else, or its keyspace is gone.
+                // Any earlier failure is resolved: another compaction did the work, or the keyspace
+                // was dropped.
                 state.compaction_error = None;
                 return Ok(());
             }
@@ -41,7 +43,8 @@ impl Engine {
                 return Err(error.clone());
             }
             if due && state.compacting == 0 {
-                // It may have become due by nothing that wakes a thread: a snapshot went, or time passed.
+                // A compaction can become necessary without any event that wakes a thread, for
+                // example when a snapshot is released or time passes.
                 state.events += 1;
                 self.schedule.work.notify_all();
             }
@@ -49,7 +52,7 @@ impl Engine {
         }
     }
 
-    /// Merges everything of a key range (`None`: all) into the last level, in the caller's thread.
+    /// Compacts a key range into the last level, on the calling thread. `None` means all keys.
     pub(crate) fn compact_range(
         &self,
         keyspace: KeyspaceId,
@@ -66,9 +69,9 @@ impl Engine {
 
     fn begin_exclusive(&self) -> Result<Exclusive<'_>> {
         let mut state = self.schedule.state.lock();
-        // Work of a poisoned database may never end.
+        // Stop waiting on close or poisoning: the jobs of a poisoned database may never finish.
         let hopeless = |state: &State| state.closing || self.health.is_poisoned();
-        // One manual compaction at a time; automatic ones finish first.
+        // Wait for any other manual compaction, then for the running automatic compactions.
         while state.exclusive > 0 && !hopeless(&state) {
             self.schedule.done.wait(&mut state);
         }
@@ -95,8 +98,9 @@ impl Engine {
             };
             let plan = pick::whole_range(keyspace, &state.shape, &state.record.options, range);
             let Some(plan) = plan else { return Ok(()) };
-            // Under the lock: whoever adds tables looks at what is reserved.
-            assert!(plan.reserve(), "no other compaction runs while this one is exclusive");
+            // Reserve under the `versions` lock, because code that adds tables checks the
+            // reservations under that lock.
+            assert!(plan.reserve(), "inputs of an exclusive compaction are reserved by another compaction");
             plan
         };
         self.run_plan(&plan, CompactionReason::Manual)

@@ -1,11 +1,13 @@
-//! Background work: who does it, and what happens when it fails.
+//! The background threads, and how they handle failed jobs.
 //!
-//! With threads: one flushes, the others compact, one drains the WAL ring. In manual mode the same steps are taken by
-//! [`Engine::step`] and by writers that find no free memtable, in a fixed order.
+//! One thread flushes, one drains the WAL ring buffer, and the others compact. In manual mode there
+//! are no threads. [`DbInner::step`] runs the same steps in a fixed order, and a writer that finds
+//! no free memtable runs the flush itself.
 //!
-//! A job that fails leaves no file and is tried again after a pause that doubles; the error is shown by whoever waits
-//! (`flush`, `compact`, and a writer without a free memtable, once a flush has failed [`FLUSH_FAILURES_MAX`](crate::db::background::flush::FLUSH_FAILURES_MAX) times in a row) and in
-//! the statistics. A failed manifest write poisons the database, and so does a thread that panics.
+//! A failed job removes its output files and is retried with exponential backoff. The error appears
+//! in the statistics and is returned to callers that wait for the job: `flush`, `compact`, and a
+//! stalled writer once `FLUSH_FAILURES_MAX` flushes in a row have failed. A failed manifest write
+//! or a panic in a background thread poisons the database.
 
 use crate::base::error::{Error, Result};
 use crate::base::options::Options;
@@ -16,26 +18,28 @@ use crate::job::readers;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// First pause after a failed job; it doubles up to [`RETRY_PAUSE_MAX`].
+/// Initial delay before retrying a failed job. It doubles up to [`RETRY_DELAY_MAX`].
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Longest pause between two tries of a failed job, and between two looks at a full disk.
+/// Maximum delay between retries of a failed job, and between free space checks on a full disk.
 pub(crate) const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// An idle database looks so often for tables that are not needed any more.
+/// How often an idle database checks for obsolete tables to delete.
 const BURIAL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Cores that the process may use, by its affinity and the quota of its container.
+/// Returns the number of cores available to the process, considering CPU affinity and cgroup quota.
 pub(crate) fn core_count() -> usize {
     std::thread::available_parallelism().map_or(2, usize::from)
 }
 
-/// Flush and compaction threads, given or derived.
+/// Returns the number of flush and compaction threads: the configured value, or a default based on
+/// the core count.
 pub(crate) fn job_count(options: &Options) -> usize {
     options.background_jobs.unwrap_or_else(|| core_count().clamp(2, 16))
 }
 
-/// A thread that panics poisons the database: what it was at will never be done, and nobody may wait for it.
+/// Poisons the database if its thread panics. The thread's job will never finish, so callers must
+/// not keep waiting for it.
 struct PanicGuard<'a> {
     engine: &'a Engine,
 }
@@ -52,7 +56,7 @@ impl Drop for PanicGuard<'_> {
 }
 
 impl Engine {
-    /// Starts the threads.
+    /// Starts the event, flush, compaction and WAL threads.
     pub(crate) fn start_threads(self: &Arc<Self>) -> Result<()> {
         self.events.start()?;
         let jobs = job_count(&self.options);
@@ -68,7 +72,7 @@ impl Engine {
         self.pool.start("treering-wal", Urgency::Now, move || engine.run_drain())
     }
 
-    /// The body of a flush or compaction thread.
+    /// Runs the main loop of a flush or compaction thread.
     fn run(self: Arc<Self>, step: fn(&Engine) -> Result<bool>) {
         let _guard = PanicGuard { engine: &self };
         let mut pause = RETRY_PAUSE;
@@ -96,8 +100,9 @@ impl Engine {
                         continue;
                     }
                     if state.events == seen && !state.closing && !self.health.is_full() {
-                        // Nobody says when the last reader of a dead table lets go of it.
-                        // Nor does a reader say that he has come and suffers from what L0 holds.
+                        // Use a timeout, because two things send no notification: the last reader
+                        // releasing an obsolete table, and new reads that make a postponed L0
+                        // compaction urgent.
                         let interval = expiry.map_or(BURIAL_INTERVAL, |it| it.min(BURIAL_INTERVAL));
                         let interval = match state.is_level0_left {
                             true => interval.min(readers::INTERVAL),
@@ -107,7 +112,8 @@ impl Engine {
                     }
                 }
                 Err(_) => {
-                    // The step has recorded the error. Events do not cut the pause short, closing does.
+                    // The step has already recorded the error. Back off before retrying. A
+                    // notification on `work`, such as the one from closing, ends the wait early.
                     if !state.closing {
                         self.schedule.work.wait_for(&mut state, pause);
                     }
@@ -121,7 +127,7 @@ impl Engine {
         }
     }
 
-    /// The body of the thread that drains the WAL ring.
+    /// Runs the main loop of the thread that drains the WAL ring buffer to the segment files.
     fn run_drain(self: Arc<Self>) {
         let _guard = PanicGuard { engine: &self };
         loop {
@@ -136,14 +142,16 @@ impl Engine {
             }
             self.schedule.drain_asked.store(false, Ordering::Release);
             if let Err(error) = self.wal.drain() {
-                // The state of health says it to the writers; a closed log ends this thread at its next look.
+                // Writers get the error from the health state. If the database is closing, this
+                // thread exits on its next iteration.
                 self.fail(error);
                 self.environment.clock.sleep(RETRY_PAUSE);
             }
         }
     }
 
-    /// Has the ring drained: by the thread, or at once in manual mode.
+    /// Wakes the WAL thread to drain the ring buffer. In manual mode, drains it on the calling
+    /// thread.
     #[cold]
     pub(crate) fn request_drain(&self) -> Result<()> {
         if self.is_manual() {
@@ -156,7 +164,8 @@ impl Engine {
         Ok(())
     }
 
-    /// One unit of background work in manual mode: a flush, else draining, else a compaction.
+    /// Runs one unit of background work in manual mode: a flush, a WAL drain or a compaction, in
+    /// that order of priority. Returns false if there was nothing to do.
     pub(crate) fn step(&self) -> Result<bool> {
         self.check_process()?;
         if self.health.is_full() {

@@ -7,18 +7,21 @@ use crate::format::batch::{BatchReader, Operation};
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
 
-/// Arena bytes that a batch needs at most.
+/// Returns an upper bound on the arena bytes needed to insert a batch.
 pub(crate) fn batch_cost(bytes: &[u8], count: u32) -> usize {
     let cost = |operation: Operation<'_>| match operation.kind {
-        // Not the arena's memory.
+        // Range tombstones are stored on the heap, not in the arena.
         Kind::DeleteRange => 0,
         _ => Memtable::cost(operation.key.len(), operation.value.len()),
     };
     BatchReader::new(bytes, count).map(|item| item.map_or(0, cost)).sum()
 }
 
-/// Applies the operations of a batch with sequence numbers from `first` on. No reader stands, or will stand, between two numbers from
-/// `unseen_from` on; in a batch none does anyway.
+/// Inserts the operations of a batch, with sequence numbers starting at `first`.
+///
+/// The caller guarantees that no reader, now or later, reads at a point between two sequence
+/// numbers at or above `unseen_from`. Overlapping range tombstones in that span can then replace
+/// each other. The same always holds within a batch.
 pub(crate) fn apply_batch(
     generation: &Generation,
     bytes: &[u8],
@@ -27,7 +30,7 @@ pub(crate) fn apply_batch(
     unseen_from: SequenceNumber,
 ) -> Result<()> {
     for (index, item) in BatchReader::new(bytes, count).enumerate() {
-        let operation = item.expect("a batch is well-formed by construction");
+        let operation = item.expect("batch was validated when it was built or replayed");
         let Operation { kind, keyspace, key, value } = operation;
         let sequence = first + index as u64;
         match kind {
@@ -63,7 +66,7 @@ pub(crate) fn apply(
     let fits = generation
         .insert(keyspace, key, key_hash(key), tag, value)
         .ok_or_else(|| no_keyspace(keyspace))?;
-    assert!(fits, "room was made before the record was written");
+    assert!(fits, "memtable is full although space was reserved before the WAL append");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Switches the active generation (the memtables of all keyspaces) to a new one.
+//! Replaces the active generation (the memtables of all keyspaces) with a new one.
 
 use crate::base::error::Result;
 use crate::base::sync::MutexGuard;
@@ -9,8 +9,9 @@ use crate::mem::memtable::Memtable;
 use std::sync::Arc;
 
 impl Engine {
-    /// Freezes the active generation, so that it is flushed, and starts a new one with room for `cost` bytes and memtables for
-    /// as many keyspaces as before, at least `keyspaces`.
+    /// Freezes the active generation, queues it for a flush and starts a new one. The new
+    /// generation has room for `cost` bytes. It has as many memtables as the old one, and at least
+    /// `keyspaces`.
     pub(crate) fn freeze(
         &self,
         commit: &mut MutexGuard<'_, Commit>,
@@ -34,7 +35,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Puts a new generation in the place of an empty active one; otherwise as `freeze`.
+    /// Replaces an empty active generation without flushing it. The arguments are those of
+    /// `freeze`.
     pub(crate) fn replace_active(
         &self,
         commit: &mut MutexGuard<'_, Commit>,
@@ -50,7 +52,7 @@ impl Engine {
         Ok(())
     }
 
-    /// A generation to follow the active one, with room for `cost` bytes.
+    /// Creates the successor of the active generation, with room for `cost` bytes.
     pub(crate) fn new_generation(
         &self,
         commit: &Commit,

@@ -13,7 +13,8 @@ use crate::version::set::VersionSet;
 use crate::version::view::{Shapes, View};
 
 impl Engine {
-    /// Makes an edit durable and shows it to readers. On failure the tables it adds are removed.
+    /// Writes `edit` to the manifest and publishes the read state that `change` builds. If the disk
+    /// is full, removes the tables that the edit adds.
     pub(crate) fn install(
         &self,
         edit: &VersionEdit,
@@ -22,14 +23,15 @@ impl Engine {
         self.install_under(&mut self.versions.lock(), edit, change)
     }
 
-    /// As `install`, for whoever holds the lock of the versions.
+    /// Like `install`, for a caller that already holds the `versions` lock.
     pub(crate) fn install_under(
         &self,
         versions: &mut VersionSet,
         edit: &VersionEdit,
         change: impl FnOnce(&View, Shapes) -> View,
     ) -> Result<()> {
-        // A keyspace may be dropped while a job works for it.
+        // A keyspace may have been dropped while the job ran. Remove it from the edit and delete
+        // the tables that were written for it.
         let lawful = versions.without_dropped(edit);
         let (edit, lost) = match &lawful {
             Some((edit, lost)) => (edit, &lost[..]),
@@ -43,13 +45,15 @@ impl Engine {
             applied = versions.apply(edit);
         }
         if let Err(error) = applied {
-            // After a failed write nobody knows whether the manifest names the new tables: they stay for the next open to judge.
+            // After any other failure, the manifest may or may not list the new tables. Keep them,
+            // and let the next open delete them if they are orphans.
             if matches!(error, Error::NoSpace { .. }) {
                 self.remove_tables(edit);
             }
             return Err(self.fail(error));
         }
-        // Who reads now counts as well: the edit may bring ranges that are not visible yet, and they must not supersede those that are.
+        // Treat the current sequence number as a snapshot too. The edit may add range tombstones
+        // that are not visible yet, and they must not replace visible ones.
         let mut readers = self.snapshots.list();
         readers.push(self.current.visible());
         readers.dedup();
@@ -70,7 +74,8 @@ impl Engine {
         let edit = VersionEdit { next_file, ..VersionEdit::default() };
         let gone = match versions.rewrite(number, &edit) {
             Ok(()) => old,
-            // The old one is in force and goes on. The edit that brought us here is durable: its job has succeeded.
+            // The old manifest is still current and stays in use. The edit that triggered the
+            // rewrite is already durable, so its job has succeeded.
             Err(error @ Error::NoSpace { .. }) => {
                 self.note_job_error(&error);
                 Some(number)
@@ -82,6 +87,7 @@ impl Engine {
         Ok(())
     }
 
+    /// Deletes the files of the tables that a failed `edit` created. Keeps trivially moved tables.
     pub(crate) fn remove_tables(&self, edit: &VersionEdit) {
         let moved = |number: u64| edit.removed.iter().any(|(_, _, gone)| gone.0 == number);
         let new = edit.added.iter().filter(|(_, _, info)| !moved(info.table_id));
@@ -91,15 +97,21 @@ impl Engine {
         remove_all(&*self.environment.disk, &paths);
     }
 
-    /// The number up to which a database that was followed once is followed no more; `None` if it still is, or never was. For every edit that brings
-    /// commits: a change file that is left over must never look as if it went up to the last of them.
+    /// Returns the sequence number to record in `VersionEdit::changes` if the change log was
+    /// enabled in an earlier run but is disabled now. Otherwise returns `None`.
+    ///
+    /// Every edit that persists commits must record it, so that a leftover change file never
+    /// appears to extend to the latest commit.
     pub(crate) fn unfollowed(&self, versions: &VersionSet) -> Option<SequenceNumber> {
         let was_followed = self.changes.is_none() && versions.changes() > 0;
         was_followed.then(|| self.current.visible())
     }
 
-    /// Installs an edit that takes the sequence number after the last commit. Where there is a change log nothing may be in memory: no log says of the number what
-    /// it was, and after a restart it would look like one that a crash has taken back. So a change file says it.
+    /// Installs an edit that consumes `sequence`, the number after the last commit. If the change
+    /// log is enabled, the memtables must be empty.
+    ///
+    /// The number has no WAL record, so after a restart it would look like a commit that was lost
+    /// in a crash. To prevent that, a change file records it as void.
     pub(crate) fn install_taking(
         &self,
         taken: SequenceNumber,
@@ -118,7 +130,7 @@ impl Engine {
         let show = |view: &View, shapes| View { shapes, ..view.clone() };
         let installed = self.install_under(&mut versions, &edit, show);
         if let (Err(Error::NoSpace { .. }), Some((first, _))) = (&installed, written) {
-            // The manifest does not say that the file counts.
+            // The manifest was not updated, so the change file is not live.
             remove_all(&*self.environment.disk, &[name::changes(&self.directory, first)]);
         }
         installed.inspect_err(void)?;

@@ -1,7 +1,9 @@
-//! What the versions of a key say, as a read meets them from the newest on: a value, nothing, or operands and what they are for.
+//! Resolves the value of a key from its versions, which a read visits from newest to oldest.
 //!
-//! A read asks its sources one after the other. Nearly always the first version decides. An operand does not: the read goes on, below it in
-//! the same source and in older ones, until it meets a put, a tombstone, a range delete or the end.
+//! A read searches its sources (memtables and tables) in order. The first version that it finds
+//! nearly always determines the result. A merge operand does not: the read continues with older
+//! versions, in the same source and then in older sources, until it reaches a put, a tombstone, a
+//! range tombstone or the end.
 
 use crate::base::cursor::EntryCursor;
 use crate::base::error::Result;
@@ -12,28 +14,32 @@ use crate::base::slice::PinnedSlice;
 use crate::mem::memtable::Memtable;
 use std::sync::Arc;
 
-/// A read of one key on its way.
+/// The state of a point read: the merge operands found so far, and the range of sequence numbers
+/// that remains to be searched.
 #[derive(Clone, Debug)]
 pub(crate) struct Gather {
-    /// The newest version that it may still see.
+    /// The highest sequence number that remains to be searched.
     bound: SequenceNumber,
-    /// The newest range delete over the key: what is older is gone.
+    /// The sequence number of the newest range tombstone that covers the key. Older versions are
+    /// deleted.
     deleted: SequenceNumber,
-    /// Newest first.
+    /// The merge operands found so far, newest first.
     operands: Vec<PinnedSlice>,
 }
 
-/// The end of a read: what the operands are for, or the value if there are none.
+/// The value that the merge operands apply to, or the final value if there are no operands. `None`
+/// means that the key is deleted or absent.
 pub(crate) type Base = Option<PinnedSlice>;
 
 impl Gather {
-    /// A read at `snapshot`.
+    /// Creates the context for a read at `snapshot`.
     #[inline]
     pub(crate) fn new(snapshot: SequenceNumber, deleted: SequenceNumber) -> Gather {
         Gather { bound: snapshot, deleted, operands: Vec::new() }
     }
 
-    /// Takes the versions of one source. `find` gives the newest not above a sequence number. `None`: older sources are to be asked.
+    /// Consumes the versions in one source. `find` must return the newest version at or below the
+    /// given sequence number. Returns `None` if the search must continue in older sources.
     #[inline]
     pub(crate) fn take(
         &mut self,
@@ -47,7 +53,7 @@ impl Gather {
         }
     }
 
-    /// Takes the next older version.
+    /// Consumes the next older version. Returns the base value if that version ends the search.
     #[inline]
     fn take_version(&mut self, tag: Tag, value: impl FnOnce() -> PinnedSlice) -> Option<Base> {
         if tag.sequence() < self.deleted {
@@ -56,7 +62,8 @@ impl Gather {
         match tag.kind() {
             Kind::Merge => {
                 self.operands.push(value());
-                // Only values lose their number, so an operand has one; but no loop rests on it.
+                // Compaction zeroes only the sequence numbers of values, so an operand's is
+                // never 0. Check anyway, so that termination does not depend on it.
                 match tag.sequence().checked_sub(1) {
                     Some(older) => self.bound = older,
                     None => return Some(None),
@@ -68,16 +75,17 @@ impl Gather {
         }
     }
 
-    /// The newest version that it may still see.
+    /// Returns the highest sequence number that remains to be searched.
     #[inline]
     pub(crate) fn bound(&self) -> SequenceNumber {
         self.bound
     }
 
-    /// As `take`, of a memtable; `found` is its newest version not above the bound.
+    /// Like `search_source`, for a memtable. `found` is the memtable's newest version at or below
+    /// the bound.
     ///
     /// # Safety
-    /// It was found in this memtable.
+    /// The value in `found` must point into `memtable`.
     #[inline]
     pub(crate) unsafe fn take_memtable(
         &mut self,
@@ -86,7 +94,8 @@ impl Gather {
         found: Option<(Tag, &[u8])>,
     ) -> Result<Option<Base>> {
         let Some((tag, value)) = found else { return Ok(None) };
-        // SAFETY: the bytes live in the memtable's arena, where entries never change, until the last Arc goes.
+        // SAFETY: the bytes are in the memtable's arena, whose entries are immutable and stay
+        // allocated until the last `Arc` is dropped.
         let pin = || unsafe { PinnedSlice::new(memtable.clone(), value) };
         match self.take_version(tag, pin) {
             Some(base) => Ok(Some(base)),
@@ -94,7 +103,8 @@ impl Gather {
         }
     }
 
-    /// Under an operand in a memtable there are often many more.
+    /// Consumes the key's remaining versions in a memtable. Uses a cursor instead of repeated
+    /// lookups, because one operand is often followed by many more.
     #[cold]
     fn take_more(&mut self, memtable: &Arc<Memtable>, key: &[u8]) -> Result<Option<Base>> {
         let mut cursor = memtable.cursor();
@@ -108,10 +118,10 @@ impl Gather {
         Ok(None)
     }
 
-    /// The value of the key.
+    /// Applies the collected operands to `base` and returns the value of the key.
     ///
     /// # Errors
-    /// [`Error::Merge`](crate::Error::Merge).
+    /// Returns [`Error::Merge`](crate::Error::Merge) if the merge fails.
     #[inline]
     pub(crate) fn end(
         &mut self,
@@ -139,7 +149,7 @@ impl Gather {
             .map(|value| Some(PinnedSlice::from(value)))
     }
 
-    /// The newest range delete over the key.
+    /// Returns the sequence number of the newest range tombstone that covers the key, or 0.
     #[inline]
     pub(crate) fn deleted(&self) -> SequenceNumber {
         self.deleted

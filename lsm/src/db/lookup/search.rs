@@ -1,7 +1,7 @@
 //! The search for one key: first the memtables, then the candidate tables from newest to oldest.
 //!
-//! [`Progress`] lets the search stop at a block that is not cached and resume once it has been
-//! read.
+//! [`KeySearch`] lets the search pause at a block that is not cached and resume once the block has
+//! been read.
 
 use crate::base::error::Result;
 use crate::base::key::{KeyspaceId, SequenceNumber};
@@ -15,13 +15,14 @@ use crate::version::shape::Shape;
 use crate::version::view::View;
 use std::sync::Arc;
 
-/// What a get gives.
+/// The result of a get: the value, or `None` if the key does not exist.
 pub(crate) type Found = Result<Option<PinnedSlice>>;
 
-/// Tables looked at together: their filters are prefetched in one go.
+/// Maximum number of tables whose filters are prefetched together.
 const CANDIDATES_MAX: usize = 16;
 
-/// `Some` if a memtable decides.
+/// Searches the memtables from newest to oldest. Returns `None` if the search must continue in the
+/// tables.
 #[inline]
 pub(crate) fn look_in_memory(
     view: &View,
@@ -39,7 +40,7 @@ pub(crate) fn look_in_memory(
         let Some(memtable) = generation.memtable(keyspace) else { continue };
         let found = generation.get_indexed(keyspace, key, hash, gather.bound());
         let found = found.or_else(|| memtable.get(key, gather.bound()));
-        // SAFETY: either is of this memtable.
+        // SAFETY: both lookups above return a value that points into this memtable.
         if let Some(base) = unsafe { gather.take_memtable(memtable, key, found) }? {
             return Ok(Some(base));
         }
@@ -47,38 +48,39 @@ pub(crate) fn look_in_memory(
     Ok(None)
 }
 
-/// Where a search through memory and cached blocks has come to.
+/// The outcome of searching the memtables and the cached blocks.
 #[derive(Debug)]
 pub(crate) enum Looked {
-    /// The key is decided.
+    /// The search is complete. Holds the value, or `None` if the key does not exist.
     Known(Option<PinnedSlice>),
-    /// This block has to be read; the search goes on after its table.
+    /// The search cannot continue until this block has been read.
     Wants(Arc<TableReader>, BlockHandle),
 }
 
-/// A search that can be left and taken up again, as long as its view is held.
+/// A search that can be paused and resumed. Every call must pass the same read state.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
     keyspace: KeyspaceId,
     hash: u64,
-    /// What has been met; `None` before the memtables have been asked.
+    /// `None` until the memtables have been searched.
     gather: Option<Gather>,
     sequence: SequenceNumber,
-    /// The next table to look at.
+    /// `level` and `index` identify the next table to search.
     level: usize,
     index: usize,
 }
 
 impl Progress {
-    /// A search that has not begun.
+    /// Creates a search that has not started.
     pub(crate) fn new(keyspace: KeyspaceId, hash: u64, sequence: SequenceNumber) -> Progress {
         Progress { keyspace, hash, gather: None, sequence, level: 0, index: 0 }
     }
 
-    /// Goes on until the key is decided or a block is wanted that is not cached.
+    /// Advances until the search is complete or needs a block that is not cached.
     ///
     /// # Errors
-    /// Those of opening a table, or of a partition of its index, which is read here and now; of a merge operator.
+    /// Fails if a table cannot be opened, an index partition cannot be read, or the merge operator
+    /// fails. Tables and index partitions are read synchronously.
     pub(crate) fn look(&mut self, view: &View, key: &[u8]) -> Result<Looked> {
         let (keyspace, hash) = (self.keyspace, self.hash);
         let Some(shape) = view.shape(keyspace) else { return Ok(Looked::Known(None)) };
@@ -113,10 +115,10 @@ impl Progress {
         }
     }
 
-    /// Takes the block that was wanted, and goes on.
+    /// Searches the block that was requested, then continues as [`KeySearch::advance`] does.
     ///
     /// # Errors
-    /// As [`Progress::look`], and of a damaged block.
+    /// Fails like [`KeySearch::advance`], or if the block is corrupt.
     pub(crate) fn take(&mut self, block: &Arc<Block>, view: &View, key: &[u8]) -> Result<Looked> {
         if let Some(gather) = &mut self.gather
             && let Some(base) =
@@ -129,18 +131,19 @@ impl Progress {
     }
 }
 
-/// The tables of a shape that may hold a key, newest first.
+/// Iterates over the tables of a `Version` that may contain a key, newest first.
 #[derive(Debug)]
 pub(crate) struct Candidates<'a> {
     pub(crate) shape: &'a Arc<Shape>,
     key: &'a [u8],
     pub(crate) level: usize,
     index: usize,
-    /// The newest range delete over the key: tables with nothing newer cannot have it.
+    /// The sequence number of the newest range tombstone that covers the key. Tables that contain
+    /// only older entries are skipped.
     deleted: SequenceNumber,
 }
 
-/// Up to [`CANDIDATES_MAX`] readers.
+/// The readers of up to [`CANDIDATES_MAX`] candidate tables.
 pub(crate) struct Readers<'a> {
     list: [Option<&'a Arc<TableReader>>; CANDIDATES_MAX],
     count: usize,
@@ -167,7 +170,7 @@ impl<'a> Candidates<'a> {
         self.level >= LEVEL_COUNT
     }
 
-    /// The next table that may hold the key by its key range.
+    /// Returns the next table whose key range contains the key.
     #[inline]
     pub(crate) fn next(&mut self) -> Result<Option<&'a Arc<TableReader>>> {
         while self.level == 0 {
@@ -194,7 +197,7 @@ impl<'a> Candidates<'a> {
         Ok(None)
     }
 
-    /// The next few, with their filters on the way into the CPU's cache.
+    /// Returns the next group of candidate tables, and prefetches their filters into the CPU cache.
     #[inline]
     pub(crate) fn next_group(&mut self, hash: u64) -> Result<Readers<'a>> {
         let mut readers = Readers { list: [None; CANDIDATES_MAX], count: 0 };

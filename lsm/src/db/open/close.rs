@@ -8,7 +8,7 @@ use crate::db::state::Engine;
 use crate::format::edit::VersionEdit;
 use std::sync::Arc;
 
-/// What all handles share; the last one to go closes the database.
+/// The owner of an open database, shared by all public handles. Dropping it closes the database.
 pub(crate) struct Handle {
     pub(crate) engine: Arc<Engine>,
 }
@@ -16,20 +16,23 @@ pub(crate) struct Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         if self.engine.is_forked() {
-            // Closing the descriptor leaves the parent's lock in place, and keeps this process
-            // from holding the lock after the parent has died.
+            // In a forked child, closing the lock file's descriptor leaves the parent's lock in
+            // place. It also keeps the child from holding the lock after the parent has exited.
             drop(self.engine.lock.try_lock().and_then(|mut lock| lock.take()));
-            // Destructors would wait for threads that do not exist here.
+            // Leak the state, because its destructors would wait for threads that the child lacks.
             return std::mem::forget(Arc::clone(&self.engine));
         }
-        // Whoever wants to see the error of closing calls `Db::close`. What was acknowledged is safe without it.
+        // Callers that need the error use `Db::close`. Ignoring it is safe, because the durability
+        // of acknowledged writes does not depend on a clean close.
         let _ = self.engine.close();
     }
 }
 
 impl Engine {
-    /// Ends background work and writes out what the WAL ring holds. The first caller does it, others wait for it and get the same
-    /// answer: whoever was told that the database is closed may open it again.
+    /// Stops background work, syncs the WAL and releases the directory lock.
+    ///
+    /// The first caller does the work. Concurrent callers wait for it and get the same result, so
+    /// any caller can reopen the database as soon as this returns.
     pub(crate) fn close(&self) -> Result<()> {
         self.check_process()?;
         let mut lock = self.lock.lock();
@@ -38,7 +41,8 @@ impl Engine {
         }
         let _span = span!("close", directory = %self.directory.display());
         let is_read_only = {
-            // No commit or deferred recovery is under way when the state changes.
+            // Take the commit lock, so that no commit or deferred recovery is in progress when the
+            // health state changes.
             let _commit = self.commit.lock();
             let is_read_only = self.health.is_read_only();
             self.health.close();
@@ -51,10 +55,10 @@ impl Engine {
         self.pool.join();
         self.wait_for_callers();
         self.bury_tables();
-        // Asked last, for a thread may have panicked while it ended. What is not durable of a poisoned database will not become
-        // so, and the device is let alone.
+        // Check for a failure last, because a thread may have panicked while exiting. A poisoned
+        // database does no more disk writes, so its unsynced data is not made durable.
         let result = match self.health.failure() {
-            // A log of its own in memory, and a manifest that is somebody else's.
+            // A read-only database has only an in-memory WAL, and must not write the manifest.
             None if is_read_only => Ok(()),
             None => self.close_log(),
             Some(error) => {
@@ -62,7 +66,7 @@ impl Engine {
                 if planted(Bug::PoisonClosesWell) { Ok(()) } else { Err(error) }
             }
         };
-        // However that went: a keyspace that somebody is making must not reach the manifest any more.
+        // Whatever the result, a concurrent keyspace creation must no longer write to the manifest.
         self.versions.lock().abandon();
         let _set_once_under_the_lock = self.close_result.set(result.clone());
         drop(lock.take());
@@ -72,7 +76,8 @@ impl Engine {
         result
     }
 
-    /// Waits for compactions and the making of tables in callers' threads: nothing may be written or removed once the lock is given back.
+    /// Waits for manual compactions and other file operations on callers' threads. No file may be
+    /// written or removed after the directory lock is released.
     fn wait_for_callers(&self) {
         let mut state = self.schedule.state.lock();
         while state.exclusive > 0 || state.callers > 0 {
@@ -82,11 +87,12 @@ impl Engine {
 
     fn close_log(&self) -> Result<()> {
         if let Err(Error::NoSpace { .. }) = self.wal.sync(self.wal.appended_lsn()) {
-            // The reserve is there for this. Closing syncs once more, and its word is final.
+            // Free the ballast to make room. `Wal::close` syncs again, and its result is final.
             self.remove_ballast();
         }
         self.wal.close()?;
-        // From now on a log that ends early is damage, whatever happened to its files.
+        // Record the durable LSN in the manifest. Recovery then reports a WAL that ends before it
+        // as corruption, whatever happened to the WAL files.
         let mut versions = self.versions.lock();
         let noted = self.time_note(&versions);
         let promised = Some(self.wal.durable_lsn());

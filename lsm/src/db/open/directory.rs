@@ -1,4 +1,4 @@
-//! Checks whether a directory holds a database, locks it, and destroys a database.
+//! Operations on the database directory: checking its contents, locking it and destroying it.
 
 use crate::base::error::{Error, Result};
 use crate::base::options::{IoChoice, Options};
@@ -8,28 +8,30 @@ use crate::io::{Disk, Lock};
 use std::path::Path;
 use std::sync::Arc;
 
-/// What somebody opens a database for.
+/// The mode in which a database is opened.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Purpose {
-    /// To read and write.
+    /// Read and write.
     Write,
-    /// To read, without changing a byte of it.
+    /// Read only. No file is modified.
     Read,
 }
 
-/// What a directory holds.
+/// The contents of a directory.
 enum Found {
     Database,
-    /// Nothing, or what a crash left of making a database.
+    /// The directory is missing or empty, or holds only files from an interrupted database
+    /// creation.
     Nothing,
-    /// Something that must not be touched, and why.
+    /// The path holds something else, which must not be modified. The string is the error detail.
     Foreign(String),
 }
 
-/// True if a database is there, false if one is to be made.
+/// Returns true if the database exists, and false if it should be created.
 ///
 /// # Errors
-/// The options or the purpose do not allow either.
+/// Fails if the directory holds unrelated files, or if the options and the mode forbid opening or
+/// creating the database.
 pub(super) fn is_there(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -43,12 +45,12 @@ pub(super) fn is_there(
         }
         Found::Database => Ok(true),
         Found::Nothing if purpose == Purpose::Read => {
-            let detail = "there is none, and opening read-only makes none".to_owned();
+            let detail = "no database exists there, and a read-only open does not create one".to_owned();
             Err(Error::NotADatabase { path: path(), detail })
         }
         Found::Nothing if !options.create_if_missing => {
             let detail =
-                "there is none; check the path, or have it made (create_if_missing)".to_owned();
+                "no database exists there; check the path, or set create_if_missing to create one".to_owned();
             Err(Error::NotADatabase { path: path(), detail })
         }
         Found::Nothing => Ok(false),
@@ -61,7 +63,7 @@ fn look(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Found> {
         Ok(names) => names,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Found::Nothing),
         Err(error) if error.kind() == std::io::ErrorKind::NotADirectory => {
-            return Ok(Found::Foreign("it is a file; give a directory".to_owned()));
+            return Ok(Found::Foreign("the path is a file; specify a directory".to_owned()));
         }
         Err(error) => return Err(Error::io("list", directory, error)),
     };
@@ -70,18 +72,18 @@ fn look(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Found> {
     }
     for name in names.iter().filter(|name| !name::is_ignored(name)) {
         match name::parse(name) {
-            // Making a database writes these before CURRENT, and nothing else.
+            // These are the only files that database creation writes before CURRENT.
             Some(FileKind::Lock | FileKind::Manifest(_) | FileKind::Temporary) => {}
             Some(FileKind::Changes(1)) => {}
             Some(FileKind::Notes) => {}
             Some(_) => {
                 return Ok(Found::Foreign(format!(
-                    "{name} is there but CURRENT is missing; `treering-tool repair` makes a new one for a database that has lost it; a checkpoint that was cut off is to be made anew"
+                    "{name} exists but CURRENT is missing; run `treering-tool repair` to rebuild CURRENT, or, if this is an interrupted checkpoint, create the checkpoint again"
                 )));
             }
             None => {
                 return Ok(Found::Foreign(format!(
-                    "it holds {name:?}, which is not ours; choose an empty directory"
+                    "it contains {name:?}, which is not a Treering file; choose an empty directory"
                 )));
             }
         }
@@ -97,7 +99,8 @@ pub(super) fn lock(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Box<dyn Loc
     })
 }
 
-/// The lock of a reader. A database that nobody has ever opened (a checkpoint) has no lock file, and none is made.
+/// Takes a shared lock for a read-only open. Returns `None` if there is no lock file, as in a
+/// checkpoint that has never been opened. Does not create the file.
 pub(super) fn lock_shared(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<Box<dyn Lock>>> {
     let path = directory.join(name::LOCK);
     match disk.lock_shared(&path) {
@@ -110,7 +113,8 @@ pub(super) fn lock_shared(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Opti
     }
 }
 
-/// Removes a database.
+/// Deletes the files of a database. Fails without deleting anything if the database is open or the
+/// directory contains unrelated files.
 pub(crate) fn destroy(directory: &Path) -> Result<()> {
     let environment = Environment::system(IoChoice::Posix)?;
     let disk = environment.disk;
@@ -118,22 +122,24 @@ pub(crate) fn destroy(directory: &Path) -> Result<()> {
     let must_be_there = || match look(&disk, directory)? {
         Found::Database => Ok(()),
         Found::Nothing => {
-            let detail = "there is none".to_owned();
+            let detail = "no database exists there; check the path".to_owned();
             Err(Error::NotADatabase { path: directory.to_owned(), detail })
         }
         Found::Foreign(detail) => Err(Error::NotADatabase { path: directory.to_owned(), detail }),
     };
-    // First without a lock, for it makes a file; then as it is while nobody else changes it.
+    // Check before locking, because locking creates a file. Then check again under the lock, when
+    // no other process can change the directory.
     must_be_there()?;
     let lock = lock(&disk, directory)?;
     must_be_there()?;
     let mut names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
     names.retain(|name| !name::is_ignored(name));
     if let Some(foreign) = names.iter().find(|name| name::parse(name).is_none()) {
-        let detail = format!("it also holds {foreign:?}, which is not ours; nothing was removed");
+        let detail = format!("it also contains {foreign:?}, which is not a Treering file; nothing was removed");
         return Err(Error::NotADatabase { path: directory.to_owned(), detail });
     }
-    // CURRENT goes last but for the lock: a crash in between leaves a database with missing tables, which says so.
+    // Remove CURRENT and then the lock file last. A crash partway through leaves a database that
+    // reports missing tables when it is opened.
     let order = |name: &&String| (name.as_str() == name::LOCK, name.as_str() == name::CURRENT);
     let mut names: Vec<&String> = names.iter().collect();
     names.sort_by_key(order);

@@ -1,18 +1,24 @@
-//! Opening: from a directory to a running engine.
+//! Opens a database: recovers its state from the directory and starts its threads.
 //!
 //! ```text
-//! lock → CURRENT → manifest → replay the WAL into memtables, full ones into tables → new manifest (with those tables,
-//! a higher epoch and a fresh log position) put in force → strays removed → new WAL → threads
+//! lock the directory → read CURRENT and the manifest
+//!   → replay the WAL into memtables and flush them to tables
+//!   → switch to a new manifest (with those tables, a higher WAL epoch and a new WAL start)
+//!   → remove orphaned files → create a new WAL → start the threads
 //! ```
 //!
-//! Promises:
-//! 1. Until the new manifest is in force nothing that was there is changed or removed, so a crash or an error at any point leaves the
-//!    database as it was, and opening it again gives the same contents.
-//! 2. Nothing of the old log is needed afterwards: bytes of an earlier epoch can never be taken for new ones.
-//! 3. Opening read-only changes no byte and makes no file: what the log holds stays in memtables, which nobody flushes.
-//! 4. A full disk is met with the reserve file first.
-//!    If that is not enough, nothing that was made is left, and recovery is deferred until there is
-//!    space (`db/recovery/deferred.rs`). Only a new database fails with `NoSpace`.
+//! Guarantees:
+//! 1. The live tables, the WAL and the old manifest are not modified or removed until the new
+//!    manifest is current. A crash or an error at any point leaves the database as it was, and
+//!    reopening it gives the same contents.
+//! 2. The old WAL is not needed afterwards, and records from an earlier epoch can never be mistaken
+//!    for new ones.
+//! 3. A read-only open modifies no file and creates none. The contents of the WAL stay in memtables
+//!    that are never flushed.
+//! 4. If the disk is full, recovery first deletes the ballast (a reserve file) and retries. If that
+//!    is not enough, it removes the files that it created and is deferred until there is space (see
+//!    `recovery::deferred`). Only a new database, or one whose WAL does not fit in memory, fails
+//!    with `NoSpace` at that stage.
 
 use crate::base::compaction_filter::CompactionFilters;
 use crate::base::error::{Error, Result};
@@ -51,13 +57,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-/// This share of the memory limit is left to the allocator's own pages and to what is too small to be counted.
+/// The memory limit divided by this is reserved for allocator overhead and for allocations too
+/// small to track.
 const ALLOCATOR_SHARE: u64 = 32;
 
-/// Name of the keyspace that every database has.
+/// The name of the keyspace that every database has.
 const DEFAULT_KEYSPACE: &str = "default";
 
-/// Opens or makes a database.
+/// Opens a database, creating it if the options allow.
 pub(crate) fn open(
     mut environment: Environment,
     directory: &Path,
@@ -81,7 +88,7 @@ pub(crate) fn open(
         Purpose::Write => Some(lock(&disk, directory)?),
         Purpose::Read => lock_shared(&disk, directory)?,
     };
-    // Whoever had the lock may have removed the database, or made it.
+    // Check again, because the previous lock holder may have created or destroyed the database.
     is_there(&disk, directory, &options, purpose)?;
     let budget = MemoryBudget::new(options.memory_limit);
     let is_table = |path: &Path| path.extension().is_some_and(|extension| extension == "sst");
@@ -130,7 +137,8 @@ pub(crate) fn open(
             (read_log(&jobs, &arenas, &options, &versions, clock)?, Health::read_only())
         }
         Purpose::Write => match recover(&jobs, &arenas, &options, &mut versions, is_new, clock) {
-            // A manifest that is open for writing means that the old log is no longer valid.
+            // Defer only if no new manifest is open for writing. Once one is, the old WAL is
+            // invalid.
             Err(Error::NoSpace { path }) if !is_new && versions.manifest_number().is_none() => {
                 let started = deferred::start(&jobs, &arenas, &options, &versions, clock, &path)?;
                 (started, Health::recovery_deferred(&path))
@@ -140,7 +148,7 @@ pub(crate) fn open(
     };
     let Started { wal, ring_bytes, epoch, sequence, records, frozen } = started;
 
-    // What the log has added.
+    // Simplify the range tombstones that WAL replay added.
     versions.tidy_ranges(&[]);
     let kept = options.histograms;
     let histograms = kept.then(|| Arc::new(Histograms::new(Arc::clone(&environment.clock))));
@@ -219,7 +227,8 @@ pub(crate) fn open(
         Purpose::Read => engine.events.start(),
     };
     if let Err(error) = started {
-        // Those that did start hold the engine, and with it the lock.
+        // Threads that did start hold a reference to the database, and with it the directory lock.
+        // Close it to stop them.
         let _the_first_error_counts = engine.close();
         return Err(error);
     }

@@ -1,4 +1,5 @@
-//! The block reads of one multi_get: each block once, all in one queue, for every search that waits for it.
+//! Issues the block reads of one `multi_get` through a single I/O queue. A block that several
+//! searches need is read once.
 
 use crate::file::table_reader::{BlockHandle, TableReader};
 use crate::io::{Completion, Disk, Queue};
@@ -6,18 +7,19 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-/// Reads in flight.
+/// Maximum number of reads in flight.
 const DEPTH: usize = 64;
 
-/// See the head of the file. A search is known by its number.
+/// The outstanding block reads of one `multi_get`, and the searches that wait for each. A search is
+/// identified by its index.
 #[derive(Debug)]
 pub(super) struct BlockReads {
     queue: Box<dyn Queue>,
-    /// Pushed since the device was last told to begin.
+    /// The number of requests queued since the last submit.
     pushed: usize,
-    /// Token of the read of a block that is under way.
+    /// The token of each outstanding read.
     token_of: HashMap<(*const TableReader, BlockHandle), usize>,
-    /// For each token, who waits for it, until it is answered.
+    /// The searches that wait for each read, indexed by token. Cleared when the read completes.
     waiters: Vec<Waiters>,
     /// Tokens of large blocks. The caller reads them one at a time, after the others.
     large: Vec<usize>,
@@ -27,20 +29,20 @@ pub(super) struct BlockReads {
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     pub(super) first: usize,
-    /// Seldom any.
+    /// Usually empty, which avoids an allocation.
     pub(super) others: Vec<usize>,
 }
 
-/// What came of a read, and who waited for it.
+/// A completed read and the searches that were waiting for it.
 #[derive(Debug)]
 pub(super) struct Answer {
-    /// `None` for a large block, which the caller has to read.
+    /// `None` for a large block, which the caller must read itself.
     pub(super) completion: Option<Completion>,
     pub(super) waiters: Waiters,
 }
 
 impl BlockReads {
-    /// Nothing is under way; `searches` of them at most will ask.
+    /// Creates an empty set of reads, sized for `searches` searches.
     pub(super) fn new(disk: &dyn Disk, searches: usize) -> BlockReads {
         BlockReads {
             queue: disk.queue(DEPTH.min(searches)),
@@ -51,7 +53,8 @@ impl BlockReads {
         }
     }
 
-    /// Asks for a block in the name of a search, which then waits for it.
+    /// Requests a block on behalf of a search. Joins the outstanding read of that block if there is
+    /// one.
     pub(super) fn want(&mut self, reader: &Arc<TableReader>, handle: BlockHandle, search: usize) {
         match self.token_of.entry((Arc::as_ptr(reader), handle)) {
             Entry::Occupied(token) => self.waiters[*token.get()].others.push(search),
@@ -67,7 +70,8 @@ impl BlockReads {
         }
     }
 
-    /// Has the device begin while other searches still look; not for one read alone, which may stay the only one and is then faster without a ring.
+    /// Submits the queued reads, so that the disk works while other searches advance. A single read
+    /// is not submitted yet: it may remain the only one, and is then faster as a plain `pread`.
     pub(super) fn start(&mut self) {
         if self.pushed > 0 && self.in_flight() > 1 {
             self.queue.submit();
@@ -75,12 +79,12 @@ impl BlockReads {
         }
     }
 
-    /// Blocks that were asked for and not taken yet.
+    /// Returns the number of queued reads that have not been collected yet.
     pub(super) fn in_flight(&self) -> usize {
         self.queue.in_flight()
     }
 
-    /// Waits for a block; `None` when nothing is under way.
+    /// Waits for the next read to complete. Returns `None` if no reads are outstanding.
     pub(super) fn wait(&mut self) -> Option<Answer> {
         let completion = self.queue.wait();
         let token = match &completion {
@@ -91,12 +95,12 @@ impl BlockReads {
         Some(Answer { completion, waiters })
     }
 
-    /// A block that is there without waiting.
+    /// Returns a completed read if one is available without waiting.
     pub(super) fn take_ready(&mut self) -> Option<Answer> {
         if self.queue.ready() > 0 { self.wait() } else { None }
     }
 
-    /// The block was read: whoever wants it from now on asks anew.
+    /// Marks the read of a block as finished. A later request for the block starts a new read.
     pub(super) fn done(&mut self, reader: &Arc<TableReader>, handle: BlockHandle) {
         self.token_of.remove(&(Arc::as_ptr(reader), handle));
     }

@@ -1,4 +1,4 @@
-//! Cursors and ranges: sorted reads over memtables and tables as of one moment.
+//! Cursors: ordered iteration over a consistent view of the memtables and tables.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
@@ -20,10 +20,11 @@ use crate::version::visible::VisibleCursor;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-/// Deleted entries in a row that make a scan ask for a flush and a compaction of them: about a millisecond's worth.
+/// A move that skips this many deleted entries requests a flush and a compaction to remove them.
+/// Skipping them takes about 1 ms.
 const PASSED_MANY: usize = 4096;
 
-/// Fewer than so many are not looked at.
+/// A move that skips fewer deleted entries than this triggers no cleanup.
 const PASSED_SOME: usize = 16;
 
 impl Engine {
@@ -33,7 +34,8 @@ impl Engine {
         options: &ReadOptions,
     ) -> Result<Cursor> {
         self.health.check_open()?;
-        // All of this is in the view. What comes between the next two lines may go into a memtable that is not.
+        // The read state loaded next contains every commit up to this sequence number. A later
+        // commit may go to a new memtable that the read state lacks.
         let seen = self.current.visible();
         let view = self.current.view_full();
         let visible = self.current.visible();
@@ -56,7 +58,8 @@ impl Engine {
     }
 }
 
-/// Every source of a view that may hold something between the bounds, newest first.
+/// Returns a cursor for every memtable, L0 table and level that may contain keys within the bounds,
+/// newest first.
 fn sources(view: &Arc<View>, keyspace: KeyspaceId, options: &ReadOptions) -> Result<Vec<Source>> {
     let read_ahead = if options.read_ahead { ReadAhead::Auto } else { ReadAhead::Off };
     let table_options = TableCursorOptions { fill_cache: options.fill_cache, read_ahead };
@@ -95,9 +98,11 @@ fn sources(view: &Arc<View>, keyspace: KeyspaceId, options: &ReadOptions) -> Res
     Ok(sources)
 }
 
-/// A position in a keyspace, movable both ways. It sees one moment: later writes do not show.
+/// A bidirectional cursor over a keyspace. It reads a consistent view and does not see later
+/// writes.
 ///
-/// A move returns whether the cursor stands on an entry afterwards; after an `Err` it does not.
+/// Each seek or step returns true if the cursor is then positioned on an entry. After an error, the
+/// cursor is not valid.
 ///
 /// ```
 /// # let directory = tempfile::tempdir()?;
@@ -114,35 +119,40 @@ fn sources(view: &Arc<View>, keyspace: KeyspaceId, options: &ReadOptions) -> Res
 /// ```
 pub struct Cursor {
     inner: ProcessLocal<Merged>,
-    /// Keeps the tables from being unlinked, because the file cache may have to reopen them.
+    /// Prevents deletion of the table files, which the file cache may have to reopen.
     _tables: ProcessLocal<Arc<Shape>>,
     pub(crate) origin: Origin,
 }
 
 type Merged = VisibleCursor<MergeCursor<Source>>;
 
-/// What a cursor was made from.
+/// The parameters that a cursor was created with, kept for `refresh` and for tombstone cleanup.
 pub(crate) struct Origin {
-    /// A cursor does not keep the database open.
+    /// A weak reference, so that a cursor does not keep the database open.
     engine: Weak<Engine>,
     keyspace: KeyspaceId,
-    /// Its snapshot keeps what is needed from being compacted away under a cursor that opens tables later.
+    /// Holds the snapshot, if any. It prevents compaction from dropping versions that the cursor
+    /// needs when it opens tables later.
     options: ReadOptions,
-    /// Nobody else has that snapshot.
+    /// True if the snapshot is private to this cursor.
     pub(crate) owns_snapshot: bool,
-    /// Up to here the cursor misses nothing.
+    /// The cursor's sources contain every commit up to this sequence number.
     seen: SequenceNumber,
     histograms: Option<Arc<Histograms>>,
 }
 
 impl Cursor {
-    /// Lets go of the memtables and tables that the cursor keeps alive, and goes on with those of now: for cursors that live long.
+    /// Releases the memtables and tables that the cursor pins, and switches to the current ones.
+    /// Call this periodically on long-lived cursors.
     ///
-    /// A cursor without a snapshot sees the newest state from then on, one with a snapshot what it saw before. It stays on its key,
-    /// or moves on to the next if that is gone; true if it stands on an entry afterwards.
+    /// A cursor without a snapshot then sees the latest state. A cursor with a snapshot sees the
+    /// same data as before. The cursor stays on its key, or moves to the next key if that one has
+    /// been deleted. Returns true if the cursor is positioned on an entry.
     ///
     /// # Errors
-    /// As [`Keyspace::cursor`](crate::db::Keyspace::cursor) (the cursor is as before then) and as a seek. [`Error::Closed`](crate::Error::Closed) after the database was closed.
+    /// Fails like [`Keyspace::cursor`](crate::db::Keyspace::cursor), in which case the cursor is
+    /// unchanged, or like [`Cursor::seek`]. Returns [`Error::Closed`](crate::Error::Closed) if the
+    /// database has been closed.
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
@@ -163,33 +173,33 @@ impl Cursor {
         if before.valid() { self.seek(before.key()) } else { Ok(false) }
     }
 
-    /// True while the cursor stands on an entry.
+    /// Returns true if the cursor is positioned on an entry.
     #[inline]
     pub fn valid(&self) -> bool {
         self.inner.valid()
     }
 
-    /// The key.
+    /// Returns the current key.
     ///
     /// # Panics
-    /// If the cursor is not valid; so do `value` and `pin_value`.
+    /// Panics if the cursor is not valid, as do `value` and `pin_value`.
     #[inline]
     pub fn key(&self) -> &[u8] {
         self.inner.key()
     }
 
-    /// The value, until the next move.
+    /// Returns the current value, borrowed until the cursor moves.
     #[inline]
     pub fn value(&self) -> &[u8] {
         self.inner.value()
     }
 
-    /// The value, kept alive by itself, without a copy.
+    /// Returns the current value without copying it. The slice stays valid after the cursor moves.
     pub fn pin_value(&self) -> PinnedSlice {
         self.inner.pin_value()
     }
 
-    /// Has deleted entries cleared away if the move met very many of them.
+    /// Triggers tombstone cleanup if the last move skipped many deleted entries. Returns `moved`.
     #[inline]
     fn watch(&self, moved: Result<bool>) -> Result<bool> {
         if self.inner.passed() >= PASSED_SOME
@@ -224,7 +234,7 @@ impl Cursor {
         }
     }
 
-    /// Seeks, and times it if times are kept.
+    /// Runs a seek, and records its latency if histograms are enabled.
     #[inline]
     fn timed(&mut self, seek: impl FnOnce(&mut Merged) -> Result<bool>) -> Result<bool> {
         self.inner.process().check()?;
@@ -255,11 +265,11 @@ impl Cursor {
         self.timed(|inner| inner.seek_to_last())
     }
 
-    /// Moves to the next key. On a cursor that is not valid it does nothing.
+    /// Moves to the next key. Does nothing if the cursor is not valid.
     #[inline]
     #[allow(
         clippy::should_implement_trait,
-        reason = "a cursor lends its entries, an Iterator cannot"
+        reason = "a cursor lends out its entries, which Iterator cannot express"
     )]
     pub fn next(&mut self) -> Result<bool> {
         self.inner.process().check()?;
@@ -270,7 +280,7 @@ impl Cursor {
         self.watch(moved)
     }
 
-    /// Moves to the previous key. On a cursor that is not valid it does nothing.
+    /// Moves to the previous key. Does nothing if the cursor is not valid.
     #[inline]
     pub fn prev(&mut self) -> Result<bool> {
         self.inner.process().check()?;

@@ -1,16 +1,18 @@
-//! How much a key range holds, without reading it: from the ranges and counts in the manifest, and the indexes of the tables at its ends.
+//! Estimates the size of a key range without reading its data. Uses the key ranges and counts in
+//! the manifest, and the indexes of the tables that straddle the range's bounds.
 
 use crate::base::error::Result;
 use crate::base::key::KeyspaceId;
 use crate::db::state::Engine;
 use crate::version::table::Table;
 
-/// What tables hold of a key range, about. Made by [`Keyspace::estimate`](crate::Keyspace::estimate).
+/// The approximate size of a key range in the tables, excluding memtables. Returned by
+/// [`Keyspace::estimate`](crate::Keyspace::estimate).
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Estimate {
-    /// Bytes on disk, compressed.
+    /// The size on disk in bytes, after compression.
     pub file_bytes: u64,
-    /// Versions of keys, tombstones included.
+    /// The number of entries, including old versions and tombstones.
     pub entries: u64,
 }
 
@@ -38,7 +40,7 @@ impl Engine {
     }
 }
 
-/// Bytes of the blocks of a table before the one that may hold `key`.
+/// Returns the total size of the table's data blocks that precede the block that may contain `key`.
 fn bytes_below(table: &Table, key: &[u8]) -> Result<u64> {
     let info = table.info();
     if key <= &info.smallest[..] {

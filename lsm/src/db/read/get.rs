@@ -1,8 +1,9 @@
-//! Point reads of one key.
+//! Blocking point reads of one key.
 //!
-//! A read takes the view (one load, no lock, no shared counter) and then the visible sequence number. Memtables come
-//! first, newest first; then the tables that may hold the key, with the filters of all candidates prefetched before the
-//! first is probed.
+//! A read loads the read state (one atomic load, with no lock or shared counter) and then the
+//! visible sequence number. It searches the memtables from newest to oldest, then the tables that
+//! may contain the key. The filters of the candidate tables are prefetched before the first one is
+//! probed.
 
 use crate::base::error::Result;
 use crate::base::hash::key_hash;
@@ -12,25 +13,26 @@ use crate::base::slice::PinnedSlice;
 use crate::db::lookup::{Candidates, Gather, look_in_memory};
 use crate::db::state::Engine;
 
-/// Where a read of a key is decided, by a value or a tombstone.
+/// The location of the newest visible version of a key, which may be a tombstone. Returned by
+/// [`Keyspace::locate`](crate::Keyspace::locate).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Place {
-    /// The memtable that takes writes.
+    /// The active memtable.
     Memtable,
-    /// A memtable that waits for its flush.
+    /// An immutable memtable that is waiting to be flushed.
     Frozen,
-    /// A table of this level, 0 to 6.
+    /// A table in the given level, from 0 to 6.
     Level(usize),
 }
 
-/// What memory alone can tell of a key.
+/// The result of a read that uses only the memtables and the block cache.
 #[derive(Clone, Debug)]
 pub enum Cached {
-    /// Its value.
+    /// The key has this value.
     Value(PinnedSlice),
-    /// It has none.
+    /// The key does not exist.
     Nothing,
-    /// A block would have to be read.
+    /// The result cannot be determined without reading a block from disk.
     Unknown,
 }
 
@@ -70,7 +72,8 @@ impl Engine {
         }
     }
 
-    /// Where `get` finds the newest version that it may see; `None` if nowhere, or only in a range delete.
+    /// Returns the location of the newest visible version of `key`, or `None` if there is no such
+    /// version or a range tombstone covers it.
     pub(crate) fn locate(
         &self,
         keyspace: KeyspaceId,
@@ -94,7 +97,7 @@ impl Engine {
                 && let Some((tag, _)) = reader.get(key, hash, sequence, false)?
                 && tag.sequence() >= deleted
             {
-                // Below L0 the search has already moved on to the next level.
+                // For L1 and deeper, `candidates` has already advanced to the next level.
                 return Ok(Some(Place::Level(candidates.level.saturating_sub(1))));
             }
         }

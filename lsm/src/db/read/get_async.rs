@@ -1,5 +1,7 @@
-//! Point reads that do not block on the disk: cache-only reads, and reads that continue on the
-//! reactor thread.
+//! Point reads that do not wait for a data block to be read from disk: cache-only reads, and reads
+//! that continue on the reactor thread.
+//!
+//! Opening a table or reading an index partition still happens on the calling thread.
 
 use crate::base::error::Result;
 use crate::base::hash::key_hash;

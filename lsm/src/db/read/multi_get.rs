@@ -1,6 +1,7 @@
-//! Point reads of many keys at once.
+//! Batched point reads.
 //!
-//! The searches go on together, step by step, so that they wait together: for the CPU's caches in memtables and cached blocks, and for the device.
+//! The searches for all keys advance in lockstep, so that their waits overlap: CPU cache misses in
+//! the memtables and cached blocks, and disk reads for blocks that are not cached.
 
 use crate::base::error::{Error, Result};
 use crate::base::hash::key_hash;
@@ -18,33 +19,38 @@ use crate::mem::memtable::Memtable;
 use crate::version::view::View;
 use std::sync::Arc;
 
-/// Searches that go through tables together: enough for the CPU's outstanding misses.
+/// The number of table searches that advance together. It is enough to keep the CPU's limit of
+/// outstanding cache misses in use.
 const STRIDE: usize = 32;
 
-/// The same where blocks come from the device, which is to begin soon and never to be idle: where 42 of 64 keys are read, a sixth faster than 32 at a time.
+/// The number of table searches that advance together when blocks come from disk. A smaller group
+/// submits the first reads sooner and keeps the disk busy. When 42 of 64 keys need a read, 8 is
+/// about 17% faster than 32.
 const COLD_STRIDE: usize = 8;
 
-/// The same in a memtable, where each of them asks for a whole leaf.
+/// The number of memtable searches that advance together. Each prefetches a whole leaf.
 const MEMTABLE_STRIDE: usize = 16;
 
-/// Keys whose entries are asked for together, while the group before them has its turn. One by one each would wait for its page to be looked up;
-/// all at once would be more than a CPU has under way.
+/// The number of keys whose memtable entries are prefetched together, while the previous group is
+/// processed. Prefetching one key at a time would stall on each TLB miss. Prefetching all keys at
+/// once would exceed the number of misses that the CPU can have outstanding.
 const GROUP: usize = 8;
 
-/// What came of a key.
+/// The result for one key.
 type Found = Result<Option<PinnedSlice>>;
 
-/// A value that the index of a generation knows.
+/// A value found through a generation's hash index.
 struct Indexed<'a> {
     memtable: &'a Arc<Memtable>,
-    /// In the arena of that memtable.
+    /// Points into the arena of `memtable`.
     value: &'a [u8],
 }
 
 impl Indexed<'_> {
     #[inline]
     fn pin(self) -> PinnedSlice {
-        // SAFETY: the bytes live in the memtable's arena, where entries never change, until the last Arc goes.
+        // SAFETY: the bytes are in the memtable's arena, whose entries are immutable and stay
+        // allocated until the last `Arc` is dropped.
         unsafe { PinnedSlice::new(self.memtable.clone(), self.value) }
     }
 }
@@ -102,7 +108,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Hands the values that an index knows to `take`. The other keys get searches, which have been through the memtables.
+    /// Searches the memtables. Passes each value that the hash index resolves directly to `on_hit`.
+    /// For every other key, returns a search that has already covered the memtables.
     fn search_memory<'a>(
         &self,
         view: &'a View,
@@ -155,8 +162,9 @@ impl Engine {
         Ok(searches)
     }
 
-    /// Takes every search to its end. Blocks that are not cached are read through one queue: the first reads are with the
-    /// device while later keys still look, and a search that its block sends on asks for the next one at once.
+    /// Runs every search to completion. Blocks that are not cached are read through one queue. The
+    /// first reads are in flight while later keys are still being searched, and a search that needs
+    /// another block requests it immediately.
     fn search_tables(&self, searches: &mut [Search<'_>], fill_cache: bool) {
         let mut reads: Option<BlockReads> = None;
         let mut next = 0;
@@ -179,13 +187,15 @@ impl Engine {
             if next < searches.len() {
                 reads.start();
             }
-            // What has come meanwhile, so that a call with very many keys does not hold all their buffers at once.
+            // Process completed reads now, so that a large batch does not hold all of its read
+            // buffers at once.
             while let Some(answer) = reads.take_ready() {
                 take_answer(answer, searches, reads, fill_cache);
             }
         }
         let Some(mut reads) = reads else { return };
-        // Out of the page cache blocks come without a wait.
+        // Evict cache blocks while the reads are in flight. This only helps with direct I/O,
+        // because reads from the page cache complete without waiting.
         if fill_cache && self.options.direct_io && reads.in_flight() > 1 {
             reads.start();
             self.tables.cache.make_room(reads.in_flight());
@@ -196,12 +206,12 @@ impl Engine {
     }
 }
 
-/// Takes what came of the searches that are done, with the places of their keys.
+/// Takes the results of the finished searches, each with the index of its key.
 fn decided(searches: &mut [Search<'_>]) -> impl Iterator<Item = (usize, Found)> {
     searches.iter_mut().filter_map(|search| Some((search.index, search.found.take()?)))
 }
 
-/// Hands a block that was read to the searches that wait for it, and lets them go on.
+/// Passes a block that was read to the searches that wait for it, and advances them.
 fn take_answer(
     answer: Answer,
     searches: &mut [Search<'_>],
@@ -225,7 +235,7 @@ fn take_answer(
     }
 }
 
-/// By key its hash and the newest generation that may hold it.
+/// Returns, for each key, its hash and the newest generation whose filter may contain it.
 fn approach<'a>(
     view: &'a View,
     keyspace: KeyspaceId,
@@ -243,7 +253,7 @@ fn approach<'a>(
     approached
 }
 
-/// Takes the searches through a memtable.
+/// Runs the unfinished searches against the keyspace's memtable in `generation`.
 fn search_memtable(generation: &Generation, keyspace: KeyspaceId, searches: &mut [Search<'_>]) {
     let Some(memtable) = generation.memtable(keyspace) else { return };
     let open = searches.iter_mut().filter(|search| !matches!(search.step, Step::Done));
@@ -260,7 +270,7 @@ fn search_memtable(generation: &Generation, keyspace: KeyspaceId, searches: &mut
         stride.extend(begun.by_ref().take(MEMTABLE_STRIDE));
         stride.iter_mut().for_each(|(lookup, _)| lookup.narrow());
         for (lookup, search) in stride.drain(..) {
-            // SAFETY: the lookup is of this memtable.
+            // SAFETY: the lookup was created from this memtable.
             let found =
                 unsafe { search.gather.take_memtable(memtable, search.key, lookup.finish()) };
             search.go_on(found);
@@ -268,8 +278,9 @@ fn search_memtable(generation: &Generation, keyspace: KeyspaceId, searches: &mut
     }
 }
 
-/// Takes every search on to its end or to a block that is not cached, all of them one step at a time. Each step asks the CPU for what the
-/// next one looks at, so that the misses of many keys run at once: a lone search waits for one after the other.
+/// Advances the searches in lockstep until each is finished or needs a block that is not cached.
+/// Each step prefetches the memory that the next step reads, so the cache misses of different keys
+/// overlap. A single search would wait for them one after another.
 fn advance_together(searches: &mut [Search<'_>]) {
     loop {
         let mut moved = false;
@@ -282,44 +293,44 @@ fn advance_together(searches: &mut [Search<'_>]) {
     }
 }
 
-/// One key of a multi_get on its way through the tables.
+/// The state of the search for one key of a `multi_get`.
 #[derive(Debug)]
 struct Search<'a> {
-    /// Where its result goes.
+    /// The index of the key in the batch.
     index: usize,
     key: &'a [u8],
     hash: u64,
     candidates: Candidates<'a>,
     gather: Gather,
     step: Step<'a>,
-    /// Once it is done.
+    /// Set when the search finishes.
     found: Option<Found>,
 }
 
-/// What a search does next.
+/// The next step of a search.
 #[derive(Debug)]
 enum Step<'a> {
-    /// Take the next table that may hold the key by its key range.
+    /// Select the next table whose key range contains the key.
     Choose,
-    /// Ask its filter.
+    /// Probe the table's filter.
     Filter(&'a Arc<TableReader>),
-    /// Find the block in its index.
+    /// Find the block in the table's index.
     Locate(&'a Arc<TableReader>),
-    /// Find the block's address in the cache.
+    /// Prefetch the block's header, if the block is cached.
     Approach(&'a Arc<TableReader>, BlockHandle),
-    /// Take the block from the cache.
+    /// Get the block from the block cache.
     Look(&'a Arc<TableReader>, BlockHandle),
     /// Search the block.
     Find(Arc<Block>),
-    /// The block is not cached: somebody has to read it.
+    /// Wait for the caller to read the block, which is not cached.
     Wait(&'a Arc<TableReader>, BlockHandle),
-    /// No older table has the key.
+    /// Finish the search, because no candidate tables remain.
     End,
     Done,
 }
 
 impl<'a> Search<'a> {
-    /// The block that it needs next and that is not cached.
+    /// Returns the block that the search is waiting for, if any.
     fn wanted(&self) -> Option<(&'a Arc<TableReader>, BlockHandle)> {
         match self.step {
             Step::Wait(reader, handle) => Some((reader, handle)),
@@ -327,7 +338,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Goes on by one step; false if there is none without a block that must be read.
+    /// Runs one step. Returns false if the search is finished or waiting for a block.
     #[inline]
     fn advance(&mut self) -> bool {
         let next = match &self.step {
@@ -381,7 +392,7 @@ impl<'a> Search<'a> {
         Ok(Step::Filter(reader))
     }
 
-    /// Takes what a block says about the key.
+    /// Searches a block for the key, or fails the search if the block could not be read.
     fn take(&mut self, block: Result<&Arc<Block>>) {
         let (key, hash, gather) = (self.key, self.hash, &mut self.gather);
         let found =
@@ -389,7 +400,8 @@ impl<'a> Search<'a> {
         self.go_on(found);
     }
 
-    /// Ends the search if a source has decided it.
+    /// Finishes the search if a source produced a result or an error, and otherwise moves on to the
+    /// next table.
     #[inline]
     fn go_on(&mut self, found: Result<Option<Base>>) {
         self.step = Step::Done;

@@ -2,18 +2,20 @@
 
 use crate::db::snapshot::Snapshot;
 
-/// Choices for one read.
+/// Options for a read or a scan.
 #[derive(Clone, Debug)]
 pub struct ReadOptions {
-    /// Read as of this snapshot; `None` reads the newest state.
+    /// The snapshot to read from. `None` reads the latest state.
     pub snapshot: Option<Snapshot>,
-    /// Cursors: smallest key shown. `range`, `prefix` and `export` narrow both bounds further.
+    /// The inclusive lower bound for cursors. `range`, `prefix` and `export` narrow both bounds
+    /// further.
     pub lower_bound: Option<Vec<u8>>,
-    /// Cursors: first key no longer shown.
+    /// The exclusive upper bound for cursors.
     pub upper_bound: Option<Vec<u8>>,
-    /// Put blocks that had to be read into the block cache. Default true; switch it off for large scans.
+    /// Whether blocks read from disk are added to the block cache. Defaults to true. Disable it for
+    /// large scans.
     pub fill_cache: bool,
-    /// Cursors: read ahead once the scan is seen to be sequential. Default true.
+    /// Whether cursors read ahead once they detect a sequential scan. Defaults to true.
     pub read_ahead: bool,
 }
 
@@ -32,7 +34,7 @@ impl Default for ReadOptions {
 impl ReadOptions {
     /// Narrows the bounds to their intersection with `lower..upper`.
     pub(crate) fn within(mut self, (lower, upper): (Option<Vec<u8>>, Option<Vec<u8>>)) -> Self {
-        // `None` sorts first, which is right for a lower bound only.
+        // `None` sorts first, so `max` works for the lower bound. The upper bound must skip `None`.
         self.lower_bound = self.lower_bound.max(lower);
         self.upper_bound = self.upper_bound.into_iter().chain(upper).min();
         self

@@ -1,42 +1,53 @@
-//! Long runs of deleted keys: whoever has walked over one writes down that there is nothing, as one range delete.
+//! Speeds up scans over long runs of point tombstones by covering each run with a range tombstone.
 //!
-//! A scan must look at each tombstone of different keys, a million of them in half a second, and so must the next scan, until a compaction has cleared them away. Ranges are passed by a few seeks. So a scan that has found a run puts a range
-//! delete over it. That changes nothing that anybody sees, provided that nothing was written there since the scan's moment. This is known for sure, at no cost, if the memtable that takes writes now was begun before that moment, and holds
-//! nothing newer of the keyspace: everything that comes into a keyspace comes through it, or begins another one (an ingest, a large batch). Otherwise, and whenever somebody would have to wait, the run stays for the compaction.
+//! Until a compaction removes them, every scan must visit each point tombstone, at about 0.5 s per
+//! million. A range tombstone is skipped with a few seeks. A scan that finds a long run therefore
+//! writes a range tombstone over it.
 //!
-//! Nobody who relies on a snapshot may take it for a change: with a transaction about nothing is written. Nor where commits are kept for those who follow the database.
+//! This changes no visible data, provided that nothing was written to the range after the scan's
+//! sequence number. That is cheap to prove if the active memtable was started before that sequence
+//! number and holds no newer entry for the keyspace: every write either goes through the active
+//! memtable or starts a new one (an ingest or a large batch). If this does not hold, or the scan
+//! would have to wait for a lock, the run is left for compaction.
+//!
+//! No tombstone is written while any other snapshot is live, because a transaction would treat it
+//! as a conflicting write. None is written if the change log is enabled either.
 
 use crate::base::key::{KeyspaceId, SEQUENCE_MAX, SequenceNumber};
 use crate::base::options::MEMTABLE_COUNT_MAX;
 use crate::db::state::Engine;
 use crate::format::batch::OperationHeader;
 
-/// Tombstones in a row that are worth a range delete, in a database with large memtables.
+/// The run length that justifies a range tombstone in a database with large memtables.
 const RUN_MAX: u64 = 4096;
 
-/// The same in the smallest ones: what is rare in a large database is common there, for tests too.
+/// The run length for the smallest memtables. The threshold scales with the memtable size, so that
+/// small databases, including those in tests, also exercise this code.
 const RUN_MIN: u64 = 16;
 
-/// What a scan has gone over.
+/// A run of consecutive point tombstones that a scan skipped.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TombstoneRun<'a> {
     pub(crate) keyspace: KeyspaceId,
     /// The first deleted key.
     pub(crate) start: &'a [u8],
-    /// The first key behind the run that is there; empty if there is none.
+    /// The first live key after the run, or the scan's upper bound. Empty if the run is unbounded.
     pub(crate) end: &'a [u8],
-    /// So many.
+    /// The number of tombstones in the run.
     pub(crate) count: usize,
-    /// The scan saw everything that was there up to here.
+    /// The scan saw every write up to this sequence number.
     pub(crate) since: SequenceNumber,
-    /// Snapshots that are the scan's own.
+    /// The number of live snapshots that belong to the scan itself.
     pub(crate) own_snapshots: usize,
 }
 
 impl Engine {
-    /// Puts a range delete over a run, if that is sure to change nothing and nobody is waited for.
+    /// Writes a range tombstone over a run, if that provably changes no visible data and requires
+    /// no waiting.
     ///
-    /// It is no part of the log: the deletes that it stands for may not be, either, and must not come back without what was written with them. If a crash takes it, the next scan writes another one.
+    /// The tombstone is not written to the WAL. The deletes that it covers may have skipped the WAL
+    /// too, and must not survive a crash without the writes that accompanied them. If a crash loses
+    /// the tombstone, the next scan writes another.
     #[cold]
     pub(crate) fn cover_run(&self, run: &TombstoneRun<'_>) {
         let worth = (self.options.write_buffer_bytes() / 1024).clamp(RUN_MIN, RUN_MAX);
@@ -44,7 +55,7 @@ impl Engine {
             return;
         }
         let Some(mut commit) = self.commit.try_lock() else { return };
-        // From the look at the snapshots on until the delete is there nobody takes one.
+        // Block new snapshots from the check below until the tombstone is published.
         let Some(_quiet) = self.snapshots.try_hold() else { return };
         let (keyspace, since) = (run.keyspace, run.since);
         let Some(memtable) = commit.active.memtable(keyspace) else { return };
@@ -60,14 +71,15 @@ impl Engine {
             return;
         }
         let sequence = commit.sequence + 1;
-        // There is a memtable for it, as was seen above.
+        // This cannot fail, because the memtable was found above.
         let _deleted = commit.active.delete_range(keyspace, run.start, run.end, sequence, sequence);
         commit.sequence = sequence;
         self.current.publish(sequence);
     }
 
-    /// A scan went over very many deleted entries: they are worth being flushed and compacted away. Waits
-    /// for no lock and no flush: the next scan asks again.
+    /// Requests a flush and a compaction after a scan has skipped many deleted entries. Gives up
+    /// instead of waiting for the commit lock, the `versions` lock or a flush, because the next
+    /// scan repeats the request.
     #[cold]
     pub(crate) fn clear_the_way_of_scans(&self, keyspace: KeyspaceId) {
         if self.check_writable().is_err() {
@@ -79,7 +91,8 @@ impl Engine {
             let in_the_way = memtable.is_some_and(|memtable| {
                 memtable.tombstones() * 2 > memtable.len() || memtable.range_bytes() > 0
             });
-            // What fails here is told by the health, and to the next writer.
+            // A failure here can be ignored: the next writer gets it from the health state or by
+            // retrying the switch.
             in_the_way
                 && (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1
                 && self.freeze(&mut commit, 0, 0).is_ok()

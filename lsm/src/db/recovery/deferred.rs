@@ -1,9 +1,10 @@
-//! Deferred recovery: opening a database on a disk that has no space for the recovery.
+//! Deferred recovery: opens a database when the disk is too full to run recovery.
 //!
-//! Recovery writes the WAL to tables and starts a new manifest. Without space for that, the WAL is
-//! replayed into memory as for a read-only open, and the database starts in the NoSpace state. When
-//! space returns, the ordinary recovery runs on the same files, and its tables replace the
-//! memtables. A crash at any point is therefore a crash before or during an ordinary recovery.
+//! Recovery flushes the WAL's contents to tables and starts a new manifest. Without space for that,
+//! the WAL is replayed into memory as for a read-only open, and the database starts in the NoSpace
+//! state. When space becomes available, the ordinary recovery runs on the same files, and its
+//! tables replace the memtables. A crash at any point is therefore equivalent to a crash before or
+//! during an ordinary recovery.
 
 use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
@@ -36,15 +37,15 @@ pub(crate) fn start(
         Err(Error::InvalidOption { .. }) => return Err(Error::NoSpace { path: full_path.into() }),
         started => started?,
     };
-    // The engine is set up for the WAL that the recovery will start.
+    // Report the ring buffer size and the epoch of the WAL that recovery will create later.
     let wal_options = WalOptions::for_write_buffer(options.write_buffer_bytes(), Arc::clone(clock));
     started.ring_bytes = wal_options.ring_bytes;
     started.epoch += 1;
     Ok(started)
 }
 
-/// Syncs what a killed process left in the page cache. As after an ordinary recovery, a power
-/// failure then cannot take back anything that a reader has seen.
+/// Syncs data that a killed process left in the page cache. As after an ordinary recovery, a power
+/// failure then cannot lose anything that a reader has seen.
 fn sync_existing_files(disk: &dyn Disk, directory: &Path) -> Result<()> {
     let synced = |path: &Path, result: std::io::Result<()>| {
         match result.map_err(|error| Error::io("sync", path, error)) {
@@ -66,18 +67,18 @@ fn sync_existing_files(disk: &dyn Disk, directory: &Path) -> Result<()> {
 }
 
 impl Engine {
-    /// The free space at which a deferred recovery is worth an attempt.
+    /// Returns the free space, in bytes, that is required before a deferred recovery is attempted.
     fn deferred_recovery_bytes(&self) -> u64 {
         let replayed: u64 = self.current.view().generations().map(|it| it.data_bytes()).sum();
         let copies = if self.changes.is_some() { 2 } else { 1 };
         replayed * copies + self.options.write_buffer_bytes()
     }
 
-    /// Runs the deferred recovery, if another thread has not. Gets and cursors continue meanwhile;
-    /// calls that list keyspaces or report statistics wait.
+    /// Runs the deferred recovery, unless another thread already has. Gets and cursors keep working
+    /// while it runs. Calls that list keyspaces or report statistics wait for it.
     ///
     /// # Errors
-    /// After [`Error::NoSpace`] it can be tried again. Any other error poisons the database.
+    /// After [`Error::NoSpace`], the recovery can be retried. Any other error poisons the database.
     fn complete_recovery(&self) -> Result<()> {
         let mut commit = self.commit.lock();
         self.health.check_open()?;
@@ -102,17 +103,17 @@ impl Engine {
             Ok(started)
         });
         let Started { wal, epoch, sequence, .. } = recovered.map_err(|error| match error {
-            // The new manifest is in place, so the recovery cannot be repeated.
+            // The new manifest is already current, so the recovery cannot be repeated.
             Error::NoSpace { path } if versions.manifest_number().is_some() => {
                 let source = Arc::new(std::io::ErrorKind::StorageFull.into());
                 self.health.poison(Error::Io { operation: "recover", path, source })
             }
             error => self.health.poison(error),
         })?;
-        assert_eq!(epoch, self.epoch, "recovery raises the epoch by one");
+        assert_eq!(epoch, self.epoch, "recovery must increase the WAL epoch by exactly 1");
         self.histograms.iter().for_each(|it| wal.time_syncs(it.of(Timed::WalSync)));
         self.wal.recovered.get_or_init(|| wal);
-        // Every snapshot so far sees exactly the recovered state, so none needs an older version.
+        // Every existing snapshot sees exactly the recovered state, so none needs an older version.
         let shapes = versions.shapes();
         self.current.change(|view| View { frozen: Vec::new(), shapes, ..view.clone() });
         (commit.sequence, commit.active_since) = (sequence, sequence);
@@ -122,7 +123,8 @@ impl Engine {
         Ok(())
     }
 
-    /// After NoSpace: takes writes again if there is room for a memtable and the ballast. True if so.
+    /// Leaves the NoSpace state if the disk has room for a memtable and the ballast, first
+    /// completing any deferred recovery. Returns true if the database accepts writes again.
     pub(crate) fn try_resume(&self) -> bool {
         let needed = self.options.write_buffer_bytes() * 2;
         let free = self.environment.disk.free_bytes(&self.directory).unwrap_or(0);
@@ -133,7 +135,7 @@ impl Engine {
             if free < self.deferred_recovery_bytes() {
                 return false;
             }
-            // The health records the error, and writers get it from there.
+            // The error is recorded in the health state, which reports it to writers.
             if self.complete_recovery().is_err() {
                 self.tell_trouble();
                 return false;

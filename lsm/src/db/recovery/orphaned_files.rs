@@ -1,4 +1,5 @@
-//! The files of a database's directory, as opening finds them: which are there, which are missing, which nobody needs.
+//! Compares the files in the database directory with the manifest during open. Detects missing
+//! tables, and removes orphaned files, which the manifest does not reference.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{FileNumber, SequenceNumber};
@@ -12,7 +13,7 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The sequence numbers with which change files begin, ascending.
+/// Returns the first sequence number of each change file, in ascending order.
 pub(super) fn change_files(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Vec<SequenceNumber>> {
     let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
     let first = |name: &String| match name::parse(name) {
@@ -24,7 +25,7 @@ pub(super) fn change_files(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Vec
     Ok(firsts)
 }
 
-/// Removes the change files that begin after a number.
+/// Removes the change files that start after the sequence number `live_through`.
 pub(super) fn remove_changes_after(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -36,7 +37,8 @@ pub(super) fn remove_changes_after(
     Ok(())
 }
 
-/// The largest file number in use, so that a stray of a crash is never overwritten.
+/// Returns the highest table or manifest number in the directory. New files are numbered above it,
+/// so they never overwrite an orphan from a crash.
 pub(crate) fn highest_number(disk: &Arc<dyn Disk>, directory: &Path) -> Result<u64> {
     let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
     let mut highest = 0;
@@ -46,9 +48,9 @@ pub(crate) fn highest_number(disk: &Arc<dyn Disk>, directory: &Path) -> Result<u
             Some(FileKind::Wal(slot)) => (slot, true),
             _ => continue,
         };
-        // The numbers of new files go on from here.
+        // Numbering continues from the highest number, so reject one that leaves too little room.
         if number > NUMBER_MAX / NUMBER_SHARE_MAX {
-            let detail = "a file number that no database reaches; move the file away";
+            let detail = "the file number is implausibly large; move the file out of the database directory";
             return Err(Error::corruption(&directory.join(name), 0, detail));
         }
         if !is_slot {
@@ -58,8 +60,11 @@ pub(crate) fn highest_number(disk: &Arc<dyn Disk>, directory: &Path) -> Result<u
     Ok(highest)
 }
 
-/// Every table that the manifest names is there. Opening opens none, but it removes those that the manifest does not name: from a
-/// manifest that lost its end these are the good ones, and the ones that it names are gone.
+/// Checks that every table in the manifest exists.
+///
+/// Opening the database does not open any table, but it does delete the tables that the manifest
+/// does not list. If the manifest were truncated, those would be the live tables, and the listed
+/// ones would be missing. This check detects that case before anything is deleted.
 pub(crate) fn check_tables(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -75,7 +80,7 @@ pub(crate) fn check_tables(
         .collect();
     match live_tables(versions).difference(&there).min() {
         Some(number) => {
-            let detail = "the manifest names this table, but it is not there";
+            let detail = "the manifest lists this table, but the file is missing";
             Err(Error::corruption(&name::table(directory, *number), 0, detail))
         }
         None => Ok(()),
@@ -89,7 +94,7 @@ fn live_tables(versions: &VersionSet) -> HashSet<FileNumber> {
     tables.map(|table| table.number()).collect()
 }
 
-/// Removes tables and manifests that the manifest in force does not name, and half-made files.
+/// Removes temporary files, old manifests, and tables that the current manifest does not list.
 pub(super) fn remove_strays(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -112,8 +117,9 @@ pub(super) fn remove_strays(
 /// Removes the outputs of flushes and compactions that a crash interrupted. Returns true if there
 /// were any.
 ///
-/// This is safe before a new manifest is durable, because no edit has ever named these tables. The
-/// inputs of a finished compaction stay: the edit that replaces them may not be durable yet.
+/// This is safe before a new manifest is durable, because no edit has ever referenced these tables.
+/// The inputs of a finished compaction are kept, because the edit that replaces them may not be
+/// durable yet.
 pub(super) fn remove_unfinished_tables(disk: &Arc<dyn Disk>, directory: &Path) -> Result<bool> {
     let Some(contents) = manifest::read(disk, directory)? else { return Ok(false) };
     let added = contents.edits.iter().flat_map(|edit| &edit.added);

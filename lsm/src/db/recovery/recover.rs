@@ -28,19 +28,19 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What a running engine begins with.
+/// The result of recovery: the state that the open database starts with.
 pub(crate) struct Started {
     pub(crate) wal: Wal,
     pub(crate) ring_bytes: u64,
     pub(crate) epoch: u64,
     pub(crate) sequence: SequenceNumber,
-    /// Commits that the log held.
+    /// The number of commits replayed from the WAL.
     pub(crate) records: u64,
-    /// What the log held, where it was not written to tables; newest first.
+    /// Replayed generations that were not flushed to tables, newest first.
     pub(crate) frozen: Vec<Arc<Generation>>,
 }
 
-/// Writes the old log to tables, switches to a new manifest and starts a new log.
+/// Flushes the contents of the old WAL to tables, switches to a new manifest and creates a new WAL.
 pub(crate) fn recover(
     jobs: &JobContext,
     arenas: &Arc<ArenaPool>,
@@ -50,9 +50,9 @@ pub(crate) fn recover(
     clock: &Arc<dyn Clock>,
 ) -> Result<Started> {
     let (disk, directory) = (&jobs.disk, &jobs.directory);
-    // Every file from before this attempt has a number up to here.
+    // Every file that existed before this attempt has a number up to this one.
     let highest = jobs.next_file.load(Ordering::Relaxed) - 1;
-    // Begun by a flush that did not come to its end, before this opening writes its own.
+    // Remove the change files of interrupted flushes before this recovery writes its own.
     let counted = versions.changes();
     remove_changes_after(disk, directory, counted)?;
     let bring_up = |versions: &mut VersionSet| {
@@ -61,7 +61,7 @@ pub(crate) fn recover(
     };
     let InForce { manifest, start, sequence, slots, records } = match bring_up(versions) {
         Err(error @ Error::NoSpace { .. }) => {
-            // The reserve is there for this.
+            // Free the ballast and any unfinished tables, then retry once.
             let had_ballast = disk.remove(&directory.join(name::BALLAST)).is_ok();
             let had_orphans = !is_new && remove_unfinished_tables(disk, directory)?;
             if !had_ballast && !had_orphans {
@@ -73,17 +73,17 @@ pub(crate) fn recover(
     };
     let wal_options = WalOptions::for_write_buffer(options.write_buffer_bytes(), Arc::clone(clock));
     let ring_bytes = wal_options.ring_bytes;
-    // First, so that an opening that fails after this leaves no more files than it found.
+    // Do this before creating the WAL, so that repeated failed opens do not accumulate files.
     remove_strays(disk, directory, versions, manifest)?;
     if options.change_log_bytes == 0 {
-        // The commits of this run will be missing behind them.
+        // The change log is disabled, so existing change files would lack the commits of this run.
         remove_changes_after(disk, directory, 0)?;
     }
     let wal = Wal::create(disk, directory, wal_options, start, &slots)?;
     Ok(Started { wal, ring_bytes, epoch: start.epoch, sequence, records, frozen: Vec::new() })
 }
 
-/// Returns the change files that the manifest counts, after removing the corrupt ones.
+/// Returns the live change files (those that the manifest covers), after removing corrupt ones.
 pub(crate) fn intact_change_files(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -96,7 +96,8 @@ pub(crate) fn intact_change_files(
     Ok(files.kept)
 }
 
-/// Reads the log into memtables that stay, and changes nothing. The engine's own log, which nobody will write to, is in memory.
+/// Replays the WAL into memtables that are never flushed, without modifying any file. The returned
+/// WAL is an in-memory placeholder that is never written.
 pub(crate) fn read_log(
     jobs: &JobContext,
     arenas: &Arc<ArenaPool>,
@@ -120,19 +121,19 @@ pub(crate) fn read_log(
     Ok(Started { wal, ring_bytes, epoch, sequence, records, frozen })
 }
 
-/// Where the database stands once the new manifest is in force.
+/// The state of the database after recovery has switched to the new manifest.
 struct InForce {
     manifest: FileNumber,
-    /// The new log.
+    /// The start position of the new WAL.
     start: LogStart,
     sequence: SequenceNumber,
-    /// Segments of the old log, for reuse.
+    /// The segment slots of the old WAL, which the new WAL reuses.
     slots: Vec<u64>,
-    /// Commits that the old log held.
+    /// The number of commits replayed from the old WAL.
     records: u64,
 }
 
-/// Writes what the log holds to tables, and puts a new manifest in force that names them.
+/// Flushes the contents of the WAL to tables, and switches to a new manifest that lists them.
 fn put_log_into_tables(
     jobs: &JobContext,
     arenas: &Arc<ArenaPool>,
@@ -148,9 +149,11 @@ fn put_log_into_tables(
         replay.followed = followed(disk, directory, versions, is_new)?;
     }
     replay.jump = match replay.changes.is_some() || versions.changes() > 0 {
-        // Nothing was told yet. The file that says so has the manifest say, from the first edit on, that there may be followers.
+        // A new database has not published any changes. Skipping 1 number writes a change file, so
+        // the manifest records from its first edit that the change log is in use.
         true if is_new => 1,
-        // Of a run without the log, too: it must not give out again what the one before has told.
+        // Skip even if the change log is now disabled. This run must not reuse sequence numbers
+        // that the previous run delivered to a change feed.
         true => SEQUENCE_JUMP,
         false => 0,
     };
@@ -163,7 +166,7 @@ fn put_log_into_tables(
         wal::recover(disk, directory, start, versions.promised(), apply)?
     };
     if recovered.max_lsn > LSN_MAX / NUMBER_SHARE_MAX {
-        let detail = format!("a log up to LSN {}, which no database reaches", recovered.max_lsn);
+        let detail = format!("the WAL ends at LSN {}, which is implausibly large", recovered.max_lsn);
         return Err(Error::corruption(directory, 0, detail));
     }
     let records = replay.records;
@@ -178,7 +181,8 @@ fn put_log_into_tables(
     edit.log = Some(LogMark { epoch: start.epoch, lsn: start.lsn });
     edit.last_sequence = Some(sequence);
     if options.change_log_bytes == 0 && versions.changes() > 0 {
-        // The change log ends here: no file that is left over may look as if it went on to the last commit.
+        // The change log ends here. Advance the manifest's change log position, so that no leftover
+        // change file appears to extend to the latest commit.
         edit.changes = Some(sequence);
     }
     versions.tidy_ranges(&[]);
@@ -188,8 +192,8 @@ fn put_log_into_tables(
     Ok(InForce { manifest, start, sequence, slots: recovered.slots, records })
 }
 
-/// After a full disk: removes what this opening has made, so that it does not itself hold the space that is missing. No other
-/// error gets an answer: the next open removes the same as strays.
+/// Removes the files that a recovery attempt created before the disk filled up, to free their
+/// space. Does nothing for other errors, because the next open removes those files as orphans.
 fn remove_attempt(
     error: &Error,
     disk: &Arc<dyn Disk>,
@@ -197,7 +201,7 @@ fn remove_attempt(
     highest: u64,
     changes: SequenceNumber,
 ) {
-    // NoSpace says that the old manifest is in force; see `ManifestWriter::create`.
+    // `NoSpace` guarantees that the old manifest is still current. See `ManifestWriter::create`.
     let Error::NoSpace { .. } = error else { return };
     let made = |name: &&String| match name::parse(name) {
         Some(FileKind::Table(number) | FileKind::Manifest(number)) => number.0 > highest,
@@ -205,7 +209,7 @@ fn remove_attempt(
         Some(FileKind::Temporary) => true,
         _ => false,
     };
-    // Without a list they stay until the next open.
+    // If listing fails, the files remain until the next open.
     let names = disk.list(directory).unwrap_or_default();
     let paths: Vec<PathBuf> = names.iter().filter(made).map(|name| directory.join(name)).collect();
     remove_all(&**disk, &paths);

@@ -1,6 +1,8 @@
-//! Replay: what the log holds, on its way into memtables, full ones into tables, and the commits of them into change files.
+//! WAL replay: inserts the WAL's records into memtables and flushes full memtables to tables. If
+//! the change log is enabled, also writes the replayed commits to change files.
 //!
-//! Nothing that was there is changed: the tables and files made are strays until the manifest that names them is in force (`db/open/startup.rs`).
+//! Replay does not modify existing tables or the manifest. The files that it creates are orphans
+//! until the manifest that lists them becomes current (see `open::startup`).
 
 use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
@@ -24,29 +26,32 @@ use crate::version::set::VersionSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Sequence numbers that each opening leaves out, once a database has had a change log. More than memtables hold commits, which are what a crash can take
-/// back; and few enough for a hundred million openings.
+/// The number of sequence numbers that each open skips, once a database has had a change log. It
+/// exceeds the number of commits that the memtables can hold, which is the most that a crash can
+/// lose. It is small enough to allow more than 100 million opens.
 pub(super) const SEQUENCE_JUMP: u64 = 1 << 28;
 
-/// Takes records of the WAL into memtables, and full ones into tables.
+/// The state of one WAL replay.
 pub(super) struct Replay<'a> {
     jobs: &'a JobContext,
     arenas: &'a Arc<ArenaPool>,
     memtable_bytes: usize,
     keyspaces: Vec<KeyspaceState>,
     generation: Option<Generation>,
-    /// Full generations are kept, up to so many bytes, instead of being written to tables.
+    /// If set, full generations are kept in memory, up to this many bytes, instead of being
+    /// flushed.
     pub(super) kept_bytes_max: Option<u64>,
     kept: Vec<Arc<Generation>>,
-    /// The commits of the generation, where they are kept.
+    /// The replayed commits that are not in a change file yet. `None` if the change log is
+    /// disabled.
     pub(super) changes: Option<Buffer>,
-    /// The last number that the change log knows of, if it knows all before.
+    /// The sequence number up to which the change log is complete, or `None` if that is unknown.
     pub(super) followed: Option<SequenceNumber>,
-    /// Commits are missing before those of `changes`.
+    /// True once a gap of lost commits has been recorded in `changes`.
     has_holes: bool,
-    /// Change files that begin up to this number count.
+    /// Change files that start at or below this sequence number are live.
     counted: SequenceNumber,
-    /// By how much the sequence numbers jump after the last one.
+    /// The number of sequence numbers to skip after the last replayed commit.
     pub(super) jump: u64,
     edit: VersionEdit,
     pub(super) last_sequence: SequenceNumber,
@@ -108,13 +113,15 @@ impl<'a> Replay<'a> {
                 self.generation.insert(Generation::new(number, arena, &prefixes))
             }
         };
-        // Nobody reads yet, so ranges inside one another need not be told apart.
+        // There are no readers yet, so a newer range tombstone can replace an older one that it
+        // covers.
         apply_batch(generation, batch, count, sequence, 0)?;
         self.follow(sequence);
         let last = sequence + u64::from(count) - 1;
         if let Some(changes) = &mut self.changes {
             changes.push(FrameKind::Batch, sequence, count, &[batch]);
-            // Where it does not know what was before, a hole is not known to be of a crash.
+            // This stays `None` if the earlier history is unknown, because a gap then cannot be
+            // attributed to a crash.
             self.followed = self.followed.map(|followed| followed.max(last));
         }
         self.last_sequence = self.last_sequence.max(sequence + u64::from(count) - 1);
@@ -122,28 +129,34 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// A right checksum says that a record is what was written, not that this release can read it, nor that the manifest is as new.
+    /// Validates a record. A correct checksum only shows that the record is intact. It does not
+    /// show that this release can decode it, or that the manifest is recent enough to know its
+    /// keyspaces.
     fn check(&mut self, sequence: SequenceNumber, count: u32, batch: &[u8]) -> Result<()> {
         let order = self.order.next(sequence, count);
         let wrong = |detail: String| {
-            let detail = format!("log record with sequence number {sequence}: {detail}");
+            let detail = format!("WAL record with sequence number {sequence}: {detail}");
             Error::corruption(&self.jobs.directory, 0, detail)
         };
         order.map_err(wrong)?;
         for item in BatchReader::new(batch, count) {
             let operation = item.map_err(|damage| {
-                wrong(format!("byte {} of its batch: {}", damage.offset, damage.detail))
+                wrong(format!("invalid batch at byte {}: {}", damage.offset, damage.detail))
             })?;
             let keyspace = operation.keyspace.0;
             if keyspace as usize >= self.keyspaces.len() {
-                return Err(wrong(format!("the manifest has no keyspace {keyspace}")));
+                return Err(wrong(format!("keyspace {keyspace} is not in the manifest")));
             }
         }
         Ok(())
     }
 
-    /// The log begins with a number up to which files count. A flush that came to its end would have moved the log's start behind its commits: a file
-    /// that goes on from there was written by one that did not, and may tell of commits that are in no table and no log.
+    /// Removes the live change files that extend to `first` or beyond, where `first` is the first
+    /// sequence number in the WAL.
+    ///
+    /// A completed flush would have moved the start of the WAL past its commits. Such a file
+    /// therefore comes from an interrupted flush, and may contain commits that are in neither a
+    /// table nor the WAL.
     fn distrust_files(&mut self, first: SequenceNumber) -> Result<()> {
         let (disk, directory) = (&self.jobs.disk, &self.jobs.directory);
         let files = look_at_files(disk, directory, &change_files(disk, directory)?, self.counted)?;
@@ -157,7 +170,8 @@ impl<'a> Replay<'a> {
 
     fn flush(&mut self) -> Result<()> {
         let generation = self.generation.take();
-        // What comes after a hole goes into one file with it: a feed must know that it comes after one.
+        // Keep the commits after a gap in the same change file as the gap's marker, so that a
+        // change feed can see that they follow a gap.
         if !self.has_holes {
             self.write_changes()?;
         }
@@ -167,7 +181,7 @@ impl<'a> Replay<'a> {
             let bytes: u64 = self.kept.iter().map(|kept| kept.used() as u64).sum();
             if bytes > bytes_max {
                 let detail = format!(
-                    "{bytes_max} bytes do not hold what is in the log and not in tables; give more, or open the database once for writing"
+                    "{bytes_max} bytes is too small to hold the unflushed contents of the WAL; raise the limit, or open the database for writing once to flush them"
                 );
                 return Err(Error::invalid_option("memory_limit", detail));
             }
@@ -187,7 +201,8 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Notes that numbers before `next` belong to no commit, if that is so.
+    /// Records any sequence numbers between the end of the change log and `next` as lost in a
+    /// crash.
     fn follow(&mut self, next: SequenceNumber) {
         if let (Some(changes), Some(followed)) = (&mut self.changes, self.followed)
             && next > followed + 1
@@ -198,7 +213,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// As by a flush: durable before the manifest lets the log go.
+    /// Writes the buffered commits to a change file. As in a flush, the file must be durable before
+    /// the manifest releases the WAL.
     fn write_changes(&mut self) -> Result<()> {
         if let Some(changes) = self.changes.as_mut().filter(|changes| !changes.is_empty()) {
             let changes = std::mem::take(changes);
@@ -208,21 +224,23 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// The generations that were kept, newest first.
+    /// Finishes an in-memory replay and returns its generations, newest first.
     pub(super) fn kept(mut self) -> Result<Vec<Arc<Generation>>> {
         self.flush()?;
         self.kept.reverse();
         Ok(self.kept)
     }
 
-    /// Writes the rest out; the edit names all tables made. Tables of a replay that fails are strays.
+    /// Flushes the remaining records and returns an edit that adds all tables created. If the
+    /// replay fails, its tables are left as orphans.
     pub(super) fn finish(mut self, last_sequence: SequenceNumber) -> Result<VersionEdit> {
         let mut last = self.last_sequence.max(last_sequence);
         if self.jump > 0 {
-            // Numbers that may have been told to a follower and then taken back are not given out again; nobody knows how many there were.
+            // A crash may have lost an unknown number of commits that a change feed had already
+            // delivered. Skip ahead, so that their sequence numbers are never reused.
             last += self.jump;
             self.follow(last);
-            // Also where the change log begins anew: from here on it knows all.
+            // Write this marker even if the change log is restarting. It is complete from here on.
             self.changes.iter_mut().for_each(|changes| changes.push_void(last));
         }
         self.write_changes()?;
@@ -232,14 +250,15 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// The last number that the change log knows of, if it has followed the database until now.
+/// Returns the last sequence number in the change log, or `None` if the change log does not extend
+/// to the position that the manifest records.
 pub(super) fn followed(
     disk: &Arc<dyn Disk>,
     directory: &Path,
     versions: &VersionSet,
     is_new: bool,
 ) -> Result<Option<SequenceNumber>> {
-    // Before anything was in tables the log holds all there is.
+    // Nothing has been flushed yet, so the WAL contains the entire history.
     if is_new || (versions.changes() == 0 && versions.last_sequence() == 0) {
         return Ok(Some(0));
     }

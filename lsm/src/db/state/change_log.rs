@@ -1,18 +1,22 @@
-//! The change log: the commits of the last while, in their order, for whoever follows the database.
+//! The change log: retains recent commits, in order, for change feeds.
 //!
 //! ```text
-//! commit ──> buffer of the active generation ──freeze──> its buffer waits beside it ──flush──> a change file, durable before the manifest forgets the log
+//! commit ──> buffer of the active generation ──freeze──> frozen buffer ──flush──> change file
 //! ```
 //!
-//! The log itself (`file/wal`) will not do: its segments are overwritten as soon as their commits are in tables, and the youngest bytes of it are in no file. So each
-//! generation has its commits once more in memory, and a flush writes them to a file of their own. What a crash takes of a buffer, the replay of the log puts
-//! back, for the file is written before the manifest says that the log is not needed any more.
+//! The WAL cannot serve this purpose: its segments are overwritten as soon as their commits are in
+//! tables, and its newest bytes are only in the ring buffer. Each generation (the memtables that
+//! are flushed together) therefore keeps a second copy of its commits in a memory buffer, and the
+//! flush writes that buffer to a change file. The file is durable before the manifest releases the
+//! WAL, so WAL replay can restore a buffer that was lost in a crash.
 //!
-//! Promises:
-//! 1. What is in files and buffers together is every commit from some number on. Of numbers whose commits a crash has taken back they say that; any other
-//!    hole is told to whoever comes to it.
-//! 2. Files are kept up to a number of bytes, and [`FILES_MAX`] of them; nobody who reads slowly keeps them longer.
-//! 3. Which files count is said by the manifest: those that begin up to its number. Others were written by a flush that did not come to its end.
+//! Invariants:
+//! 1. Together, the files and buffers contain every commit from some sequence number onwards.
+//!    Sequence numbers whose commits were lost in a crash are marked as lost. Any other gap is
+//!    reported to the feed that reaches it.
+//! 2. Retention is limited by total size and by [`FILES_MAX`]. A slow consumer does not extend it.
+//! 3. A change file is *live* if it starts at or below the change log position in the manifest. Any
+//!    other file was written by an interrupted flush.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
@@ -27,13 +31,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Files that are kept at most: each opening reads the ends of all, and makes one.
+/// Maximum number of change files to retain. Each open reads both ends of every file and adds one
+/// file.
 const FILES_MAX: usize = 4096;
 
-/// The commits of one generation.
+/// The commits of one generation, buffered until it is flushed.
 #[derive(Debug, Default)]
 pub(crate) struct Buffer {
-    /// Number of the generation.
+    /// The number of the generation.
     generation: u64,
     frames: Vec<(FrameHead, Range)>,
     bytes: Vec<u8>,
@@ -58,12 +63,12 @@ impl Buffer {
         self.frames.push((head, Range { start, end }));
     }
 
-    /// Says of a number that no commit ever had it.
+    /// Marks a sequence number as void: it was consumed, but not by a commit.
     pub(crate) fn push_void(&mut self, sequence: SequenceNumber) {
         self.push(FrameKind::Void, sequence, 1, &[]);
     }
 
-    /// Says of numbers up to `last` that a crash has taken back the commits that they had.
+    /// Marks the sequence numbers `first..=last` as lost in a crash.
     pub(crate) fn push_lost(&mut self, first: SequenceNumber, last: SequenceNumber) {
         let mut next = first;
         while next <= last {
@@ -85,7 +90,7 @@ impl Buffer {
         self.frames.last().map(|(head, _)| head.last())
     }
 
-    /// The numbers of which it says that no commit ever had them.
+    /// Returns the sequence numbers that are marked as void.
     fn voids(&self) -> Vec<SequenceNumber> {
         let frames = self.frames.iter();
         let voids = frames.filter(|(head, _)| head.kind == FrameKind::Void);
@@ -97,7 +102,7 @@ impl Buffer {
         Some((*head, &self.bytes[range.start..range.end]))
     }
 
-    /// Writes it as a file; its size.
+    /// Writes the buffer to a change file and returns the file's size.
     pub(crate) fn write(&self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<u64> {
         let frames = self.frames.iter();
         let frames = frames.map(|(head, range)| (*head, &self.bytes[range.start..range.end]));
@@ -105,7 +110,7 @@ impl Buffer {
     }
 }
 
-/// A file that counts.
+/// The last sequence number and the size of a live change file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kept {
     pub(crate) last: SequenceNumber,
@@ -114,13 +119,13 @@ pub(crate) struct Kept {
 
 #[derive(Debug, Default)]
 struct State {
-    /// By their first sequence number.
+    /// The live files, keyed by their first sequence number.
     files: BTreeMap<SequenceNumber, Kept>,
-    /// Oldest first; the last one is that of the active generation.
+    /// The buffers, oldest first. The last one belongs to the active generation.
     buffers: VecDeque<Arc<Buffer>>,
 }
 
-/// See the head of the file.
+/// The recent commits of a database, held in change files and in per-generation buffers.
 #[derive(Debug)]
 pub(crate) struct ChangeLog {
     disk: Arc<dyn Disk>,
@@ -131,17 +136,18 @@ pub(crate) struct ChangeLog {
     waiting: AtomicU64,
 }
 
-/// Where the change with a number is.
+/// The result of looking up a sequence number in the change log.
 #[derive(Debug)]
 pub(crate) enum Found {
-    /// Here.
+    /// The change was in a buffer. Holds its header and payload.
     Change(FrameHead, Vec<u8>),
-    /// Perhaps in one of these files.
+    /// The change may be in one of these files, identified by their first sequence numbers.
     Files(Vec<SequenceNumber>),
 }
 
 impl ChangeLog {
-    /// With the files that count, for a database whose active generation is `generation`.
+    /// Creates the change log from the live `files`. `generation` is the number of the active
+    /// generation.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
         directory: &Path,
@@ -158,16 +164,16 @@ impl ChangeLog {
         log
     }
 
-    /// Appends a commit. Called with the commit lock held, before it becomes visible.
+    /// Appends a commit. Must be called under the commit lock, before the commit becomes visible.
     pub(crate) fn append(&self, sequence: SequenceNumber, count: u32, parts: &[&[u8]]) {
         let mut state = self.state.lock();
-        // Nobody else holds that of the active generation.
+        // The active generation's buffer is never shared, so `Arc::get_mut` succeeds.
         if let Some(active) = state.buffers.back_mut().and_then(Arc::get_mut) {
             active.push(FrameKind::Batch, sequence, count, parts);
         }
     }
 
-    /// Says that a number was given out for nothing. Called with the commit lock held.
+    /// Marks a sequence number as void. Must be called under the commit lock.
     pub(crate) fn append_void(&self, sequence: SequenceNumber) {
         let mut state = self.state.lock();
         if let Some(active) = state.buffers.back_mut().and_then(Arc::get_mut) {
@@ -175,7 +181,7 @@ impl ChangeLog {
         }
     }
 
-    /// Wakes those who wait for a commit: after it became visible.
+    /// Wakes the feeds that wait for a commit. Call it after the commit has become visible.
     #[inline]
     pub(crate) fn tell(&self) {
         if self.waiting.load(Ordering::SeqCst) > 0 {
@@ -184,21 +190,25 @@ impl ChangeLog {
         }
     }
 
-    /// A new generation takes the writes from now on; the one before is to be flushed.
+    /// Starts a buffer for the new active generation `next`. The previous buffer is kept until its
+    /// generation is flushed.
     pub(crate) fn freeze(&self, next: u64) {
         self.state.lock().buffers.push_back(Arc::new(Buffer::of(next)));
     }
 
-    /// A new generation takes the place of one without commits, which is never flushed.
+    /// Reassigns the active buffer to generation `next`, which replaces an empty generation that is
+    /// never flushed.
     pub(crate) fn replace(&self, next: u64) {
         if let Some(active) = self.state.lock().buffers.back_mut().and_then(Arc::get_mut) {
             active.generation = next;
         }
     }
 
-    /// Writes the buffer of a generation to a file: before the edit that says that its log is not needed any more. The last sequence number in it.
+    /// Writes the buffer of a generation to a change file. Must be called before the edit that
+    /// releases that generation's part of the WAL. Returns the file's first sequence number and its
+    /// metadata, or `None` if the buffer is empty.
     pub(crate) fn write(&self, generation: u64) -> Result<Option<(SequenceNumber, Kept)>> {
-        // Readers find it in the list meanwhile.
+        // Leave the buffer in the list, so that feeds can still read it during the write.
         let frozen = {
             let state = self.state.lock();
             state.buffers.iter().find(|buffer| buffer.generation == generation).map(Arc::clone)
@@ -209,7 +219,7 @@ impl ChangeLog {
         Ok(Some((first, Kept { last, bytes })))
     }
 
-    /// The edit is durable: the file takes the place of the buffer.
+    /// Replaces the buffer of a generation with its file, once the flush's edit is durable.
     pub(crate) fn written(&self, generation: u64, file: Option<(SequenceNumber, Kept)>) {
         {
             let mut state = self.state.lock();
@@ -219,7 +229,9 @@ impl ChangeLog {
         self.trim();
     }
 
-    /// Writes a file of its own for a number that is in no log, of an ingest or an expiry: before the edit that makes it so. The active generation holds no commit.
+    /// Writes a separate change file for a sequence number that has no WAL record, such as that of
+    /// an ingest or an expiry. Must be called before the edit that consumes the number, while the
+    /// active generation holds no commits.
     pub(crate) fn write_apart(
         &self,
         kind: FrameKind,
@@ -227,7 +239,8 @@ impl ChangeLog {
         payload: &[u8],
     ) -> Result<(SequenceNumber, Kept)> {
         let mut buffer = Buffer::default();
-        // Once the file counts nobody writes down any more what came before it.
+        // Include the pending void markers. Once this file is live, earlier sequence numbers are
+        // never written to a file.
         let voids = self.state.lock().buffers.back().map_or(Vec::new(), |active| active.voids());
         voids.into_iter().for_each(|void| buffer.push_void(void));
         buffer.push(kind, sequence, 1, &[payload]);
@@ -236,7 +249,7 @@ impl ChangeLog {
         Ok((first, Kept { last: sequence, bytes }))
     }
 
-    /// The edit is durable: the file counts.
+    /// Adds a file from `write_standalone` to the live files, once its edit is durable.
     pub(crate) fn written_apart(&self, file: (SequenceNumber, Kept)) {
         {
             let mut state = self.state.lock();
@@ -248,7 +261,7 @@ impl ChangeLog {
         self.trim();
     }
 
-    /// Lets go of the oldest files above the bound.
+    /// Deletes the oldest files until the size and count limits are met.
     fn trim(&self) {
         let mut gone = Vec::new();
         {
@@ -261,28 +274,29 @@ impl ChangeLog {
                 gone.push(name::changes(&self.directory, first));
             }
         }
-        // What stays behind is passed over: reading begins with the number that is asked for.
+        // A file that cannot be removed is harmless, because a feed starts reading at the sequence
+        // number that it requests.
         remove_all(&*self.disk, &gone);
     }
 
-    /// Wakes those who wait: the database is closed.
+    /// Wakes all waiting feeds, because the database is closing.
     pub(crate) fn close(&self) {
         let _ordered = self.state.lock();
         self.arrived.notify_all();
     }
 
-    /// Bytes of the files that are kept.
+    /// Returns the total size of the retained files.
     pub(crate) fn file_bytes(&self) -> u64 {
         self.state.lock().files.values().map(|kept| kept.bytes).sum()
     }
 
-    /// Adopts the change files that exist after a deferred recovery.
+    /// Replaces the set of live files after a deferred recovery.
     pub(crate) fn set_files(&self, files: BTreeMap<SequenceNumber, Kept>) {
         self.state.lock().files = files;
         self.trim();
     }
 
-    /// Looks for the change that holds the number.
+    /// Looks up the change that contains `sequence`.
     pub(crate) fn find(&self, wanted: SequenceNumber) -> Found {
         let state = self.state.lock();
         for buffer in &state.buffers {
@@ -298,7 +312,8 @@ impl ChangeLog {
         Found::Files(holding.map(|(first, _)| *first).collect())
     }
 
-    /// The first number after `wanted` of which there is a change, as far as is known without reading files.
+    /// Returns the first sequence number after `sequence` that starts a buffered change or a file.
+    /// Does not read any file.
     pub(crate) fn first_after(&self, wanted: SequenceNumber) -> Option<SequenceNumber> {
         let state = self.state.lock();
         let in_memory = state.buffers.iter().filter_map(|buffer| {
@@ -309,7 +324,7 @@ impl ChangeLog {
         in_memory.chain(in_files).min()
     }
 
-    /// Waits until somebody tells of a commit, while `is_idle` says that there is none.
+    /// Waits for a commit, for at most `timeout`. Returns immediately if `is_idle` returns false.
     pub(crate) fn wait(&self, timeout: Duration, is_idle: impl Fn() -> bool) {
         self.waiting.fetch_add(1, Ordering::SeqCst);
         {
@@ -322,19 +337,20 @@ impl ChangeLog {
     }
 }
 
-/// What is to be said of the change files of a directory.
+/// The result of scanning the change files in a directory.
 #[derive(Debug, Default)]
 pub(crate) struct Files {
-    /// Those that count, by their first sequence number.
+    /// The live files, keyed by their first sequence number.
     pub(crate) kept: BTreeMap<SequenceNumber, Kept>,
-    /// The first sequence numbers of those that would count, but are damaged.
+    /// The first sequence numbers of the files that would be live but are corrupt.
     pub(crate) damaged: Vec<SequenceNumber>,
 }
 
-/// Looks at the ends of each file that begins with a number up to `counted`. What cannot be read does not count.
+/// Reads both ends of each change file that starts at or below `live_through`. Skips files that
+/// cannot be read.
 ///
 /// # Errors
-/// [`Error::NewerFormat`].
+/// Returns [`Error::NewerFormat`] if a newer release wrote one of the files.
 pub(crate) fn look_at_files(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -348,7 +364,8 @@ pub(crate) fn look_at_files(
                 let kept = Kept { last: reader.last(), bytes: reader.bytes() };
                 files.kept.insert(first, kept);
             }
-            // The database is none the worse for it, and who asks for what is in it is told.
+            // This does not affect the database's data. A feed that requests the file's changes
+            // gets an error.
             Err(Error::Corruption { .. }) => files.damaged.push(first),
             Err(Error::Io { .. }) => {}
             Err(other) => return Err(other),

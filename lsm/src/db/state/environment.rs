@@ -1,4 +1,5 @@
-//! The world that a database runs in: disk, time, chance and who does the background work.
+//! The external dependencies of a database: the disk, the clock, the event listener and the way
+//! background work runs. Tests replace them with deterministic ones.
 
 use crate::base::clock::{Clock, ManualClock, SystemClock};
 use crate::base::error::Result;
@@ -7,38 +8,40 @@ use crate::db::observability::EventListener;
 use crate::io::{self, Disk};
 use std::sync::Arc;
 
-/// Who flushes and compacts.
+/// How flushes and compactions are run.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Background {
-    /// Threads of the database.
+    /// The database runs them on its own background threads.
     #[default]
     Threads,
-    /// Nobody but [`Db::step`](crate::Db::step), and a writer that finds no free memtable. With a simulated disk everything is
-    /// then deterministic: the same calls and seed give the same trace.
+    /// They run only in [`Db::step`](crate::Db::step) and in calls that need them to finish, such
+    /// as a write that finds no free memtable. With a simulated disk the database is then
+    /// deterministic: the same calls and seed produce the same trace.
     Manual,
 }
 
-/// Everything that a database takes from outside.
+/// The external dependencies of a database. Pass it to [`Db::open_in`](crate::Db::open_in).
 #[derive(Clone, Debug)]
 pub struct Environment {
-    /// Where files are.
+    /// The file system and I/O backend.
     pub disk: Arc<dyn Disk>,
-    /// How the disk was chosen, for the statistics.
+    /// Why this I/O backend was chosen. It is shown in the statistics.
     pub disk_reason: String,
-    /// Time.
+    /// The source of monotonic and wall-clock time.
     pub clock: Arc<dyn Clock>,
-    /// Background work.
+    /// How flushes and compactions are run.
     pub background: Background,
-    /// Is told what the database does. Default: nobody.
+    /// Receives the database's events. Defaults to `None`.
     pub listener: Option<Arc<dyn EventListener>>,
 }
 
 impl Environment {
-    /// Real files, real time, threads.
+    /// Returns an environment with the real file system, the system clock and background threads.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`](crate::Error::InvalidOption) if the environment variable `TREERING_IO` has an unknown value,
-    /// [`Error::Io`](crate::Error::Io) if io_uring was demanded and is refused.
+    /// Returns [`Error::InvalidOption`](crate::Error::InvalidOption) if the environment variable
+    /// `TREERING_IO` has an unknown value, and [`Error::Io`](crate::Error::Io) if io_uring is
+    /// required but unavailable.
     pub fn system(choice: IoChoice) -> Result<Environment> {
         let (disk, disk_reason) = io::choose(choice)?;
         Ok(Environment {
@@ -50,12 +53,13 @@ impl Environment {
         })
     }
 
-    /// This world, and somebody who is told what the database does in it: see [`EventListener`].
+    /// Returns this environment with an [`EventListener`] that receives the database's events.
     pub fn with_listener(self, listener: Arc<dyn EventListener>) -> Environment {
         Environment { listener: Some(listener), ..self }
     }
 
-    /// A deterministic world on `disk`: manual time and manual background work.
+    /// Returns a deterministic environment on `disk`, with a manual clock and manual background
+    /// work.
     pub fn manual(disk: Arc<dyn Disk>) -> Environment {
         let disk_reason = disk.name().to_owned();
         Environment {

@@ -3,11 +3,12 @@
 use crate::base::sync::Mutex;
 use std::time::Duration;
 
-/// When expiry was last looked after.
+/// The time of the last expiry run, and the clock that expiry uses.
 #[derive(Debug, Default)]
 pub(crate) struct Expiry {
-    /// By the monotonic clock; `None`: never.
+    /// The monotonic time of the last run, or `None` before the first. Locked during a run.
     pub(crate) last: Mutex<Option<Duration>>,
-    /// The time in use, and the monotonic clock then.
+    /// The reference point of the expiry clock: its value in milliseconds since the Unix epoch, and
+    /// the monotonic time at that moment.
     pub(crate) time: Mutex<Option<(u64, Duration)>>,
 }

@@ -7,7 +7,8 @@ use crate::file::name;
 use crate::io::OpenMode;
 
 impl Engine {
-    /// Writes the reserve that is given up when the disk is full. Without it (disk already full) the database still works.
+    /// Creates the ballast file. Errors are ignored, because the database works without it, for
+    /// example when the disk is already full.
     pub(crate) fn make_ballast(&self) {
         let bytes = (self.options.write_buffer_bytes() / 4).clamp(4096, 16 << 20);
         let path = self.directory.join(name::BALLAST);
@@ -29,8 +30,10 @@ impl Engine {
         }
     }
 
-    /// Records a failure of the WAL or the manifest and returns what the caller should answer. Wakes everybody: somebody must
-    /// look at a full disk until there is space, and nobody may wait for work that a poisoned database no longer does.
+    /// Records a WAL or manifest failure, and returns the error for the caller to propagate.
+    ///
+    /// Wakes all threads. After a full disk, a background thread must poll for free space. After
+    /// poisoning, callers must stop waiting for work that will never run.
     pub(crate) fn fail(&self, error: Error) -> Error {
         let error = self.health.poison(error);
         if let Error::NoSpace { .. } = error {
@@ -41,7 +44,7 @@ impl Engine {
         error
     }
 
-    /// Gives the reserve up, unless the database is closed or closing.
+    /// Deletes the ballast file, unless the database is closed or closing.
     pub(crate) fn drop_ballast(&self) {
         if let Some(lock) = self.lock.try_lock()
             && lock.is_some()
@@ -50,18 +53,19 @@ impl Engine {
         }
     }
 
-    /// As `drop_ballast`, for whoever holds the lock of the directory.
+    /// Like `release_ballast`, for a caller that holds the `directory_lock` mutex.
     pub(crate) fn remove_ballast(&self) {
         let _there_may_be_none = self.environment.disk.remove(&self.directory.join(name::BALLAST));
     }
 
-    /// Records a failed job: a full disk is waited out, everything else is told to whoever waits.
+    /// Records the failure of a flush or compaction. A full disk suspends writes until space is
+    /// available. Other errors need no action here, because they are returned to waiting callers.
     pub(crate) fn note_job_error(&self, error: &Error) {
         if let Error::NoSpace { path } = error {
             self.health.set_no_space(path);
             self.tell_trouble();
             self.drop_ballast();
-            // All threads may be asleep, and one has to look at the disk again.
+            // All background threads may be asleep, and one must poll the disk for free space.
             self.schedule.alarm();
         }
     }

@@ -1,13 +1,15 @@
-//! Whether the database takes writes, and why not.
+//! The health state of the database, which determines whether it accepts writes.
 //!
-//! - *Healthy*: it does.
-//! - *NoSpace*: a write to disk met a full disk. Writes are refused until a look at the disk finds space again; the
-//!   ballast file is given up so that flush, compaction and manifest can go on.
-//! - *Poisoned*: the WAL or the manifest failed. Writes are refused until the database is reopened, because what the
-//!   device holds is no longer known. Reads go on.
-//! - *Read-only*: it was opened so and stays so until it is closed.
-//! - *Recovery deferred*: NoSpace, and the disk was already full at open (`db/recovery/deferred.rs`).
-//! - *Closed*: everything is refused.
+//! - *Healthy*: writes are accepted.
+//! - *NoSpace*: the disk is full. Writes are rejected until a periodic check finds free space. The
+//!   ballast (a reserve file) is deleted, so that flushes, compactions and manifest writes can
+//!   continue.
+//! - *Poisoned*: a WAL or manifest write failed. Writes are rejected until the database is
+//!   reopened, because the state on disk is unknown. Reads still work.
+//! - *Read-only*: the database was opened read-only, and stays so until it is closed.
+//! - *Recovery deferred*: like NoSpace, but the disk was already full at open (see
+//!   `recovery::deferred`).
+//! - *Closed*: all operations are rejected.
 
 use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
@@ -23,7 +25,8 @@ const NO_SPACE: u8 = 1;
 const POISONED: u8 = 2;
 const CLOSED: u8 = 3;
 
-/// See the head of the file. The state only rises, but for the way back from NoSpace.
+/// The current health state and its cause. The state only becomes more restrictive, except that
+/// NoSpace can return to Healthy.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     state: AtomicU8,
@@ -35,12 +38,12 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// Of a database that takes no writes.
+    /// Returns the health of a database that was opened read-only.
     pub(crate) fn read_only() -> Health {
         Health { state: AtomicU8::new(READ_ONLY), ..Health::default() }
     }
 
-    /// The health of a database that was opened on a disk too full to recover it.
+    /// Returns the health of a database that was opened on a disk too full for recovery.
     pub(crate) fn recovery_deferred(full_path: &Path) -> Health {
         let health = Health { is_recovery_deferred: AtomicBool::new(true), ..Health::default() };
         health.set_no_space(full_path);
@@ -55,12 +58,12 @@ impl Health {
         self.is_recovery_deferred.store(false, Ordering::Release);
     }
 
-    /// True while the database has no WAL or manifest open for writing.
+    /// Returns true if the database has no WAL or manifest open for writing.
     pub(crate) fn is_read_only(&self) -> bool {
         self.state.load(Ordering::Acquire) == READ_ONLY || self.is_recovery_deferred()
     }
 
-    /// `Ok` if writes are accepted. Takes no lock in that case.
+    /// Returns `Ok` if writes are accepted. Takes no lock in that case.
     #[inline]
     pub(crate) fn check(&self) -> Result<()> {
         self.process.check()?;
@@ -70,7 +73,8 @@ impl Health {
         }
     }
 
-    /// What `state` means to a writer. Not the state of now: that of a full disk may have passed meanwhile.
+    /// Returns the error for a write that observed `state`. Does not reload the state, because a
+    /// NoSpace condition may have cleared in the meantime.
     #[cold]
     fn refusal(&self, state: u8) -> Error {
         match state {
@@ -84,14 +88,15 @@ impl Health {
         }
     }
 
-    /// Records a failure of the WAL or the manifest and returns what the caller should answer.
+    /// Records a WAL or manifest failure, and returns the error for the caller to propagate. A full
+    /// disk sets NoSpace instead of poisoning the database.
     pub(crate) fn poison(&self, error: Error) -> Error {
         match error {
             Error::NoSpace { path } if !planted(Bug::NoSpacePoisons) => {
                 self.set_no_space(&path);
                 Error::NoSpace { path }
             }
-            // Nothing failed: the database is closing, or was poisoned before.
+            // This is not a new failure: the database is closing or is already poisoned.
             Error::Closed | Error::Poisoned { .. } => error,
             error if planted(Bug::ManifestErrorForgotten) => error,
             error => {
@@ -103,19 +108,19 @@ impl Health {
         }
     }
 
-    /// The failure that poisoned the database, also after it was closed.
+    /// Returns the failure that poisoned the database, if any, even after it has been closed.
     pub(crate) fn failure(&self) -> Option<Error> {
         self.cause.lock().clone().map(|cause| Error::Poisoned { cause })
     }
 
-    /// Records a full disk.
+    /// Records that the disk is full.
     pub(crate) fn set_no_space(&self, path: &Path) {
         let mut full_path = self.full_path.lock();
         *full_path = path.to_owned();
         self.state.fetch_max(NO_SPACE, Ordering::AcqRel);
     }
 
-    /// Back to healthy if the only trouble was space.
+    /// Changes the state from NoSpace to Healthy. Leaves any other state unchanged.
     pub(crate) fn clear_no_space(&self) {
         let _ = self.state.compare_exchange(NO_SPACE, HEALTHY, Ordering::AcqRel, Ordering::Relaxed);
     }
@@ -124,7 +129,7 @@ impl Health {
         self.state.store(CLOSED, Ordering::Release);
     }
 
-    /// `Ok` if reads are answered.
+    /// Returns `Ok` if reads are accepted.
     #[inline]
     pub(crate) fn check_open(&self) -> Result<()> {
         self.process.check()?;

@@ -1,7 +1,7 @@
-//! The engine: everything that the handles and the background threads of one open database share.
+//! [`DbInner`], the state that all handles and background threads of one open database share.
 //!
-//! Locks, in the order in which they may be taken: `commit` before `versions` before the change of the view before `schedule`.
-//! Reads take none of them.
+//! Lock order: `commit`, then `versions`, then the lock that `current` takes to replace the read
+//! state, then `schedule`. Reads take none of these locks.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
@@ -32,23 +32,24 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// What the holder of the commit lock changes.
+/// The state that the commit lock protects.
 #[derive(Debug)]
 pub(crate) struct Commit {
-    /// The last sequence number given out.
+    /// The last sequence number assigned.
     pub(crate) sequence: SequenceNumber,
-    /// The generation that takes writes; the view holds the same one.
+    /// The generation (one memtable per keyspace) that receives writes. The current read state
+    /// references the same one.
     pub(crate) active: Arc<Generation>,
-    /// What it holds has larger sequence numbers.
+    /// All entries in `active` have sequence numbers above this one.
     pub(crate) active_since: SequenceNumber,
-    /// Keyspaces that take no writes any more.
+    /// Keyspaces that have been dropped. Writes to them are rejected.
     pub(crate) dropped: BTreeSet<KeyspaceId>,
 }
 
-/// See the head of the file.
+/// The shared state of an open database. The other parts of `db` add methods to this type.
 #[derive(Debug)]
 pub(crate) struct Engine {
-    /// Tells this opening of the database from every other.
+    /// A token whose address distinguishes this open database from every other instance.
     pub(crate) identity: Arc<()>,
     pub(crate) directory: PathBuf,
     pub(crate) environment: Environment,
@@ -59,15 +60,18 @@ pub(crate) struct Engine {
     pub(crate) budget: Arc<MemoryBudget>,
     pub(crate) arenas: Arc<ArenaPool>,
     pub(crate) memtable_charge: Mutex<Charge>,
-    /// What jobs and the WAL may hold; charged as long as the database is open, so that the cache never grows into it.
+    /// Reserves memory for background jobs and the WAL for as long as the database is open, so that
+    /// the block cache never grows into it.
     pub(crate) _job_charge: Charge,
-    /// Number of this run's log.
+    /// The WAL epoch, which increases each time the database is opened for writing.
     pub(crate) epoch: u64,
     pub(crate) wal: Log,
-    /// The commits of the last while, if they are kept.
+    /// The recent commits for change feeds, or `None` if the change log is disabled.
     pub(crate) changes: Option<Arc<ChangeLog>>,
     pub(crate) commit: Mutex<Commit>,
+    /// The current read state and the last sequence number that is visible to readers.
     pub(crate) current: Current,
+    /// The manifest and the current set of tables of each keyspace.
     pub(crate) versions: Mutex<VersionSet>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) expiry: Expiry,
@@ -79,21 +83,23 @@ pub(crate) struct Engine {
     pub(crate) events: Events,
     pub(crate) histograms: Option<Arc<Histograms>>,
     pub(crate) pool: Pool,
-    /// Reads for asynchronous gets.
+    /// Reads blocks for asynchronous gets.
     pub(crate) reactor: Reactor,
-    /// Held until the database is closed; its mutex is held for as long as that takes.
+    /// The file lock on the directory, held until the database is closed. `close` holds the mutex
+    /// while it runs.
     pub(crate) lock: Mutex<Option<Box<dyn Lock>>>,
-    /// How closing ended.
+    /// The result of the first `close`, which later calls also return.
     pub(crate) close_result: OnceLock<Result<()>>,
 }
 
 impl Engine {
-    /// True when background work is done by `step` only.
+    /// Returns true if there are no background threads (see [`Background::Manual`]).
     pub(crate) fn is_manual(&self) -> bool {
         self.environment.background == Background::Manual
     }
 
-    /// Fails in a forked child. Must come before any lock, which a fork may have left held.
+    /// Fails in a forked child. Call it before taking any lock, because a fork may have left the
+    /// lock held.
     #[inline]
     pub(crate) fn check_process(&self) -> Result<()> {
         self.health.process.check()
@@ -106,17 +112,17 @@ impl Engine {
         resolved.map_err(|error| Error::io("resolve", path, error))
     }
 
-    /// True in a forked child of the process that opened the database.
+    /// Returns true in a forked child of the process that opened the database.
     pub(crate) fn is_forked(&self) -> bool {
         !self.health.process.is_current()
     }
 
-    /// The error that a caller gets when the database takes no writes.
+    /// Returns an error if the database does not accept writes.
     pub(crate) fn check_writable(&self) -> Result<()> {
         self.health.check()
     }
 
-    /// Does the work of an operation, and times it if times are kept.
+    /// Runs `work`, and records its latency if histograms are enabled.
     #[inline]
     pub(crate) fn timed<T>(&self, what: Timed, work: impl FnOnce() -> T) -> T {
         match &self.histograms {
@@ -125,14 +131,16 @@ impl Engine {
         }
     }
 
-    /// Counts a duration that was measured anyway.
+    /// Records a duration that the caller has already measured, if histograms are enabled.
     pub(crate) fn note_time(&self, what: Timed, duration: Duration) {
         if let Some(histograms) = &self.histograms {
             histograms.of(what).record(duration);
         }
     }
 
-    /// For callers that make or remove files: the database is not closed before they are done. Never under the lock of the commits or of the versions.
+    /// Registers an operation that creates or removes files on the caller's thread. `close` waits
+    /// until the returned guard is dropped. Must not be called under the `commit` or `versions`
+    /// lock.
     pub(crate) fn begin_call(&self) -> Result<Caller<'_>> {
         let mut state = self.schedule.state.lock();
         if state.closing {
@@ -142,13 +150,13 @@ impl Engine {
         Ok(Caller { schedule: &self.schedule })
     }
 
-    /// What a handle of a keyspace that is no more gets.
+    /// Returns the error for an operation on a dropped keyspace.
     #[cold]
     pub(crate) fn dropped(&self, id: KeyspaceId) -> Error {
         Error::KeyspaceDropped { name: self.keyspace_name(id) }
     }
 
-    /// The name of a keyspace.
+    /// Returns the name of a keyspace, or an empty string for an unknown id or in a forked child.
     pub(crate) fn keyspace_name(&self, id: KeyspaceId) -> String {
         if self.is_forked() {
             return String::new();

@@ -1,7 +1,8 @@
 //! The state that all handles and background threads of one open database share.
 //!
-//! [`Engine`] holds it. Its methods in this part cover health checks, failures, write throttling
-//! and events. Higher parts add their own methods, which this part never calls.
+//! [`DbInner`] holds this state. The methods defined here cover health checks, failures, write
+//! throttling and events. Higher layers of `db` add their own methods, which this module never
+//! calls.
 
 mod change_log;
 mod environment;

@@ -13,7 +13,8 @@ use crate::format::edit::VersionEdit;
 use crate::job::pick::{Action, Plan};
 use std::time::Duration;
 
-/// A writer's wait for a memtable.
+/// A write stall in progress: a writer is waiting for a free memtable. Dropping it records the
+/// duration and emits `StallEnded`.
 pub(crate) struct Stall<'a> {
     engine: &'a Engine,
     since: Duration,
@@ -29,13 +30,13 @@ impl Drop for Stall<'_> {
 }
 
 impl Engine {
-    /// Tells that the database is open, `began` being when that began.
+    /// Emits `Opened`. `started_at` is the time at which the open started.
     pub(crate) fn tell_opened(&self, is_new: bool, records_replayed: u64, began: Duration) {
         let (path, duration) = (self.directory.clone(), self.opened_at - began);
         self.events.raise(|| Opened { path, is_new, records_replayed, duration }.into());
     }
 
-    /// Tells what was ingested.
+    /// Emits `TableCreated` for each ingested table, then `Ingested`.
     pub(crate) fn tell_ingested(&self, edit: &VersionEdit) {
         if self.events.wanted() {
             let (tables, sequence) = (added(edit), edit.last_sequence.unwrap_or(0));
@@ -44,14 +45,14 @@ impl Engine {
         }
     }
 
-    /// Tells of tables that came past the memtables.
+    /// Emits `TableCreated` for the tables of a large batch, which bypass the memtables.
     pub(crate) fn tell_written(&self, edit: &VersionEdit) {
         if self.events.wanted() {
             self.tell_created(&added(edit));
         }
     }
 
-    /// Tells how a flush ended.
+    /// Emits the events for a flush that has succeeded or failed.
     pub(crate) fn tell_flush(
         &self,
         frozen: &Frozen,
@@ -81,7 +82,7 @@ impl Engine {
         self.tell_pace();
     }
 
-    /// Tells that a compaction begins.
+    /// Emits `CompactionBegun`.
     pub(crate) fn tell_compaction_begun(&self, plan: &Plan, reason: CompactionReason) {
         let (keyspace, output_level) = (plan.keyspace, plan.output_level);
         self.events.raise(|| {
@@ -90,7 +91,7 @@ impl Engine {
         });
     }
 
-    /// Tells how a compaction ended.
+    /// Emits the events for a compaction that has succeeded or failed.
     pub(crate) fn tell_compaction(
         &self,
         plan: &Plan,
@@ -131,7 +132,8 @@ impl Engine {
         tables.iter().for_each(|&table| self.events.raise(|| TableCreated { table }.into()));
     }
 
-    /// Tells failures and recoveries of background work; the end of the database is neither.
+    /// Emits an event when a kind of job starts failing or recovers. A job that was aborted by
+    /// `close` counts as neither.
     fn tell_outcome(&self, job: Job, error: Option<&Error>) {
         if matches!(error, Some(Error::Closed)) {
             return;
@@ -152,7 +154,7 @@ impl Engine {
         });
     }
 
-    /// Tells the class of the price of a written byte, if it is another one.
+    /// Emits `WriteThrottleChanged` if the write throttle level has changed.
     pub(crate) fn tell_pace(&self) {
         let nanos_per_byte = self.pacer.price_nanos();
         let pace = Pace::at(nanos_per_byte);
@@ -162,7 +164,7 @@ impl Engine {
         });
     }
 
-    /// Tells that the database is poisoned, or that the disk is full, if it is.
+    /// Emits `Poisoned` or `DiskFull` if the database has newly entered that state.
     pub(crate) fn tell_trouble(&self) {
         if !self.events.wanted() {
             return;
@@ -180,7 +182,7 @@ impl Engine {
         }
     }
 
-    /// Tells that the disk has space again.
+    /// Emits `DiskHasSpace` if the disk was last reported as full.
     pub(crate) fn tell_space(&self, free_bytes: u64) {
         self.events.raise_if(|told| {
             let was_full = std::mem::replace(&mut told.disk_is_full, false);
@@ -188,14 +190,14 @@ impl Engine {
         });
     }
 
-    /// A writer begins to wait for a memtable, until what this returns is dropped.
+    /// Emits `StallBegun`. The stall lasts until the returned guard is dropped.
     pub(crate) fn begin_stall(&self) -> Stall<'_> {
         let memtables_waiting = self.schedule.frozen_count() as u64;
         self.events.raise(|| StallBegun { memtables_waiting }.into());
         Stall { engine: self, since: self.environment.clock.now() }
     }
 
-    /// Unlinks the tables that nobody holds any more; true if there were some.
+    /// Deletes the obsolete tables that are no longer referenced. Returns true if it deleted any.
     pub(crate) fn bury_tables(&self) -> bool {
         let mut buried = false;
         while let Some(number) = self.tables.bury_one() {
@@ -206,7 +208,7 @@ impl Engine {
     }
 }
 
-/// The tables that an edit adds.
+/// Returns the tables that an edit adds.
 fn added(edit: &VersionEdit) -> Vec<EventTable> {
     let tables = edit.added.iter();
     tables.map(|(id, level, info)| EventTable::new(*id, usize::from(*level), info)).collect()

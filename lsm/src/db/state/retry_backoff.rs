@@ -1,28 +1,31 @@
-//! Keyspaces whose last compaction has failed, and how long the others go first.
+//! Retry backoff for keyspaces whose last compaction failed.
 //!
-//! A damaged block makes the same compaction fail again and again. It stays the most urgent one, and with one thread nothing else would ever be compacted. So after each failure the keyspace lets others go before it,
-//! twice as many as the last time. Where no other compaction is due it is tried at once.
+//! A corrupt block makes the same compaction fail repeatedly. That compaction remains the most
+//! urgent one, so with a single thread it would starve all other keyspaces. After each failure, the
+//! keyspace therefore yields to a number of other compactions, and that number doubles each time.
+//! If no other compaction is pending, the failed one is retried immediately.
 
 use crate::base::key::KeyspaceId;
 
-/// Others go first so many times at most: what failed may work again.
+/// Maximum number of compactions to yield to. The limit ensures that a failed compaction is
+/// eventually retried.
 const TURNS_MAX: u32 = 64;
 
 #[derive(Clone, Copy, Debug)]
 struct Setback {
     keyspace: KeyspaceId,
-    /// Others that went first after the last failure.
+    /// The number of compactions to yield to, as set after the last failure.
     given: u32,
-    /// Others that may still do so.
+    /// How many of those compactions have not been picked yet.
     left: u32,
 }
 
-/// See the head of the file. Mostly there are none.
+/// The backoff state of each keyspace whose last compaction failed. Usually empty.
 #[derive(Debug, Default)]
 pub(crate) struct Setbacks(Vec<Setback>);
 
 impl Setbacks {
-    /// A compaction of the keyspace has ended.
+    /// Records the outcome of a compaction in `keyspace`.
     pub(crate) fn note(&mut self, keyspace: KeyspaceId, is_failed: bool) {
         let at = self.0.iter().position(|setback| setback.keyspace == keyspace);
         match (at, is_failed) {
@@ -36,7 +39,8 @@ impl Setbacks {
         }
     }
 
-    /// The most urgent of what is due: urgency, keyspace and plan.
+    /// Picks the most urgent plan from `(urgency, keyspace, plan)` candidates. A keyspace that is
+    /// backing off is picked only if there is no other.
     pub(crate) fn choose<P>(
         &mut self,
         due: impl Iterator<Item = (f64, KeyspaceId, P)>,
@@ -67,8 +71,8 @@ mod tests {
             setbacks.note(chosen, chosen == damaged);
             tries += usize::from(chosen == damaged);
         }
-        assert!((5..=10).contains(&tries), "tried {tries} times of 200");
-        // With nothing else to do it is tried again, and once it works all is as before.
+        assert!((5..=10).contains(&tries), "the failing compaction was picked {tries} times out of 200");
+        // It is retried when nothing else is pending, and a success restores its priority.
         assert_eq!(setbacks.choose(both().take(1)), Some(damaged));
         setbacks.note(damaged, false);
         assert_eq!(setbacks.choose(both()), Some(damaged));

@@ -1,4 +1,5 @@
-//! What waits for background work, who works, and the two ways of waiting for it.
+//! The scheduling state of background work: the queue of frozen generations, the running jobs, and
+//! the condition variables on which background threads and callers wait.
 
 use crate::base::error::Error;
 use crate::base::key::SequenceNumber;
@@ -11,15 +12,18 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Whoever waits for background work is woken when it is done or failed, and looks again after this time as a precaution.
+/// Callers that wait for background work are notified when it finishes or fails. As a precaution,
+/// they also recheck at this interval.
 pub(crate) const LOOK_AGAIN: Duration = Duration::from_secs(3);
 
-/// A generation that waits for its flush, and where the log continues after it.
+/// A frozen generation that is waiting to be flushed. `lsn` is the WAL position just after its last
+/// record.
 #[derive(Clone, Debug)]
 pub(crate) struct Frozen {
     pub(crate) generation: Arc<Generation>,
     pub(crate) lsn: u64,
-    /// What the generation holds has larger sequence numbers, and everything up to here is in those before it.
+    /// All entries in this generation have sequence numbers above this one. All entries up to it
+    /// are in older generations or in tables.
     pub(crate) since: SequenceNumber,
 }
 
@@ -28,25 +32,30 @@ pub(crate) struct State {
     pub(crate) frozen: VecDeque<Frozen>,
     pub(crate) flushing: bool,
     pub(crate) compacting: usize,
-    /// While above zero no compaction is started on its own: a manual one wants or has the tables. `close` waits for it.
+    /// The number of manual compactions that are running or waiting to start. While it is above 0,
+    /// no automatic compaction starts and `close` waits.
     pub(crate) exclusive: usize,
-    /// Callers that make tables in their own threads. `close` waits for them.
+    /// The number of callers that are creating or removing files on their own threads. `close`
+    /// waits for them.
     pub(crate) callers: usize,
-    /// Steps to which nobody has reacted: raised by every event that may make work.
+    /// Incremented by every event that may create work. A background thread sleeps only if it has
+    /// not changed since the thread last looked for work.
     pub(crate) events: u64,
     pub(crate) closing: bool,
     pub(crate) flush_error: Option<Error>,
-    /// Flushes that failed since the last one that succeeded.
+    /// The number of consecutive failed flushes.
     pub(crate) flush_failures: u32,
     pub(crate) compaction_error: Option<Error>,
     pub(crate) setbacks: Setbacks,
-    /// L0 has tables that are only left there as long as nobody reads.
+    /// True if an L0 compaction has been postponed because no reads are active.
     pub(crate) is_level0_left: bool,
-    /// Callers that wait for compactions.
+    /// The number of callers that are waiting for compactions.
     pub(crate) waiting: usize,
-    /// The newest commit that a look for work has seen, and when it was seen first.
+    /// The latest sequence number that the compaction picker has observed, and the time at which it
+    /// first observed it. Used to detect an idle database.
     pub(crate) last_commit: (SequenceNumber, Duration),
-    /// After a failed compaction a database that is left alone stays so for the first of these, until the second.
+    /// The backoff of idle compactions after a failure: the current delay, and the time at which it
+    /// ends.
     pub(crate) rest: (Duration, Duration),
 }
 
@@ -58,49 +67,53 @@ impl State {
     }
 }
 
-/// What is waiting, and the two ways of waiting for it.
+/// The scheduling state and its condition variables.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
     pub(crate) state: Mutex<State>,
-    /// Work may have come, for the threads.
+    /// Wakes the flush and compaction threads when there may be new work.
     pub(crate) work: Condvar,
-    /// Work was done or failed, for those who wait for it.
+    /// Wakes waiting callers when a job finishes or fails.
     pub(crate) done: Condvar,
+    /// The mutex for `drain_work`. Its value is true once the WAL thread must exit.
     pub(crate) drain: Mutex<bool>,
+    /// Wakes the WAL thread to drain the WAL ring buffer.
     pub(crate) drain_work: Condvar,
     pub(crate) drain_asked: AtomicBool,
 }
 
 impl Schedule {
-    /// See [`State::frozen_count`].
+    /// See [`ScheduleState::frozen_count`].
     pub(crate) fn frozen_count(&self) -> usize {
         self.state.lock().frozen_count()
     }
 
-    /// Has a generation flushed.
+    /// Queues a frozen generation for flushing.
     pub(crate) fn add_frozen(&self, frozen: Frozen, pacer: &Pacer) {
         {
             let mut state = self.state.lock();
             state.frozen.push_back(frozen);
-            // Under the lock, as a flush does: the last word must be the true one.
+            // Update the count under the lock, as a flush does, so that a stale value cannot
+            // overwrite a newer one.
             pacer.set_waiting_memtables(state.frozen.len() as u64);
         }
         self.wake();
     }
 
-    /// Tells the threads that something changed.
+    /// Wakes the background threads to check for work.
     pub(crate) fn wake(&self) {
         self.state.lock().events += 1;
         self.work.notify_all();
     }
 
-    /// As `wake`, and tells those who wait for work to be done: what they wait for may not come.
+    /// Wakes the background threads and all waiting callers, because the work that the callers wait
+    /// for may never finish.
     pub(crate) fn alarm(&self) {
         self.wake();
         self.done.notify_all();
     }
 
-    /// Tells the threads to end.
+    /// Signals the background threads to exit.
     pub(crate) fn close(&self) {
         self.state.lock().closing = true;
         self.work.notify_all();
@@ -109,8 +122,9 @@ impl Schedule {
         self.drain_work.notify_all();
     }
 
-    /// For as long as the answer lives, somebody waits for compactions. He hears of what fails meanwhile: what has failed before may be well again,
-    /// and is tried again for him.
+    /// Registers a caller that waits for compactions, until the returned guard is dropped. Clears
+    /// the last compaction error, so that the caller sees only new failures: an earlier failure may
+    /// have been transient, and the compaction is retried.
     pub(crate) fn begin_waiting(&self) -> Waiting<'_> {
         let mut state = self.state.lock();
         state.waiting += 1;
@@ -119,14 +133,14 @@ impl Schedule {
         Waiting { schedule: self }
     }
 
-    /// The last errors of background work: flush, compaction.
+    /// Returns the last flush error and the last compaction error.
     pub(crate) fn errors(&self) -> (Option<Error>, Option<Error>) {
         let state = self.state.lock();
         (state.flush_error.clone(), state.compaction_error.clone())
     }
 }
 
-/// The right to compact alone, or the wait for it. Given back on drop.
+/// Blocks automatic compactions from starting until it is dropped. A manual compaction holds it.
 pub(crate) struct Exclusive<'a> {
     pub(crate) schedule: &'a Schedule,
 }
@@ -138,7 +152,7 @@ impl Drop for Exclusive<'_> {
     }
 }
 
-/// A caller that waits for compactions. Given back on drop.
+/// Marks a caller as waiting for compactions until it is dropped.
 pub(crate) struct Waiting<'a> {
     pub(crate) schedule: &'a Schedule,
 }
@@ -149,7 +163,8 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// A caller that makes or removes files of the database. Given back on drop.
+/// Makes `close` wait until it is dropped. A caller holds it while it creates or removes database
+/// files.
 pub(crate) struct Caller<'a> {
     pub(crate) schedule: &'a Schedule,
 }

@@ -8,13 +8,14 @@ use crate::job::pick;
 use crate::version::set::VersionSet;
 
 impl Engine {
-    /// Waits as long as so many bytes cost now.
+    /// Applies write throttling: sleeps for the delay that `bytes` incurs at the current rate.
     #[inline]
     pub(crate) fn pace(&self, bytes: usize) {
         let room = || {
             let view = self.current.view();
             let all = view.active.capacity();
-            // Without threads no flush ends while a writer sleeps: there is no time to be won.
+            // In manual mode no flush progresses while a writer sleeps, so slowing down as the
+            // memtable fills would gain nothing.
             let used = if self.is_manual() { 0 } else { view.active.used() };
             (all.saturating_sub(used), all)
         };
@@ -24,19 +25,21 @@ impl Engine {
         }
     }
 
-    /// True if tables are being read at present.
+    /// Returns true if tables are currently being read at a significant rate.
     pub(crate) fn readers_about(&self) -> bool {
         let cache = &self.jobs.cache;
         self.jobs.readers.look(cache.hits() + cache.misses(), self.environment.clock.now())
     }
 
-    /// Sets the price of a written byte from the shapes, after they changed.
+    /// Recomputes the write delay from the compaction backlog, and updates the memtables' memory
+    /// charge. Call it after the set of tables changes.
     pub(crate) fn update_pace(&self, versions: &VersionSet) {
         let mut backlog = Backlog::default();
         let mut worst = 0.0;
         for keyspace in versions.keyspaces() {
             let options = &keyspace.record.options;
-            // Those that are being merged are on their way out: when readers come, they are all that L0 has gathered.
+            // Exclude tables that are already being compacted. When reads start, that compaction
+            // includes everything that accumulated in L0 during the write-only period.
             let level0 = keyspace.shape.level(0).tables();
             let count = level0.iter().filter(|table| !table.is_busy()).count() as u64;
             let fill = count as f64 / f64::from(options.level0_tables);
@@ -58,7 +61,7 @@ impl Engine {
         self.memtable_charge.lock().set(resident.max(self.options.memtable_bytes_max()));
     }
 
-    /// What the memtables hold beside their arenas.
+    /// Returns the heap bytes that the memtables use outside their arenas.
     pub(crate) fn memtable_index_bytes(&self) -> u64 {
         self.current.view().generations().map(|generation| generation.index_bytes() as u64).sum()
     }

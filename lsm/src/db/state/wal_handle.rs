@@ -4,7 +4,8 @@ use crate::file::wal::Wal;
 use std::ops::Deref;
 use std::sync::OnceLock;
 
-/// The WAL of an open database. Until a deferred recovery has run, it is an unused one in memory.
+/// The WAL of an open database. While recovery is deferred, this is an unused in-memory
+/// placeholder.
 #[derive(Debug)]
 pub(crate) struct Log {
     initial: Wal,

@@ -1,15 +1,18 @@
-//! The write path.
+//! Commits writes through the WAL and the memtables.
 //!
-//! One short critical section gives out sequence numbers, copies the record into the WAL ring, applies it to the memtables
-//! and makes it visible; so commits become visible in the order of their numbers and of the log. A lone writer meets no
-//! queue, no system call and no heap allocation. A Sync write then waits, outside the section, for the group sync that
-//! covers its record: it is visible to readers before it is durable, and acknowledged after.
+//! One short critical section assigns sequence numbers, copies the record into the WAL ring buffer,
+//! inserts it into the memtables and makes it visible. Commits therefore become visible in sequence
+//! number order, which is also WAL order. An uncontended write involves no queueing, system call or
+//! heap allocation. A `Sync` write then waits, outside the critical section, for the group sync
+//! that covers its record. It is visible to readers before it is durable, and is acknowledged only
+//! once it is durable.
 //!
-//! Promises:
-//! 1. When the WAL refuses a record, nothing of it reaches a memtable.
-//! 2. Room is made before the record goes to the WAL, so that applying it cannot fail.
-//! 3. The active generation has a memtable for every keyspace that there is: a keyspace is made after its memtable.
-//! 4. A batch lies in one generation, so a reader's view holds all of it or nothing.
+//! Invariants:
+//! 1. If the WAL rejects a record, no part of it reaches a memtable.
+//! 2. Memtable space is reserved before the WAL append, so the insert cannot fail.
+//! 3. The active generation has a memtable for every keyspace, because the memtable is created
+//!    before the keyspace.
+//! 4. A batch is stored in a single generation, so a read state contains all of it or none of it.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, Kind, SEQUENCE_MAX, SequenceNumber, Tag};
@@ -58,7 +61,7 @@ impl Engine {
         )
     }
 
-    /// `Ok` if the keyspace has a merge operator.
+    /// Returns `Ok` if the keyspace has a merge operator.
     pub(crate) fn check_mergeable(&self, keyspace: KeyspaceId) -> Result<()> {
         let view = self.current.view();
         match view.shape(keyspace) {
@@ -67,13 +70,13 @@ impl Engine {
             Some(_) => {}
         }
         let detail = format!(
-            "keyspace {:?} has none; name one when it is made, as in KeyspaceOptions::merge_operator",
+            "keyspace {:?} has no merge operator; set KeyspaceOptions::merge_operator when you create the keyspace",
             self.keyspace_name(keyspace)
         );
         Err(Error::invalid_option("merge_operator", detail))
     }
 
-    /// Deletes the keys from `start` to before `end`, without end if that is empty.
+    /// Deletes the keys in `start..end`. An empty `end` means that there is no upper bound.
     pub(crate) fn write_range_delete(
         &self,
         keyspace: KeyspaceId,
@@ -89,7 +92,7 @@ impl Engine {
         })
     }
 
-    /// Writes a batch.
+    /// Writes a batch atomically.
     pub(crate) fn write_batch(
         &self,
         operations: &BatchBuilder,
@@ -101,7 +104,8 @@ impl Engine {
         self.write_batch_if(operations, durability, || Ok::<(), Error>(()))
     }
 
-    /// Writes a batch that is not empty, unless `check` has an error. It is asked when nothing can be committed in between.
+    /// Writes a non-empty batch if `check` succeeds. `check` runs under the commit lock, so no
+    /// other commit can come between the check and the write.
     pub(crate) fn write_batch_if<E: From<Error>>(
         &self,
         operations: &BatchBuilder,
@@ -110,7 +114,7 @@ impl Engine {
     ) -> std::result::Result<(), E> {
         let (bytes, count) = (operations.bytes(), operations.len());
         let cost = batch_cost(bytes, count);
-        // Whoever follows the database is told of batches by the memtables' way only.
+        // The change log records only batches that go through the memtables.
         let is_followed = self.changes.is_some();
         if !is_followed && is_large(operations, cost, self.options.write_buffer_bytes()) {
             return self.write_large(operations, check);
@@ -127,13 +131,16 @@ impl Engine {
         })
     }
 
-    /// `Ok` unless what is written was dropped.
+    /// Returns an error if the write targets a dropped keyspace.
     #[inline]
     fn check_live(&self, commit: &Commit, is_written: impl Fn(&KeyspaceId) -> bool) -> Result<()> {
         let found = commit.dropped.iter().find(|id| is_written(id));
         found.map_or(Ok(()), |id| Err(self.dropped(*id)))
     }
 
+    /// Commits `count` operations whose WAL record is the concatenation of `parts` and which need
+    /// `cost` bytes of memtable space. `check` and `apply` both run under the commit lock: `check`
+    /// can reject the write, and `apply` inserts it, given its first sequence number.
     #[inline]
     fn commit<E: From<Error>>(
         &self,
@@ -148,17 +155,17 @@ impl Engine {
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         self.pace(bytes);
         let mut commit = self.commit.lock();
-        // Again, for `close` and others changed it under the lock that we waited for.
+        // Check again, because the health may have changed while this thread waited for the lock.
         self.check_writable()?;
         if !commit.active.has_room(cost) {
             commit = self.make_room(commit, cost)?;
         }
-        // After the last moment at which the lock was let go.
+        // Run the check after `make_room`, which may release the lock temporarily.
         check(&commit)?;
         let reused = u64::from(planted(Bug::SequenceReused) && commit.sequence > 0);
         let first = commit.sequence + 1 - reused;
         let last = commit.sequence + u64::from(count) - reused;
-        assert!(last <= SEQUENCE_MAX, "56 bits of sequence numbers are used up");
+        assert!(last <= SEQUENCE_MAX, "the 56-bit sequence number space is exhausted");
         let lsn = match durability {
             Durability::None => None,
             Durability::Sync | Durability::Buffered => {
@@ -194,7 +201,8 @@ impl Engine {
         }
     }
 
-    /// Makes sure that the active generation has room for `cost` bytes.
+    /// Ensures that the active generation has room for `cost` bytes. Stalls, with the commit lock
+    /// released, if too many generations are waiting to be flushed.
     #[cold]
     fn make_room<'a>(
         &'a self,
@@ -220,7 +228,8 @@ impl Engine {
         Ok(commit)
     }
 
-    /// Makes sure that the active generation, and so each one after it, has memtables for so many keyspaces.
+    /// Ensures that the active generation, and therefore every later one, has at least `keyspaces`
+    /// memtables.
     pub(crate) fn add_memtables(&self, keyspaces: usize) -> Result<()> {
         let mut commit = self.commit.lock();
         loop {

@@ -24,20 +24,24 @@ use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// What comes into the tables past the memtables. Its sequence numbers come last.
+/// Tables and range tombstones that enter the database without going through the memtables. Their
+/// sequence numbers are assigned at commit.
 #[derive(Default)]
 pub(crate) struct FromOutside {
-    /// Disjoint in each keyspace.
+    /// The new tables. Their key ranges are disjoint within each keyspace.
     pub(crate) tables: Vec<(KeyspaceId, TableInfo)>,
-    /// What they are written over.
+    /// Range tombstones, which are ordered before the tables' entries.
     pub(crate) ranges: Vec<(KeyspaceId, RangeDelete)>,
-    /// Files to be removed if nothing comes of it.
+    /// The files to remove if the commit fails.
     pub(crate) made: Vec<PathBuf>,
 }
 
 impl FromOutside {
-    /// True if a generation holds a key between the smallest and the largest of a table, or inside of a range; or any range delete of their
-    /// keyspaces: a table says that range deletes up to its newest entry are in the manifest.
+    /// Returns true if `generation` has a key within the key range of one of the tables or range
+    /// tombstones.
+    ///
+    /// Any range tombstone in an affected keyspace also counts as an overlap, because all range
+    /// tombstones older than a table's newest entry must already be in the manifest.
     fn meets(&self, generation: &Generation) -> Result<bool> {
         let tables = self.tables.iter();
         let tables = tables.map(|(id, info)| (*id, &info.smallest, Bound::Included(&info.largest)));
@@ -76,8 +80,11 @@ impl FromOutside {
 }
 
 impl Engine {
-    /// Makes tables part of the database, as one commit, unless `check` has an error: it is asked when nothing can be committed in between. The
-    /// edit says what was done. After an error the tables are removed, unless the manifest may name them.
+    /// Adds the tables to the database as one commit if `check` succeeds, and returns the edit that
+    /// was applied. `check` runs under the commit lock, so no other commit can come between the
+    /// check and this one.
+    ///
+    /// On error, the tables are removed unless the manifest may reference them.
     pub(crate) fn install_from_outside<E: From<Error>>(
         &self,
         what: FromOutside,
@@ -97,10 +104,11 @@ impl Engine {
             return Err(self.dropped(*id).into());
         }
         check().inspect_err(|_| remove())?;
-        // Range deletes come before the entries. Their numbers are taken also if the manifest fails: there may be holes, but none is given out twice.
+        // Range tombstones get the sequence number before that of the entries. The numbers are
+        // consumed even if the manifest write fails: gaps are allowed, but reuse is not.
         let ranged = commit.sequence + u64::from(!ranges.is_empty());
         let sequence = ranged + 1;
-        assert!(sequence <= SEQUENCE_MAX, "56 bits of sequence numbers are used up");
+        assert!(sequence <= SEQUENCE_MAX, "the 56-bit sequence number space is exhausted");
         commit.sequence = sequence;
         let mut versions = self.versions.lock();
         let mut edit = VersionEdit {
@@ -139,7 +147,7 @@ impl Engine {
             shapes,
         });
         if let Err(error @ Error::NoSpace { .. }) = installed {
-            // The manifest does not say so: neither may the change log.
+            // The manifest does not record this commit, so the change log must not either.
             let path = kept.map(|(first, _)| name::changes(&self.directory, first));
             remove_all(&*self.environment.disk, path.as_slice());
             self.changes.iter().for_each(|changes| changes.append_void(sequence));
@@ -153,11 +161,12 @@ impl Engine {
         commit.active = next;
         commit.active_since = sequence;
         self.current.publish(sequence);
-        // Not before: a compaction that took the tables while nobody can see them would keep nothing for those who see what was before.
+        // Release `versions` only after publishing. A compaction that picked the tables while they
+        // were still invisible would drop the older versions that current readers need.
         drop(versions);
         drop(commit);
         self.changes.iter().for_each(|changes| changes.tell());
-        // There may be compactions to do.
+        // The new tables may require a compaction.
         self.schedule.wake();
         Ok(edit)
     }
@@ -168,10 +177,12 @@ impl Engine {
         generations.try_fold(false, |found, held| Ok(found || what.meets(held)?))
     }
 
-    /// Freezes the active generation, and waits until nothing that the tables replace is in memory. Returns with the lock held.
+    /// Freezes the active generation and waits until no memtable overlaps `external`. Returns with
+    /// the commit lock held.
     pub(crate) fn flush_before(&self, what: &FromOutside) -> Result<MutexGuard<'_, Commit>> {
-        // Most of what there is to flush is flushed while others still write. With a change log that is all there is: which of its files count
-        // is said by the newest number that does, and no older one may be missing then.
+        // Do most of the flushing before taking the commit lock, so that other writes can continue.
+        // With a change log, flush everything: the manifest marks change files as live by a single
+        // sequence number, so all older changes must already be in files.
         let flushes_all = self.changes.is_some();
         if flushes_all || self.is_met(what)? {
             self.flush_all()?;
@@ -201,7 +212,8 @@ impl Engine {
                 commit = self.commit.lock();
                 continue;
             }
-            // With the lock of the commits held: nobody writes to these keys again before the tables are in. A flush does not need it.
+            // Keep the commit lock while waiting, so that no writer touches these keys again before
+            // the tables are installed. The flush does not need this lock.
             if state.closing {
                 return Err(Error::Closed);
             }

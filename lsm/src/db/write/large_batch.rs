@@ -1,13 +1,19 @@
-//! Batches that are larger than a memtable: written to tables at once, past log and memtable.
+//! Writes a batch that is larger than a memtable directly to tables, bypassing the WAL and the
+//! memtables.
 //!
-//! Nobody stands between two operations of a batch. So of all that it does to a key the last operation is enough, all of its entries can have one
-//! sequence number, and its range deletes the one before: it comes in as an ingest does (`db/bulk/ingest.rs`), of tables that are made here.
+//! No reader can observe a state between two operations of a batch. Only the last operation on each
+//! key therefore matters, all entries can share one sequence number, and the range tombstones can
+//! use the number before it. This module builds the tables and commits them in the same way as an
+//! ingest (see `bulk::ingest`).
 //!
-//! Promises:
-//! 1. A batch written so is atomic, ordered and visible like any other, and durable whatever its class when it returns.
-//! 2. Its memory beside the batch itself is 48 bytes for each operation, and the buffers of one table.
+//! Guarantees:
+//! 1. Such a batch is atomic, ordered and visible like any other. It is durable when the write
+//!    returns, regardless of its durability mode.
+//! 2. In addition to the batch itself, it uses 48 bytes of memory per operation and the buffers of
+//!    one table.
 //!
-//! Left out: batches with merges, whose operands each need a number of their own. They take a memtable of their size.
+//! Batches that contain merges do not take this path, because each operand needs its own sequence
+//! number. They get an oversized memtable instead.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{FileNumber, KeyspaceId, Kind, SequenceNumber, Tag};
@@ -24,10 +30,11 @@ use crate::version::keyspace::KeyspaceState;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// Range deletes of a batch, by keyspace; the number of each is that of its operation in the batch, from 1 on.
+/// The range deletes of a batch, by keyspace. The sequence number of each is its 1-based position
+/// in the batch.
 type Ranges = BTreeMap<KeyspaceId, RangeDeletes>;
 
-/// An operation of a batch, with its number in it.
+/// An operation and its 1-based position in the batch.
 struct Numbered<'b> {
     keyspace: KeyspaceId,
     key: &'b [u8],
@@ -36,7 +43,8 @@ struct Numbered<'b> {
     value: &'b [u8],
 }
 
-/// True for a batch that goes past the memtable: one of this cost.
+/// Returns true if a batch should bypass the memtables. `cost` is the memtable space that it would
+/// need.
 pub(crate) fn is_large(operations: &BatchBuilder, cost: usize, write_buffer_bytes: u64) -> bool {
     cost as u64 > write_buffer_bytes
         && !read(operations).any(|operation| operation.kind == Kind::Merge)
@@ -44,11 +52,11 @@ pub(crate) fn is_large(operations: &BatchBuilder, cost: usize, write_buffer_byte
 
 fn read(operations: &BatchBuilder) -> impl Iterator<Item = Operation<'_>> {
     let items = BatchReader::new(operations.bytes(), operations.len());
-    items.map(|item| item.expect("a batch is well-formed by construction"))
+    items.map(|item| item.expect("batch was validated when it was built"))
 }
 
 impl Engine {
-    /// Writes a batch to tables and shows them, unless `check` has an error.
+    /// Writes a batch to tables and commits them if `check` succeeds.
     #[cold]
     pub(crate) fn write_large<E: From<Error>>(
         &self,
@@ -74,7 +82,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Tables of all entries. After an error there are none.
+    /// Writes the entries to tables. On error, removes the tables already written.
     fn write_last(&self, last: &[Numbered<'_>]) -> Result<Vec<(KeyspaceId, TableInfo)>> {
         let keyspaces = self.versions.lock().keyspaces().to_vec();
         let mut tables: Vec<(KeyspaceId, TableInfo)> = Vec::new();
@@ -115,20 +123,22 @@ impl Engine {
     }
 }
 
-/// A table of our own whose entries are to get their number when it comes in.
+/// Marks a table that was written here as ingested, so that its entries get their sequence number
+/// at commit.
 fn own(info: TableInfo) -> TableInfo {
     let number = info.table_id;
     info.ingested_as(number, 0)
 }
 
-/// The last operation of each key, in order, without those that a later range delete of the batch covers; and the range deletes.
+/// Returns the last operation on each key, sorted by keyspace and key, and the batch's range
+/// deletes. Omits operations that a later range delete in the batch covers.
 fn last_operations(operations: &BatchBuilder) -> (Vec<Numbered<'_>>, Ranges) {
     let mut ranges = Ranges::new();
     let mut last: Vec<Numbered<'_>> = Vec::with_capacity(operations.len() as usize);
     for (index, Operation { kind, keyspace, key, value }) in read(operations).enumerate() {
         let number = index as SequenceNumber + 1;
         match kind {
-            // Nobody reads between two of them: the newest over each key is enough.
+            // No reader sees a partial batch, so keep only the newest range delete over each key.
             Kind::DeleteRange => {
                 ranges.entry(keyspace).or_default().add_superseding(key, value, number, 0);
             }
@@ -156,11 +166,11 @@ mod tests {
 
     #[test]
     fn nested_range_deletes_are_kept_once_for_each_key() {
-        // Guards: a batch of many range deletes inside one another takes memory for each of them, not for each pair.
+        // The memory for nested range deletes must be linear in their number, not quadratic.
         let mut batch = BatchBuilder::new();
         for i in 0..2000u32 {
             let end = format!("b{i:08}");
-            batch.push_delete_range(KeyspaceId(0), b"a", end.as_bytes()).expect("a good range");
+            batch.push_delete_range(KeyspaceId(0), b"a", end.as_bytes()).expect("the range should be valid");
         }
         let (_, ranges) = last_operations(&batch);
         assert!(ranges[&KeyspaceId(0)].ranges().count() <= 2000);

@@ -2,15 +2,17 @@
 
 use crate::base::options::Durability;
 
-/// Choices for one write.
+/// Options for a write.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteOptions {
-    /// What `Ok` means; `None` takes the database's [`Options::durability`](crate::Options::durability).
+    /// How durable the write is when it returns `Ok`. `None` uses the database's
+    /// [`Options::durability`](crate::Options::durability).
     pub durability: Option<Durability>,
 }
 
 impl WriteOptions {
-    /// Writes that survive power loss once `Ok` is returned.
+    /// Returns options for a write that is synced to disk before it returns, so it survives power
+    /// loss.
     pub fn sync() -> WriteOptions {
         WriteOptions { durability: Some(Durability::Sync) }
     }
