@@ -1,4 +1,4 @@
-//! Tells the program which commit it is built from, where there is one.
+//! Sets `TREERING_COMMIT` to the current git commit, or to "unknown" outside a git checkout.
 
 use std::process::Command;
 

@@ -1,10 +1,14 @@
-//! Moving data, measured: a checkpoint under full write load, the export of a range, and its ingest elsewhere, beside what the device writes.
+//! Measures the operations that move data between databases: a checkpoint under full write load, a
+//! range export, and an ingest of the exported files. Raw disk write throughput is the baseline.
 //!
 //! ```text
-//! cargo run --release -p treering-bench --example moving -- [DIRECTORY] [MEBIBYTES] [VALUE_BYTES] [ROUNDS]
+//! cargo run --release -p treering-bench --example moving -- \
+//!     [DIRECTORY] [MEBIBYTES] [VALUE_BYTES] [ROUNDS]
 //! ```
-//! Needs four times the space. Checks what it measures: the checkpoint must be a prefix of what was written, the target must hold what was exported.
-#![allow(clippy::disallowed_methods, reason = "it measures real time on real files")]
+//! The run needs about 4 times `MEBIBYTES` of disk space. It also checks the results: the
+//! checkpoint must contain a prefix of the writes, and the ingest target must contain as many
+//! entries as were exported.
+#![allow(clippy::disallowed_methods, reason = "the benchmark uses the real clock and file system")]
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -24,7 +28,7 @@ fn key(number: u64) -> [u8; KEY_BYTES] {
     key
 }
 
-/// Bytes that no codec makes smaller.
+/// Fills `out` with incompressible bytes derived from `number`.
 fn value(number: u64, out: &mut [u8]) {
     let mut state = number.wrapping_add(1);
     for chunk in out.chunks_mut(8) {
@@ -33,7 +37,8 @@ fn value(number: u64, out: &mut [u8]) {
     }
 }
 
-/// Seconds to write `bytes` zeros as the engine writes tables: past the page cache, 512 KiB requests, four in flight, one sync.
+/// Writes `bytes` zeros with the I/O pattern that the engine uses for tables: direct I/O, 512 KiB
+/// requests, 4 in flight and one final sync. Returns the elapsed seconds.
 fn device(directory: &Path, bytes: u64) -> Outcome<f64> {
     const REQUEST_BYTES: usize = 512 << 10;
     let (disk, _) = choose(IoChoice::Auto)?;
@@ -46,7 +51,7 @@ fn device(directory: &Path, bytes: u64) -> Outcome<f64> {
         let buffer = match spare.pop() {
             Some(buffer) => buffer,
             None => {
-                let done = queue.wait().ok_or("a request is lost")?;
+                let done = queue.wait().ok_or("the I/O queue returned no completion for a pending write")?;
                 done.result?;
                 done.buffer
             }
@@ -65,7 +70,8 @@ fn device(directory: &Path, bytes: u64) -> Outcome<f64> {
     Ok(seconds)
 }
 
-/// A checkpoint while one thread writes as fast as it can; how long it took, and how many tables it linked.
+/// Takes a checkpoint while one thread writes at full speed, then verifies it. Returns the duration
+/// of the checkpoint and the number of tables that it linked.
 fn checkpoint(db: &Db, copy: &Path, entries: u64, value_bytes: usize) -> Outcome<(Duration, u64)> {
     let (written, done) = (AtomicU64::new(entries), AtomicBool::new(false));
     let (took, sequence) = std::thread::scope(|scope| {
@@ -79,14 +85,14 @@ fn checkpoint(db: &Db, copy: &Path, entries: u64, value_bytes: usize) -> Outcome
             }
             Ok(())
         });
-        // Once it is in its stride.
+        // Let the writer reach a steady state.
         std::thread::sleep(Duration::from_millis(500));
         let before = written.load(Ordering::SeqCst);
         let started = Instant::now();
         let sequence = db.checkpoint(copy);
         let took = started.elapsed();
         done.store(true, Ordering::Relaxed);
-        writer.join().map_err(|_| "the writer panicked")??;
+        writer.join().map_err(|_| "the writer thread panicked")??;
         Ok::<_, Box<dyn Error>>((took, (before, sequence?)))
     })?;
     let (before, _sequence) = sequence;
@@ -98,14 +104,14 @@ fn checkpoint(db: &Db, copy: &Path, entries: u64, value_bytes: usize) -> Outcome
     let mut is_entry = cursor.seek_to_first()?;
     while is_entry {
         if cursor.key() != key(count) {
-            return Err(format!("the checkpoint has a hole before entry {count}").into());
+            return Err(format!("the checkpoint is missing entry {count} but contains later entries").into());
         }
         count += 1;
         is_entry = cursor.next()?;
     }
     if count < before {
         return Err(
-            format!("the checkpoint holds {count} entries, {before} were acknowledged").into()
+            format!("the checkpoint has {count} entries, but {before} writes were acknowledged before it").into()
         );
     }
     let files = copy_db.stats().keyspaces.iter().flat_map(|k| &k.levels).map(|l| l.files).sum();
@@ -120,7 +126,8 @@ fn options() -> Options {
     options
 }
 
-/// Seconds of an ingest into a new database, which is checked and removed.
+/// Ingests `files` into a new database, checks its entry count and destroys it. Returns the
+/// duration of the ingest in seconds.
 fn ingest(
     directory: &Path,
     files: &[PathBuf],
@@ -134,7 +141,7 @@ fn ingest(
     let seconds = started.elapsed().as_secs_f64();
     let found = target.default_keyspace().estimate(..)?;
     if found.entries != entries {
-        return Err(format!("the target holds {} entries of {entries}", found.entries).into());
+        return Err(format!("the ingest target has {} entries, expected {entries}", found.entries).into());
     }
     target.close()?;
     Db::destroy(&path)?;
@@ -155,7 +162,7 @@ fn main() -> Outcome<()> {
     let mut entries = (mebibytes << 20) / (KEY_BYTES + value_bytes) as u64;
 
     eprintln!(
-        "filling {entries} entries of {KEY_BYTES} + {value_bytes} bytes, which no codec makes smaller"
+        "writing {entries} incompressible entries of {KEY_BYTES} + {value_bytes} bytes"
     );
     let db = Db::open(directory.join("source"), options())?;
     let mut bytes = vec![0; value_bytes];
@@ -174,7 +181,7 @@ fn main() -> Outcome<()> {
 
     println!(
         "{:>5} {:>9} {:>12} {:>12} {:>12} {:>12} {:>12}",
-        "round", "MiB", "device", "export", "link", "link, blind", "copy"
+        "round", "MiB", "raw write", "export", "link+verify", "link only", "copy+verify"
     );
     for round in 1..=rounds {
         let write_seconds = device(directory, mebibytes << 20)?;

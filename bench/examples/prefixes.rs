@@ -1,10 +1,14 @@
-//! Scans of prefixes, measured with and without prefix filters: of prefixes that are there and of ones that are not, in a database whose tables overlap.
+//! Measures prefix scans with and without prefix filters, for present and absent prefixes, in a
+//! database with overlapping tables.
 //!
 //! ```text
-//! cargo run --release -p treering-bench --example prefixes -- [DIRECTORY] [USERS] [ITEMS] [ROUNDS]
+//! cargo run --release -p treering-bench --example prefixes -- \
+//!     [DIRECTORY] [USERS] [ITEMS] [ROUNDS]
 //! ```
-//! A key is a user (8 bytes, hashed) and an item (8 bytes). Every second user has items, written in random order. Checks the counts that it finds.
-#![allow(clippy::disallowed_methods, reason = "it measures real time on real files")]
+//! A key consists of a hashed user id (8 bytes) and an item id (8 bytes). Only even-numbered users
+//! have items, which are written in random order. The run fails if the two databases return
+//! different entry counts.
+#![allow(clippy::disallowed_methods, reason = "the benchmark uses the real clock and file system")]
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -13,7 +17,7 @@ use treering_lsm::{Db, KeyspaceOptions, Options, ReadOptions};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// Scans of one measurement.
+/// Number of scans per measurement.
 const SCANS: u64 = 20_000;
 const VALUE_BYTES: usize = 100;
 
@@ -43,7 +47,8 @@ fn fill(path: &Path, prefix_bytes: Option<u16>, users: u64, items: u64) -> Outco
     Ok(db)
 }
 
-/// Microseconds a scan, and entries found.
+/// Runs `SCANS` prefix scans. Returns the mean time per scan in microseconds and the total number
+/// of entries found.
 fn scan(db: &Db, users: u64, is_there: bool, round: u64) -> Outcome<(f64, u64)> {
     let (mut found, started) = (0, Instant::now());
     for number in 0..SCANS {
@@ -66,15 +71,15 @@ fn main() -> Outcome<()> {
     let without = fill(&home.path().join("without"), None, users, items)?;
     let with = fill(&home.path().join("with"), Some(8), users, items)?;
     println!("{}\n{}", without.default_keyspace().shape(), with.default_keyspace().shape());
-    println!("microseconds a scan     without      with");
+    println!("us per scan           no filter    filter");
     for round in 0..rounds {
         for is_there in [true, false] {
             let (slow, found) = scan(&without, users, is_there, round)?;
             let (fast, same) = scan(&with, users, is_there, round)?;
             if found != same || (found == 0) == is_there {
-                return Err(format!("{found} entries without filters, {same} with them").into());
+                return Err(format!("unexpected entry counts: {found} without prefix filters, {same} with them").into());
             }
-            let what = if is_there { "there" } else { "absent" };
+            let what = if is_there { "present" } else { "absent" };
             println!("{what:<20} {slow:>10.2} {fast:>9.2}");
         }
     }

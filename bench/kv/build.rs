@@ -1,4 +1,4 @@
-//! Makes the Rust side of etcd's interface, without an installed `protoc`.
+//! Generates the etcd gRPC client from `proto/etcd.proto`. Does not require `protoc`.
 
 type Failure = Box<dyn std::error::Error>;
 

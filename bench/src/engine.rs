@@ -1,7 +1,8 @@
-//! The one door to the engine: only this file imports its types and options.
+//! The adapter between `db_bench` and the storage engine.
 //!
-//! It turns flags into the engine's options, looks at a directory before anything in it is destroyed, and gives the
-//! workloads the few calls that they measure, each a plain forward.
+//! It converts flags to engine options, checks a directory before the database in it is destroyed,
+//! and forwards the calls that the workloads measure. Other modules access the database only
+//! through this one.
 
 use crate::flags::{Codec, Filter, Io, Settings, Tuning};
 use std::path::Path;
@@ -10,25 +11,26 @@ use treering_lsm as lsm;
 
 pub(crate) use lsm::{Cursor, PinnedSlice, ReadOptions, Snapshot, WriteBatch};
 
-/// An error of the engine, as one line.
+/// A one-line error message.
 pub(crate) type Failure = String;
 
-/// What stands in a directory.
+/// The contents of the `--db` directory.
 #[derive(Debug, Eq, PartialEq)]
 pub(crate) enum Directory {
-    /// Nothing, or no such directory.
+    /// The directory does not exist or contains no database files.
     Empty,
-    /// A Treering database and nothing else.
+    /// The directory contains a Treering database and no unrelated files.
     Database,
 }
 
-/// Looks at `path` without touching it.
+/// Classifies the directory `path` without modifying it.
 ///
 /// # Errors
-/// Something there is not of Treering: a run must not build or destroy a database beside it.
+/// Fails if the directory cannot be read or contains a file that does not belong to Treering. A run
+/// must not create or destroy a database in such a directory.
 pub(crate) fn look(path: &Path) -> Result<Directory, Failure> {
     let cannot =
-        |error: std::io::Error| format!("--db={}: cannot be read: {error}", path.display());
+        |error: std::io::Error| format!("--db={}: cannot read the directory: {error}", path.display());
     let entries = match std::fs::read_dir(path) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Directory::Empty),
@@ -44,7 +46,7 @@ pub(crate) fn look(path: &Path) -> Result<Directory, Failure> {
         }
         if kind.is_none() {
             return Err(format!(
-                "--db={}: holds {name:?}, which is not of Treering; choose an empty directory",
+                "--db={}: contains {name:?}, which is not a Treering file; use an empty directory",
                 path.display()
             ));
         }
@@ -53,7 +55,8 @@ pub(crate) fn look(path: &Path) -> Result<Directory, Failure> {
     Ok(found)
 }
 
-/// Removes the database in `path`, and nothing else.
+/// Destroys the database in `path`, if any. Fails without deleting anything if the directory
+/// contains unrelated files.
 pub(crate) fn destroy(path: &Path) -> Result<(), Failure> {
     if look(path)? == Directory::Database {
         lsm::Db::destroy(path).map_err(|error| error.to_string())?;
@@ -68,9 +71,10 @@ pub(crate) struct Engine {
 }
 
 impl Engine {
-    /// Opens or makes the database of a run.
+    /// Opens the database, creating it if the settings allow.
     pub(crate) fn open(settings: &Settings) -> Result<Engine, Failure> {
-        // Parent directories of the default place may be missing; the database's own directory is the engine's to make.
+        // The engine creates only the database directory. Its parents may be missing, as they are
+        // on first use of the default path.
         if let Some(parent) = settings.directory.parent() {
             std::fs::create_dir_all(parent)
                 .map_err(|error| format!("--db={}: {error}", settings.directory.display()))?;
@@ -82,7 +86,7 @@ impl Engine {
         Ok(Engine { db, keyspace })
     }
 
-    /// Closes the database; everything acknowledged is then in its files.
+    /// Closes the database. On success, its files contain all acknowledged writes.
     pub(crate) fn close(self) -> Result<(), Failure> {
         drop(self.keyspace);
         self.db.close().map_err(say)
@@ -123,7 +127,7 @@ impl Engine {
         self.keyspace.get(key).map_err(say)
     }
 
-    /// Values of many keys at once; `found` receives each value that there is.
+    /// Looks up `keys` in one batch and calls `found` with each key that exists and its value.
     #[inline]
     pub(crate) fn multi_get(
         &self,
@@ -161,7 +165,7 @@ impl Engine {
         self.db.wait_for_compactions().map_err(say)
     }
 
-    /// Reads every table from its file and checks every checksum.
+    /// Reads every table from disk and verifies all checksums.
     pub(crate) fn verify_tables(&self) -> Result<(), Failure> {
         self.db.verify().map_err(say)
     }
@@ -175,7 +179,8 @@ impl Engine {
     }
 }
 
-/// The figures of the engine that are printed; empty by default, so that a first print has something to compare with.
+/// The engine statistics that `db_bench` reports. The default value is all zeros and serves as the
+/// baseline for the first interval.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stats {
     pub(crate) io_backend: String,
@@ -203,14 +208,14 @@ pub(crate) struct Stats {
     pub(crate) keyspaces: Vec<KeyspaceStats>,
 }
 
-/// One keyspace's levels.
+/// Per-level statistics of one keyspace.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KeyspaceStats {
     pub(crate) name: String,
     pub(crate) levels: Vec<LevelStats>,
 }
 
-/// State of a level and the work that was done for it.
+/// The size and compaction counters of one level.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LevelStats {
     pub(crate) level: usize,
@@ -277,17 +282,18 @@ impl From<lsm::Stats> for Stats {
     }
 }
 
-/// The engine's error as one line.
+/// Converts an engine error to a one-line message.
 #[cold]
 pub(crate) fn say(error: lsm::Error) -> Failure {
     error.to_string()
 }
 
-/// How the writes of a benchmark are made.
+/// The write options of a benchmark.
 pub(crate) struct Writes(lsm::WriteOptions);
 
 impl Writes {
-    /// Synced, without a log, or the default.
+    /// Selects the durability mode from `--sync` and `--disable_wal`. `disable_wal` takes
+    /// precedence.
     pub(crate) fn new(sync: bool, disable_wal: bool) -> Writes {
         let durability = match (sync, disable_wal) {
             (_, true) => lsm::Durability::None,
@@ -298,7 +304,7 @@ impl Writes {
     }
 }
 
-/// Checks the tuning as the engine will, before any file is touched.
+/// Validates the engine options without accessing any file.
 pub(crate) fn check(tuning: &Tuning) -> Result<(), Failure> {
     options(tuning).validate().map_err(say)
 }
@@ -352,7 +358,7 @@ mod tests {
         std::fs::write(path.join("CURRENT"), "").unwrap();
         assert_eq!(look(path), Ok(Directory::Database));
         std::fs::write(path.join("thesis.tex"), "years of work").unwrap();
-        assert!(look(path).unwrap_err().contains("\"thesis.tex\", which is not of Treering"));
+        assert!(look(path).unwrap_err().contains("\"thesis.tex\", which is not a Treering file"));
         assert!(destroy(path).is_err());
         assert!(path.join("thesis.tex").exists());
     }

@@ -1,40 +1,41 @@
-//! The benchmarks: their names, what they need, and the list of `--benchmarks` with its modifiers.
+//! The catalog of benchmarks, the parser for the `--benchmarks` list, and the parameters that each
+//! benchmark derives from the flags.
 
 use crate::flags::Flags;
 use crate::nearest::{hint, nearest};
 
-/// What a benchmark does to the database before or while it runs.
+/// The effect of a benchmark on the database.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Effect {
-    /// Wants an empty database.
+    /// Starts from an empty database and writes to it.
     Fills,
-    /// Writes to the one that is there.
+    /// Writes to the existing database.
     Writes,
-    /// Reads only, or does not touch the database.
+    /// Does not change any keys or values.
     Reads,
 }
 
-/// How a benchmark runs.
+/// The threads that a benchmark uses.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Form {
-    /// `--threads` threads.
+    /// Uses `--threads` threads.
     Threads,
-    /// `--threads` threads and one more, number 0, in the background.
+    /// Uses `--threads` threads plus a background thread, which has id 0.
     ThreadsAndOne,
-    /// One thread whatever --threads says.
+    /// Uses one thread regardless of `--threads`.
     One,
-    /// At once, without threads and without a result line.
+    /// Runs on the main thread and prints no throughput line.
     Command,
 }
 
 impl Name {
-    /// True if the database is not touched.
+    /// Returns true for CPU-only benchmarks, which do not access the database.
     pub(crate) fn is_compute(&self) -> bool {
         matches!(self.name, "crc32c" | "compress" | "uncompress")
     }
 }
 
-/// A benchmark that is offered.
+/// The definition of a supported benchmark.
 #[derive(Debug)]
 pub(crate) struct Name {
     pub(crate) name: &'static str,
@@ -45,7 +46,7 @@ pub(crate) struct Name {
 
 macro_rules! names {
     ($($name:literal $effect:ident $form:ident $help:literal;)*) => {
-        /// All benchmarks that are offered.
+        /// All supported benchmarks.
         pub(crate) const NAMES: &[Name] = &[$(Name {
             name: $name, effect: Effect::$effect, form: Form::$form, help: $help,
         },)*];
@@ -53,74 +54,77 @@ macro_rules! names {
 }
 
 names! {
-    "fillseq" Fills Threads "Write --num keys in order into an empty database";
-    "fillrandom" Fills Threads "Write --num random keys into an empty database";
-    "filluniquerandom" Fills One "Write every key once in random order into an empty database";
-    "fillbatch" Fills Threads "As fillseq, in batches of 1000";
-    "fillsync" Fills Threads "As fillrandom over --num/1000 keys, each write synced";
-    "fill100K" Fills Threads "As fillrandom over --num/1000 keys, with values of 100,000 bytes";
-    "overwrite" Writes Threads "Write --num random keys into the database that is there";
-    "readseq" Reads Threads "Read --reads keys in order";
+    "fillseq" Fills Threads "Write --num keys in sequential order to an empty database";
+    "fillrandom" Fills Threads "Write --num random keys to an empty database";
+    "filluniquerandom" Fills One "Write each key once, in random order, to an empty database";
+    "fillbatch" Fills Threads "Like fillseq, in batches of 1000 keys";
+    "fillsync" Fills Threads "Like fillrandom over --num/1000 keys, syncing each write";
+    "fill100K" Fills Threads "Like fillrandom over --num/1000 keys, with 100,000-byte values";
+    "overwrite" Writes Threads "Write --num random keys to the existing database";
+    "readseq" Reads Threads "Read --reads keys in sequential order";
     "readreverse" Reads Threads "Read --reads keys in reverse order";
     "readrandom" Reads Threads "Get --reads random keys";
     "readmissing" Reads Threads "Get --reads random keys that do not exist (one byte longer)";
     "readtocache" Reads One "Read all keys in order with one thread";
-    "multireadrandom" Reads Threads "Get random keys, --batch_size at once";
-    "seekrandom" Reads Threads "Seek to --reads random keys, a new iterator each, --seek_nexts steps";
-    "newiterator" Reads Threads "Make --reads iterators";
-    "deleteseq" Writes Threads "Delete --deletes keys in order";
+    "multireadrandom" Reads Threads "Get random keys in batches of --batch_size";
+    "seekrandom" Reads Threads "Seek to --reads random keys, each with a new iterator and followed by --seek_nexts steps";
+    "newiterator" Reads Threads "Create --reads iterators";
+    "deleteseq" Writes Threads "Delete --deletes keys in sequential order";
     "deleterandom" Writes Threads "Delete --deletes random keys";
-    "readwhilewriting" Writes ThreadsAndOne "readrandom, and one more thread that writes random keys";
-    "readwhilescanning" Reads ThreadsAndOne "readrandom, and one more thread that scans the database";
-    "seekrandomwhilewriting" Writes ThreadsAndOne "seekrandom, and one more thread that writes random keys";
-    "readrandomwriterandom" Writes Threads "Gets and puts of random keys, --readwritepercent gets of a hundred";
-    "updaterandom" Writes Threads "Get and then put random keys";
-    "mixgraph" Writes Threads "Gets, puts and scans over hot and cold keys; see the Mixgraph flags";
+    "readwhilewriting" Writes ThreadsAndOne "Run readrandom while an extra thread writes random keys";
+    "readwhilescanning" Reads ThreadsAndOne "Run readrandom while an extra thread scans the database";
+    "seekrandomwhilewriting" Writes ThreadsAndOne "Run seekrandom while an extra thread writes random keys";
+    "readrandomwriterandom" Writes Threads "Get and put random keys; --readwritepercent sets the percentage of gets";
+    "updaterandom" Writes Threads "Read and then overwrite random keys";
+    "mixgraph" Writes Threads "Mix gets, puts and scans over hot and cold keys; see the Mixgraph flags";
     "compact" Reads Threads "Compact the whole database";
     "flush" Reads Command "Flush the memtables";
-    "waitforcompaction" Reads Command "Wait until no compaction is due";
+    "waitforcompaction" Reads Command "Wait until no compactions are pending";
     "stats" Reads Command "Print the engine's statistics";
-    "levelstats" Reads Command "Print tables and bytes of each level";
-    "memstats" Reads Command "Print what holds memory";
-    "resetstats" Reads Command "Set the engine's statistics to zero";
-    "verify" Reads Command "Read everything, with checksums, and check every key and value against the flags that made them";
-    "crc32c" Reads Threads "Checksum 5 GB in pieces of --block_size";
-    "compress" Reads Threads "Compress 1 GB in pieces of --block_size";
-    "uncompress" Reads Threads "Uncompress 1 GB in pieces of --block_size";
+    "levelstats" Reads Command "Print the file count and size of each level";
+    "memstats" Reads Command "Print memory usage by component";
+    "resetstats" Reads Command "Reset the engine's statistics";
+    "verify" Reads Command "Verify all checksums, and check every key and value against the benchmarks that wrote them";
+    "crc32c" Reads Threads "Checksum 5 GB in blocks of --block_size bytes";
+    "compress" Reads Threads "Compress 1 GB in blocks of --block_size bytes";
+    "uncompress" Reads Threads "Decompress 1 GB in blocks of --block_size bytes";
 }
 
-/// One element of the list.
+/// One entry of a benchmark list, with its modifiers.
 #[derive(Clone, Debug)]
 pub(crate) struct Item {
     pub(crate) name: &'static Name,
-    /// Runs that count.
+    /// Number of measured runs.
     pub(crate) repeats: u32,
-    /// Runs before them that do not.
+    /// Number of warm-up runs before the measured runs.
     pub(crate) warmups: u32,
-    /// Only in --verify_benchmarks: keys that each writing thread wrote, where the flags do not say.
+    /// Number of keys that each writer thread wrote, if the flags do not determine it. Set only in
+    /// `--verify_benchmarks`.
     pub(crate) written: Vec<u64>,
-    /// Only in --verify_benchmarks: the process ended in the middle.
+    /// Whether the process ended during this benchmark. Set only in `--verify_benchmarks`.
     pub(crate) is_cut: bool,
 }
 
-/// Bytes of the values of fill100K.
+/// The value size of `fill100K`.
 pub(crate) const FILL_100K_BYTES: usize = 100_000;
-/// Most repeats and warm-ups.
+/// Maximum number of repeats, and of warm-up runs.
 const RUNS_MAX: u32 = 1000;
 
-/// Reads a list such as `fillseq,readrandom[X5-W2]`.
+/// Parses a list such as `fillseq,readrandom[X5-W2]`.
 ///
 /// # Errors
-/// One line that names the benchmark and what is possible.
+/// Returns a one-line message if a benchmark or modifier is invalid.
 pub(crate) fn parse(list: &str) -> Result<Vec<Item>, String> {
     items(list).map(|item| parse_item(item, false)).collect()
 }
 
-/// Reads the list of an earlier run, in which `readwhilewriting[N123]` says how many keys were written and `fillseq[N?]`
-/// that the process ended in the middle; a semicolon begins the list of a further process.
+/// Parses `--verify_benchmarks`, which has one list per earlier process, separated by semicolons.
+///
+/// These lists allow two more modifiers. `readwhilewriting[N123]` gives the number of keys written,
+/// and `fillseq[N?]` means that the process ended during the benchmark.
 ///
 /// # Errors
-/// As [`parse`].
+/// Same as [`parse`].
 pub(crate) fn parse_earlier(lists: &str) -> Result<Vec<Vec<Item>>, String> {
     let parse = |list| items(list).map(|item| parse_item(item, true)).collect();
     lists.split(';').map(parse).collect()
@@ -135,13 +139,13 @@ fn parse_item(item: &str, is_earlier: bool) -> Result<Item, String> {
     let (name, modifiers) = match item.split_once('[') {
         Some((name, rest)) => match rest.strip_suffix(']') {
             Some(modifiers) => (name, modifiers),
-            None => return Err(wrong("modifiers end with ]".to_owned())),
+            None => return Err(wrong("missing ] after the modifiers".to_owned())),
         },
         None => (item, ""),
     };
     let Some(found) = NAMES.iter().find(|candidate| candidate.name == name) else {
         let suggestion = nearest(name, NAMES.iter().map(|name| name.name));
-        return Err(wrong(format!("not offered; {}", hint(suggestion, ""))));
+        return Err(wrong(format!("not supported; {}", hint(suggestion, ""))));
     };
     let mut parsed =
         Item { name: found, repeats: 1, warmups: 0, written: Vec::new(), is_cut: false };
@@ -154,7 +158,7 @@ fn parse_item(item: &str, is_earlier: bool) -> Result<Item, String> {
         if let ("N", true) = (letter, is_earlier) {
             let counts: Result<Vec<u64>, _> = digits.split('+').map(str::parse).collect();
             let reason =
-                || wrong(format!("modifier {modifier:?} is not of the form N12, N12+34 or N?"));
+                || wrong(format!("modifier {modifier:?} must have the form N12, N12+34 or N?"));
             parsed.written = counts.map_err(|_| reason())?;
             continue;
         }
@@ -163,18 +167,18 @@ fn parse_item(item: &str, is_earlier: bool) -> Result<Item, String> {
             ("X", Some(count)) => parsed.repeats = count,
             ("W", Some(count)) => parsed.warmups = count,
             _ => {
-                let possible = format!("X1 to X{RUNS_MAX} and W1 to W{RUNS_MAX} are");
-                return Err(wrong(format!("modifier {modifier:?} is not offered; {possible}")));
+                let possible = format!("use X1 to X{RUNS_MAX} or W1 to W{RUNS_MAX}");
+                return Err(wrong(format!("modifier {modifier:?} is invalid; {possible}")));
             }
         }
     }
     Ok(parsed)
 }
 
-/// The sizes of one benchmark, as the flags and its name give them.
+/// The effective parameters of one benchmark, derived from the flags and the benchmark's name.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sizes {
-    /// Bound of the key numbers that fills draw.
+    /// Exclusive upper bound of the key numbers that random fills write.
     pub(crate) num: u64,
     pub(crate) reads: u64,
     pub(crate) writes: u64,
@@ -182,17 +186,19 @@ pub(crate) struct Sizes {
     pub(crate) read_writes: u64,
     pub(crate) entries_per_batch: u64,
     pub(crate) key_size: usize,
-    /// Overrides the flags' size of values.
+    /// If set, overrides `--value_size`.
     pub(crate) value_size: Option<usize>,
-    /// Every write is synced.
+    /// Whether every write is synced.
     pub(crate) sync: bool,
-    /// Threads, background ones included.
+    /// Number of threads, including the background thread.
     pub(crate) threads: usize,
 }
 
 impl Sizes {
-    /// Sizes of benchmark `name`. RocksDB 7.8 divides the keys of fillsync and fill100K by 1000 but not the writes, and so
-    /// does this: fillsync makes --num (or --writes) writes.
+    /// Returns the parameters of `benchmark`.
+    ///
+    /// For `fillsync` and `fill100K`, RocksDB 7.8 divides the key range by 1000 but not the number
+    /// of writes. This function does the same, so they perform `--num` (or `--writes`) writes.
     pub(crate) fn of(flags: &Flags, name: &Name) -> Sizes {
         let num = flags.num as u64;
         let or_num = |count: i64| if count < 0 { num } else { count as u64 };
@@ -263,14 +269,14 @@ mod tests {
     #[test]
     fn a_wrong_item_is_one_line_with_what_is_possible() {
         let error = |list| parse(list).unwrap_err();
-        assert_eq!(error("fillsec"), "benchmark \"fillsec\": not offered; did you mean fillseq?");
+        assert_eq!(error("fillsec"), "benchmark \"fillsec\": not supported; did you mean fillseq?");
         assert_eq!(
             error("fillseekseq"),
-            "benchmark \"fillseekseq\": not offered; did you mean fillseq?"
+            "benchmark \"fillseekseq\": not supported; did you mean fillseq?"
         );
-        assert!(error("fillseq[X5").contains("end with ]"));
+        assert!(error("fillseq[X5").contains("missing ]"));
         for list in ["fillseq[Y5]", "fillseq[X0]", "fillseq[X]", "fillseq[é]", "fillseq[X9999]"] {
-            assert!(error(list).contains("is not offered; X1 to X1000"), "{list}");
+            assert!(error(list).contains("is invalid; use X1 to X1000"), "{list}");
         }
     }
 

@@ -1,10 +1,18 @@
-//! db_bench: RocksDB's benchmark program for Treering.
+//! `db_bench` is a version of RocksDB's benchmark program for Treering.
 //!
-//! The same names, flags, keys and output lines as RocksDB's, so that its users can compare at once and its scripts run
-//! unchanged. Floors, from the bottom: `generate` (keys and values as data), `flags` and `list` (what to run), `engine`
-//! (the one door to the database), `report` (what is printed), `workload` (what threads do), `verify`, `run`.
+//! It has the same benchmark names, flags, generated keys and output format, so results can be
+//! compared directly and RocksDB's scripts run unchanged. The main modules, from the lowest layer
+//! up:
+//!
+//! - `generate` produces deterministic key and value sequences.
+//! - `flags` and `benchmarks` parse the command line.
+//! - `engine` wraps the database.
+//! - `report` formats the results.
+//! - `workload` implements the benchmark threads.
+//! - `verify` checks the contents of the database.
+//! - `run` executes the benchmark list.
 
-#![allow(rustdoc::broken_intra_doc_links, reason = "help texts show modifiers such as name[X5]")]
+#![allow(rustdoc::broken_intra_doc_links, reason = "help texts contain modifiers such as name[X5]")]
 
 mod engine;
 mod flags;
@@ -24,7 +32,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // SAFETY: no other thread runs yet. Output into a closed pipe then ends the program, as it ends RocksDB's.
+    // SAFETY: no other thread is running yet. With the default handler, writing to a closed pipe
+    // terminates the program, as it does for RocksDB's `db_bench`.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
     match start() {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,6 +1,6 @@
-//! "Did you mean": the offered name that is nearest to one that is not.
+//! "Did you mean" suggestions for misspelled flag and benchmark names.
 
-/// The nearest of `names`, if one is near enough to be meant.
+/// Returns the name most similar to `input`, or `None` if no name is similar enough.
 pub(crate) fn nearest<'a>(
     wrong: &str,
     names: impl IntoIterator<Item = &'a str>,
@@ -13,7 +13,8 @@ pub(crate) fn nearest<'a>(
     (score > 0.7).then_some(name)
 }
 
-/// The end of an error line: the suggestion, or where to look.
+/// Returns the last part of an error message: the suggestion with `prefix` prepended, or a pointer
+/// to `--help`.
 pub(crate) fn hint(suggestion: Option<&str>, mark: &str) -> String {
     match suggestion {
         Some(name) => format!("did you mean {mark}{name}?"),

@@ -1,10 +1,10 @@
-//! Limits: how many operations or seconds a benchmark runs, and how fast.
+//! Limits on a benchmark's length and rate.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// When a benchmark is over: after a time, or after a number of operations.
+/// The stop condition of a benchmark thread: a duration or an operation count.
 pub(crate) struct Limit<'a> {
     seconds: u64,
     operations: u64,
@@ -15,7 +15,8 @@ pub(crate) struct Limit<'a> {
 }
 
 impl<'a> Limit<'a> {
-    /// `seconds` if it is not 0, else `operations`; over early when `stop` is set.
+    /// Creates a limit of `seconds`, or of `operations` if `seconds` is 0. The clock is checked
+    /// every `check_every` operations. Setting `stop` ends the benchmark early.
     pub(crate) fn new(
         seconds: u64,
         operations: u64,
@@ -25,7 +26,8 @@ impl<'a> Limit<'a> {
         Limit { seconds, operations, check_every, done: 0, start: Instant::now(), stop }
     }
 
-    /// True if the next `operations` are not to be run any more.
+    /// Counts the next `operations` and returns true if the thread must stop instead of running
+    /// them.
     #[inline]
     pub(crate) fn is_over(&mut self, operations: u64) -> bool {
         let before = self.done;
@@ -41,27 +43,28 @@ impl<'a> Limit<'a> {
     }
 }
 
-/// A rate that all threads share: each request waits for its turn.
+/// A rate limiter shared by all threads. Requests are scheduled in arrival order.
 pub(crate) struct RateLimit {
     state: Mutex<RateState>,
 }
 
 struct RateState {
     per_second: f64,
-    /// When the units handed out so far are used up.
+    /// The time at which the next request may proceed.
     next: Instant,
 }
 
-/// Unused time that may be caught up, as the refill period of RocksDB's limiter.
+/// Maximum idle time that accumulates as burst credit. It equals the refill period of RocksDB's
+/// rate limiter.
 const BURST: Duration = Duration::from_millis(100);
 
 impl RateLimit {
-    /// A limit of `per_second` units.
+    /// Creates a limiter that allows `per_second` units per second.
     pub(crate) fn new(per_second: f64) -> RateLimit {
         RateLimit { state: Mutex::new(RateState { per_second, next: Instant::now() }) }
     }
 
-    /// Changes the rate; a rate of zero or less is left out, as RocksDB does.
+    /// Changes the rate. A rate of zero or less is ignored, as in RocksDB.
     pub(crate) fn set(&self, per_second: f64) {
         if per_second > 0.0
             && let Ok(mut state) = self.state.lock()
@@ -70,7 +73,7 @@ impl RateLimit {
         }
     }
 
-    /// Waits until `units` may be used.
+    /// Blocks until the caller may consume `units`.
     pub(crate) fn take(&self, units: u64) {
         let Ok(mut state) = self.state.lock() else { return };
         let now = Instant::now();
@@ -100,6 +103,6 @@ mod tests {
         let rate = RateLimit::new(1000.0);
         let start = Instant::now();
         (0..20).for_each(|_| rate.take(10));
-        assert!(start.elapsed() >= Duration::from_millis(80), "200 units, 100 of them as a burst");
+        assert!(start.elapsed() >= Duration::from_millis(80), "200 units at 1000 per second must be delayed, even with a burst of 100");
     }
 }

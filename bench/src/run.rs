@@ -1,4 +1,5 @@
-//! A whole run: opens the database, goes through the list, prints what RocksDB prints.
+//! The top level of a run. It opens the database, executes the benchmark list and prints the
+//! results in RocksDB's format.
 
 use crate::engine::{self, Directory, Engine, Failure, Writes};
 use crate::flags::Settings;
@@ -20,30 +21,30 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Barrier, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-/// Operations between two looks at the clock for --stats_interval_seconds, as in RocksDB.
+/// Operations between clock checks for `--stats_interval_seconds`, as in RocksDB.
 const INTERVAL_CHECK_OPERATIONS: u64 = 1000;
-/// Rate with which mixgraph's sine begins, as in RocksDB.
+/// The initial rate limit of `mixgraph` with `--sine_mix_rate`, as in RocksDB.
 const SINE_START_RATE: f64 = 1e6;
 
-/// A run in progress.
+/// The state of a `db_bench` invocation.
 struct Session<'a> {
     settings: &'a Settings,
     engine: Option<Engine>,
     threads_started: u64,
     stats_text: Mutex<StatsText>,
-    /// Write calls since the database was opened or its counters were reset.
+    /// Number of write calls since the database was opened or its statistics were reset.
     writes: u64,
     document: Option<Document>,
-    /// What was run so far, in this process, and may be told to a later one.
+    /// The benchmark runs that this process has completed, for `verify` and `verify_hint`.
     runs: Vec<Run>,
-    /// Whether all data of the database was made by `runs`.
+    /// Whether `runs` accounts for all data in the database.
     knows_data: bool,
 }
 
-/// Runs everything.
+/// Runs all benchmarks in `settings`.
 ///
 /// # Errors
-/// One line that names the flag, the benchmark or the file.
+/// Returns a one-line message that names the flag, benchmark or file that failed.
 pub(crate) fn run(settings: &Settings) -> Result<(), Failure> {
     engine::check(&settings.tuning)?;
     let json_path = Path::new(&settings.flags.json);
@@ -79,7 +80,8 @@ pub(crate) fn run(settings: &Settings) -> Result<(), Failure> {
     session.finish(json_file.map(|file| (file, json_path, date.as_str())))
 }
 
-/// Makes the directory ready: empty, or holding the database to use. True if it is empty then.
+/// Checks the database directory and destroys an existing database if the settings require it.
+/// Returns true if the directory now contains no database.
 fn prepare(settings: &Settings) -> Result<bool, Failure> {
     match engine::look(&settings.directory)? {
         Directory::Empty => Ok(true),
@@ -89,8 +91,8 @@ fn prepare(settings: &Settings) -> Result<bool, Failure> {
             Ok(true)
         }
         Directory::Database => Err(format!(
-            "--db={}: holds a database, and no benchmark of the list fills one; \
-             give --use_existing_db=1 to use it or --use_existing_db=0 to destroy it",
+            "--db={}: contains a database, and --benchmarks has no fill benchmark; \
+             pass --use_existing_db=1 to use it or --use_existing_db=0 to destroy it",
             settings.directory.display()
         )),
     }
@@ -115,7 +117,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Runs one element of the list.
+    /// Runs one entry of the benchmark list, including its warm-ups and repeats.
     fn item(&mut self, item: &Item) -> Result<(), Failure> {
         if item.name.effect == Effect::Fills {
             if self.settings.keep_database {
@@ -187,7 +189,7 @@ impl Session<'_> {
                 }
             }
             "verify" => self.verify()?,
-            _ => return Err("has no command".to_owned()),
+            _ => return Err("command is not implemented".to_owned()),
         }
         Ok(())
     }
@@ -209,7 +211,7 @@ impl Session<'_> {
         let report = verify::verify(self.settings, self.engine()?, is_known.then_some(&runs))?;
         let seconds = start.elapsed().as_secs_f64();
         println!(
-            "verify       : {} keys, {:.1} MB in {seconds:.3} seconds, checksums good, {} gets agree; {}",
+            "verify       : {} keys, {:.1} MB in {seconds:.3} seconds, checksums valid, {} gets match the scan; {}",
             report.keys,
             report.bytes as f64 / 1048576.0,
             report.gets,
@@ -221,7 +223,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Runs a benchmark once and prints its line.
+    /// Runs a benchmark once and prints its result line.
     fn benchmark(&mut self, item: &Item, run: u32, is_warmup: bool) -> Result<Outcome, Failure> {
         let sizes = Sizes::of(&self.settings.flags, item.name);
         let first_thread = self.threads_started;
@@ -246,7 +248,8 @@ impl Session<'_> {
         Ok(outcome)
     }
 
-    /// Runs the threads of a benchmark; returns also how many keys each of them wrote.
+    /// Runs the threads of a benchmark. Returns the merged result and the number of keys that each
+    /// thread wrote.
     fn threads(
         &self,
         item: &Item,
@@ -315,7 +318,7 @@ impl Session<'_> {
             let threads: Vec<_> =
                 (0..sizes.threads).map(|id| scope.spawn(move || body(id))).collect();
             let results = threads.into_iter().map(|thread| {
-                thread.join().unwrap_or_else(|_| Err("a thread panicked".to_owned()))
+                thread.join().unwrap_or_else(|_| Err("a benchmark thread panicked".to_owned()))
             });
             let results = results.collect();
             drop(stop);
@@ -364,7 +367,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// What a later process needs to check every value, if this one made all of them.
+    /// Returns the flags with which a later process can verify every value. Returns `None` unless
+    /// this process wrote all the data and its runs can be described by `--verify_benchmarks`.
     fn verify_hint(&self) -> Option<String> {
         let settings = self.settings;
         let list: Option<Vec<String>> = settings
@@ -377,7 +381,7 @@ impl Session<'_> {
         let list = list.filter(|_| writes && self.knows_data && !settings.keep_database)?;
         let (seed, list) = (settings.seed, list.join(","));
         Some(format!(
-            "To check every value in a later process, give the same flags and: \
+            "To verify every value in a later process, pass the same flags and: \
              --use_existing_db=1 --benchmarks=verify --seed={seed} --verify_benchmarks={list}"
         ))
     }
@@ -388,10 +392,11 @@ impl Session<'_> {
         let is_open = |run: &Run| Run { written: Vec::new(), ..run.clone() }.is_open(self.settings);
         let count = item.repeats + item.warmups;
         if !runs().any(is_open) {
-            // How often a benchmark ran matters, not which of its runs counted.
+            // Replay depends only on the total number of runs, so warm-ups count as repeats.
             return Some(if count == 1 { name.to_owned() } else { format!("{name}[X{count}]") });
         }
-        // Each run of its own has counts of its own; the same name twice in a list would need more than this.
+        // Each run has its own write counts, and this hint can describe only one. Give no hint if
+        // the benchmark ran more than once.
         let mut runs = runs();
         let run = runs.next().filter(|_| count == 1 && runs.next().is_none())?;
         let written: Vec<String> =

@@ -1,4 +1,4 @@
-//! `db_bench --open_files` bounds the descriptors of the real program.
+//! Checks that `db_bench --open_files` limits the number of open file descriptors.
 
 use std::process::Command;
 
@@ -14,7 +14,7 @@ fn open_files_lets_many_tables_work_under_a_low_descriptor_limit() {
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && text.contains("(20000 of 20000 found)"), "{text}");
-    assert!(!text.contains("open_files"), "the flag was reported as having no effect: {text}");
+    assert!(!text.contains("open_files"), "the flag was reported as ignored: {text}");
     let files = std::fs::read_dir(directory.path()).unwrap().count();
-    assert!(files > 48, "only {files} files");
+    assert!(files > 48, "the test needs more files than the descriptor limit, but found {files}");
 }

@@ -1,21 +1,22 @@
-//! Which records are asked for: evenly, by Zipf's law, or the latest most.
+//! Random number helpers and the Zipfian distribution that selects records.
 
 use treering_replication::sim::Chance;
 
-/// Skew of the popular keys, as YCSB has it.
+/// The Zipfian skew parameter. This is YCSB's default.
 const THETA: f64 = 0.99;
 
-/// A number from 0 up to 1.
+/// Returns a uniform random number in `[0, 1)`.
 pub(crate) fn share(chance: &mut Chance) -> f64 {
     (chance.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
 }
 
-/// Another number for each, that looks drawn by chance.
+/// Hashes `number` to a pseudo-random value. Distinct inputs give distinct outputs.
 pub(crate) fn scramble(number: u64) -> u64 {
     Chance::new(number).next_u64()
 }
 
-/// Ranks by Zipf's law without a table (Gray and others, "Quickly Generating Billion-Record Synthetic Databases", 1994).
+/// A Zipfian generator that needs no lookup table (Gray et al., "Quickly Generating Billion-Record
+/// Synthetic Databases", 1994).
 #[derive(Clone, Debug)]
 pub(crate) struct Zipf {
     count: u64,
@@ -25,7 +26,7 @@ pub(crate) struct Zipf {
 }
 
 impl Zipf {
-    /// For so many records. Takes a few ns for each.
+    /// Creates a generator over `count` records. Takes O(`count`) time, a few ns per record.
     pub(crate) fn new(count: u64) -> Zipf {
         let zeta = |count: u64| (1..=count).map(|rank| (rank as f64).powf(-THETA)).sum::<f64>();
         let all = zeta(count);
@@ -33,7 +34,7 @@ impl Zipf {
         Zipf { count, zeta: all, alpha: 1.0 / (1.0 - THETA), eta }
     }
 
-    /// A rank; 0 is the most popular.
+    /// Returns a random popularity rank. Rank 0 is the most frequent.
     pub(crate) fn rank(&self, chance: &mut Chance) -> u64 {
         let share = share(chance);
         let scaled = share * self.zeta;
@@ -47,7 +48,7 @@ impl Zipf {
         (rank as u64).min(self.count - 1)
     }
 
-    /// A record; the popular ones lie anywhere.
+    /// Returns a random record number. Popular records are scattered across the key range.
     pub(crate) fn record(&self, chance: &mut Chance) -> u64 {
         scramble(self.rank(chance).wrapping_add(1)) % self.count
     }
@@ -63,7 +64,7 @@ mod tests {
         let mut counts = vec![0_u32; 1000];
         (0..200_000).for_each(|_| counts[zipf.rank(&mut chance) as usize] += 1);
         let wanted = 200_000.0 / zipf.zeta;
-        assert!((f64::from(counts[0]) / wanted - 1.0).abs() < 0.05, "{} of {wanted}", counts[0]);
+        assert!((f64::from(counts[0]) / wanted - 1.0).abs() < 0.05, "rank 0 was drawn {} times, expected {wanted}", counts[0]);
         assert!(counts[0] > counts[1] && counts[1] > counts[10] && counts[10] > counts[500]);
     }
 }

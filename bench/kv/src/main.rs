@@ -1,7 +1,11 @@
-//! `kv_bench`: drives a running cluster with the workloads of YCSB.
+//! `kv_bench` runs the YCSB workloads against a running Treering, etcd or Redis deployment.
 //!
-//! With `--rate` the load is open: operations are due at fixed times whatever the server does, and latency counts from the time that an operation was due, so a server that stops for a second shows a second, not one
-//! slow operation (Tene's "coordinated omission"). Without it each client does one operation after the other, which shows the highest throughput.
+//! With `--rate` the load is open-loop. Operations are scheduled at fixed times regardless of the
+//! server's progress, and latency is measured from the scheduled time. A server stall therefore
+//! counts against every operation that it delays, which avoids coordinated omission (Tene).
+//!
+//! Without `--rate` the load is closed-loop. Each client starts an operation as soon as its
+//! previous one completes, which measures peak throughput.
 
 mod keys;
 mod target;
@@ -26,7 +30,7 @@ use workload::{Operation, Workload};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Records that lie under one key where a workload scans.
+/// Number of records per partition key in the scan workload (E).
 const GROUP: u64 = 1000;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -37,67 +41,68 @@ enum LevelName {
     Linearizable,
 }
 
-/// Drives a running cluster with the workloads of YCSB.
+/// Runs the YCSB workloads against a running cluster.
 #[derive(Clone, Debug, Parser)]
 #[command(version)]
 struct Settings {
-    /// What is driven
+    /// System to benchmark
     #[arg(long, value_enum, default_value = "treering")]
     target: Kind,
-    /// Its nodes, comma-separated
+    /// Node addresses, comma-separated
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', default_value = "127.0.0.1:4200")]
     nodes: Vec<String>,
-    /// What is done; several one after the other, comma-separated
+    /// Workloads to run in order, comma-separated
     #[arg(long, value_enum, value_delimiter = ',', default_value = "a")]
     workload: Vec<Workload>,
-    /// Records
+    /// Number of records
     #[arg(long, default_value_t = 100_000)]
     records: u64,
-    /// Ask for every record as often as for any other, not by Zipf's law
+    /// Select records uniformly instead of from a Zipfian distribution
     #[arg(long)]
     uniform: bool,
-    /// Do not write the records first: they are there
+    /// Skip the load phase because the records already exist
     #[arg(long)]
     loaded: bool,
-    /// How long each workload runs
+    /// Duration of each workload
     #[arg(long, value_name = "SECONDS", default_value_t = 10.0)]
     seconds: f64,
-    /// Operations that are in work at once
+    /// Number of concurrent clients, each with one operation in flight
     #[arg(long, default_value_t = 64)]
     clients: u64,
-    /// Operations a second that are due; without it as many as possible
+    /// Target rate in operations per second (open loop); unlimited if omitted
     #[arg(long, value_name = "PER_SECOND")]
     rate: Option<f64>,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, default_value_t = 100)]
     value_bytes: usize,
-    /// Keyspace of Treering
+    /// Treering keyspace to use
     #[arg(long, default_value = "default")]
     keyspace: String,
-    /// Consistency level of Treering
+    /// Consistency level, for --target treering
     #[arg(long, value_enum, default_value = "quorum")]
     level: LevelName,
-    /// Let a write of Treering count before it is on the device
+    /// Acknowledge writes without syncing them to disk, for --target treering
     #[arg(long)]
     unsynced: bool,
-    /// Print one JSON document for each workload
+    /// Print one JSON document per workload
     #[arg(long)]
     json: bool,
-    /// Where the numbers begin that look drawn by chance
+    /// Random seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
 
-/// What the clients have seen, by kind of operation. They share it: a histogram for each would not stay in the CPU's caches.
+/// Latency histograms in microseconds, by operation name. All clients share them, because
+/// per-client histograms would not fit in the CPU caches.
 type Seen = BTreeMap<&'static str, Histogram<u64>>;
 
 struct Run {
     settings: Settings,
     targets: Vec<Target>,
-    /// `None` if no record is more popular than the others.
+    /// The key distribution, or `None` for uniform.
     zipf: Option<Zipf>,
     workload: Workload,
-    /// Records that are there.
+    /// Number of records that exist. Inserts increase it.
     count: AtomicU64,
     next: AtomicU64,
     began: Instant,
@@ -108,7 +113,8 @@ struct Run {
 
 fn main() -> ExitCode {
     let settings = Settings::parse();
-    // On one thread what many clients send at once leaves in one piece; where threads share the work each goes by itself, for ten times the cost.
+    // On a single thread, concurrent requests are sent as one batch. With several threads each
+    // request is sent separately, at about 10 times the cost.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let done = runtime.map_err(Failure::from).and_then(|runtime| runtime.block_on(run(settings)));
     match done {
@@ -122,10 +128,10 @@ fn main() -> ExitCode {
 
 async fn run(settings: Settings) -> Result<(), Failure> {
     if settings.records == 0 || settings.clients == 0 {
-        return Err("--records and --clients: 1 or more are possible".into());
+        return Err("--records and --clients must be at least 1".into());
     }
     if settings.rate.is_some_and(|rate| !rate.is_finite() || rate <= 0.0) {
-        return Err("--rate: more than 0 operations a second are possible".into());
+        return Err("--rate must be a finite number greater than 0".into());
     }
     let level = match settings.level {
         LevelName::One => Level::One,
@@ -178,19 +184,19 @@ fn bar(settings: &Settings, length: u64, template: &str) -> ProgressBar {
     if settings.json {
         bar.set_draw_target(ProgressDrawTarget::hidden());
     }
-    bar.with_style(ProgressStyle::with_template(template).expect("the template is right"))
+    bar.with_style(ProgressStyle::with_template(template).expect("the progress bar template is valid"))
 }
 
 fn key(workload: Option<Workload>, record: u64) -> Bytes {
     match workload {
-        // Where records are scanned they are sorted by number.
+        // The scan workload needs keys that sort by record number.
         Some(Workload::E) => Bytes::from(format!("user{record:016}")),
         _ => Bytes::from(format!("user{:016x}", scramble(record))),
     }
 }
 
 fn value(settings: &Settings, chance: &mut Chance) -> Bytes {
-    // No compression of the server is to help.
+    // Values are random so that server-side compression has no effect.
     let words = (0..settings.value_bytes.div_ceil(8)).map(|_| chance.next_u64().to_le_bytes());
     let mut value = words.collect::<Vec<_>>().into_flattened();
     value.truncate(settings.value_bytes);
@@ -242,10 +248,11 @@ async fn load(settings: &Settings, targets: &[Target]) -> Result<(), Failure> {
 
 impl Run {
     fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().expect("nobody panics while he records")
+        self.seen.lock().expect("no client panics while holding the histogram lock")
     }
 
-    /// One client: takes the next operation, waits until it is due, does it.
+    /// Runs one client until the workload ends. With `--rate`, the client claims the next scheduled
+    /// operation and waits for its start time.
     async fn work(self: Arc<Run>, client: u64) -> Result<(), Failure> {
         let target = &self.targets[client as usize % self.targets.len()];
         let mut chance = Chance::new(self.settings.seed.wrapping_mul(31).wrapping_add(client));
@@ -288,7 +295,7 @@ impl Run {
         let must_be_there = |is_there: bool, record: u64| match is_there {
             true => Ok(()),
             false => Err(Failure::from(format!(
-                "record {record} is not there: leave out --loaded, or load as many records as before"
+                "record {record} was not found; omit --loaded, or pass the --records value that was used for loading"
             ))),
         };
         match operation {
@@ -303,7 +310,8 @@ impl Run {
             Operation::Scan(record, count) => target.scan(record / GROUP, key(record), count).await,
             Operation::Insert => {
                 let value = value(&self.settings, chance);
-                // Whoever reads the latest must find it, so it counts once it is there; two clients at once write the same one.
+                // Readers of the latest record must find it, so the count is raised only after the
+                // write completes. Concurrent inserts may therefore write the same record.
                 let record = self.count.load(Ordering::Relaxed);
                 match self.workload {
                     Workload::E => target.insert_sorted(record / GROUP, key(record), value).await?,
@@ -338,10 +346,10 @@ fn report(run: &Run, seen: &Seen) {
         );
         return;
     }
-    println!("workload {:?}: {:.0} operations a second", run.workload, total as f64 / seconds);
+    println!("workload {:?}: {:.0} operations per second", run.workload, total as f64 / seconds);
     println!(
         "  {:<18} {:>10} {:>9} {:>9} {:>9} {:>9}",
-        "latency in us", "count", "p50", "p99", "p99.9", "max"
+        "latency (us)", "count", "p50", "p99", "p99.9", "max"
     );
     for (name, histogram) in seen {
         let [p50, p99, p999] = figures(histogram);

@@ -1,4 +1,5 @@
-//! What is driven: a cluster of Treering, etcd or Redis, through the client that its users have.
+//! Adapters for the systems under test: Treering, etcd and Redis. Each is accessed through the kind
+//! of client that its users would use.
 
 use bytes::Bytes;
 use clap::ValueEnum;
@@ -6,47 +7,48 @@ use tonic::transport::{Channel, Endpoint};
 use treering_server::base::wire::v1::{self, kv_client::KvClient as TreeringClient};
 use treering_server::client::{Client, Keyspace, Level, Mutation};
 
-#[allow(missing_docs, unreachable_pub, clippy::all, reason = "made from etcd.proto")]
+#[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from etcd.proto")]
 mod etcd {
     tonic::include_proto!("etcdserverpb");
 }
 
 use etcd::kv_client::KvClient;
 
-/// Connections to each node, where calls stand by themselves.
+/// Number of connections per node for `Kind::Calls`.
 const CONNECTIONS: usize = 4;
 
-/// Which server.
+/// The system under test and the way to access it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub(crate) enum Kind {
     /// Treering, through its Rust client
     Treering,
-    /// Treering, by gRPC calls of their own, as other languages do it
+    /// Treering, with one unary gRPC call per operation, like clients in other languages
     Calls,
     /// etcd 3, through gRPC
     Etcd,
-    /// Redis, through one connection shared by all
+    /// Redis, through one multiplexed connection per node
     Redis,
 }
 
-/// A connection that all clients of a run share, or one of several.
+/// A connection to the system under test, shared by several benchmark clients.
 #[derive(Clone)]
 pub(crate) enum Target {
-    /// A keyspace.
+    /// A keyspace handle of the Treering client.
     Treering(Keyspace),
-    /// A connection to a node, and the keyspace.
+    /// A gRPC connection to a Treering node, and the keyspace name.
     Calls(TreeringClient<Channel>, String),
-    /// A node of etcd.
+    /// A gRPC connection to an etcd node.
     Etcd(KvClient<Channel>),
-    /// A server of Redis.
+    /// A connection to a Redis server.
     Redis(redis::aio::MultiplexedConnection),
 }
 
-/// What went wrong, in words.
+/// Any error that ends the benchmark.
 pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 impl Target {
-    /// Connects to each of the nodes, or to all at once where the client knows how.
+    /// Connects to `nodes`. Returns one target for the Treering client, which manages its own
+    /// connections, and otherwise one target per connection.
     pub(crate) async fn connect(
         kind: Kind,
         nodes: &[String],
@@ -66,7 +68,7 @@ impl Target {
             }
             Kind::Calls => {
                 for node in nodes {
-                    // Several, so that every thread of the server has some.
+                    // Use several connections to spread the load over the server's threads.
                     for _ in 0..CONNECTIONS {
                         let endpoint =
                             Endpoint::from_shared(format!("http://{node}"))?.tcp_nodelay(true);
@@ -92,7 +94,7 @@ impl Target {
         Ok(targets)
     }
 
-    /// Reads a record; true if it is there.
+    /// Reads a record and returns whether it exists.
     pub(crate) async fn read(&self, key: Bytes) -> Result<bool, Failure> {
         Ok(match self {
             Target::Treering(keyspace) => keyspace.get(key).await?.value().is_some(),
@@ -134,7 +136,8 @@ impl Target {
         Ok(())
     }
 
-    /// Writes a record that scans find: in the order of the keys of its group.
+    /// Writes a record for the scan workload. Treering stores it in partition `partition`, with
+    /// `key` as the sort key. etcd orders all keys and ignores the partition.
     pub(crate) async fn insert_sorted(
         &self,
         group: u64,
@@ -149,15 +152,16 @@ impl Target {
             }
             Target::Etcd(_) => self.write(key, value).await,
             Target::Calls(..) => {
-                Err("workload E is driven through the client: --target treering".into())
+                Err("workload E does not support --target calls; use --target treering".into())
             }
             Target::Redis(_) => {
-                Err("Redis does not keep keys in order: workload E is not for it".into())
+                Err("workload E does not support Redis, which has no ordered keys".into())
             }
         }
     }
 
-    /// Reads so many records of a group, from a key on.
+    /// Reads up to `count` records in key order, starting at `key`. In Treering the scan is limited
+    /// to `partition`.
     pub(crate) async fn scan(&self, group: u64, key: Bytes, count: u64) -> Result<(), Failure> {
         match self {
             Target::Treering(keyspace) => {
@@ -171,10 +175,10 @@ impl Target {
                 Ok(())
             }
             Target::Calls(..) => {
-                Err("workload E is driven through the client: --target treering".into())
+                Err("workload E does not support --target calls; use --target treering".into())
             }
             Target::Redis(_) => {
-                Err("Redis does not keep keys in order: workload E is not for it".into())
+                Err("workload E does not support Redis, which has no ordered keys".into())
             }
         }
     }

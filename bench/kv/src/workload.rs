@@ -1,48 +1,48 @@
-//! The core workloads of YCSB (Cooper and others, "Benchmarking Cloud Serving Systems with YCSB", 2010).
+//! The YCSB core workloads (Cooper et al., "Benchmarking Cloud Serving Systems with YCSB", 2010).
 
 use crate::keys::{Zipf, share};
 use clap::ValueEnum;
 use treering_replication::sim::Chance;
 
-/// Most records of a scan, as YCSB has it.
+/// Maximum number of records per scan. This is YCSB's default.
 const SCAN_COUNT_MAX: u64 = 100;
 
-/// Which one.
+/// A mix of operations.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub(crate) enum Workload {
-    /// Half reads, half updates
+    /// 50% reads, 50% updates
     A,
-    /// 95 % reads, 5 % updates
+    /// 95% reads, 5% updates
     B,
-    /// Reads alone
+    /// 100% reads
     C,
-    /// 95 % reads, mostly of what was written last, 5 % inserts
+    /// 95% reads, mostly of recent inserts, 5% inserts
     D,
-    /// 95 % scans of up to 100 records, 5 % inserts
+    /// 95% scans of up to 100 records, 5% inserts
     E,
-    /// Half reads, half reads with an update of what was read
+    /// 50% reads, 50% read-modify-writes
     F,
-    /// Updates alone, which YCSB does not have
+    /// 100% updates (not a YCSB workload)
     Puts,
 }
 
-/// One thing to do with a record.
+/// One operation of a workload. The first field is the record number.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Operation {
-    /// Read it.
+    /// Reads a record.
     Read(u64),
-    /// Write it again.
+    /// Overwrites a record.
     Update(u64),
-    /// Write one that is not there yet.
+    /// Writes a new record.
     Insert,
-    /// Read so many from it on.
+    /// Scans from a record. The second field is the maximum number of records to read.
     Scan(u64, u64),
-    /// Read it, and write it again.
+    /// Reads a record and then overwrites it.
     Modify(u64),
 }
 
 impl Operation {
-    /// Its name in tables.
+    /// Returns the name of the operation in reports.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Operation::Read(_) => "read",
@@ -55,7 +55,8 @@ impl Operation {
 }
 
 impl Workload {
-    /// The next operation; `count` records are there. Without `zipf` none of them is more popular than the others.
+    /// Returns the next operation over `count` existing records. Records are selected uniformly if
+    /// `zipf` is `None`.
     pub(crate) fn next(self, zipf: Option<&Zipf>, count: u64, chance: &mut Chance) -> Operation {
         let roll = share(chance);
         let popular = |chance: &mut Chance| match zipf {

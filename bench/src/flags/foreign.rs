@@ -1,11 +1,12 @@
-//! RocksDB's flags that have no effect here.
+//! RocksDB flags that Treering does not implement.
 //!
-//! Scripts pass many of them. Those that only tune RocksDB are accepted at any value; those that would change what is
-//! measured are accepted at the value that changes nothing and refused at any other.
+//! Existing scripts pass many of these flags. Those that only tune RocksDB are accepted with any
+//! value and ignored. Those that would change what is measured are accepted only with their neutral
+//! value.
 
 use super::table::Kind;
 
-/// Accepted at any value, and said once to be without effect.
+/// Flags that accept any value and are ignored. A run lists the ones it was given once on stderr.
 pub(super) const WITHOUT_EFFECT: &[(&str, Kind)] = &[
     ("adaptive_readahead", Kind::Bool),
     ("advise_random_on_open", Kind::Bool),
@@ -233,7 +234,7 @@ pub(super) const WITHOUT_EFFECT: &[(&str, Kind)] = &[
     ("writes_before_delete_range", Kind::Integer),
 ];
 
-/// Accepted at this value only.
+/// Flags that accept only the listed value.
 pub(super) const AT_ONE_VALUE: &[(&str, Kind, &str)] = &[
     ("block_cache_trace_file", Kind::Text, ""),
     ("build_info", Kind::Bool, "false"),

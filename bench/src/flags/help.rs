@@ -1,19 +1,19 @@
-//! The text of `--help`: benchmarks first, then the flags by group.
+//! Builds the `--help` text, which lists the benchmarks and then the flags by group.
 
 use super::foreign::{AT_ONE_VALUE, WITHOUT_EFFECT};
 use super::table::{Flags, Kind, TABLE};
 use crate::list::NAMES;
 use std::fmt::Write;
 
-/// Column at which help texts end.
+/// The column at which help text wraps.
 const WIDTH: usize = 100;
 
-/// The whole text.
+/// Returns the complete `--help` text.
 pub(crate) fn help() -> String {
     let mut text = String::from(
-        "db_bench: RocksDB's benchmark for Treering. Same names, flags, keys and output lines.\n\
+        "db_bench: benchmarks Treering with the flags, keys and output of RocksDB's db_bench.\n\
          \n\
-         usage: db_bench [--flag=value | --flag value | --truth | --notruth]...\n\
+         usage: db_bench [--flag=value | --flag value | --flag | --noflag]...\n\
          example: db_bench --benchmarks=fillrandom,readrandom --num=5000000 --bloom_bits=10\n\
          \n\
          Benchmarks\n",
@@ -46,16 +46,16 @@ pub(crate) fn help() -> String {
         AT_ONE_VALUE.iter().map(|(name, _, value)| format!("{name}={value}")).collect();
     names(
         &mut text,
-        "Flags of RocksDB that are accepted without effect",
+        "Flags of RocksDB that are accepted but ignored",
         WITHOUT_EFFECT.iter().map(|(name, _)| *name).collect(),
     );
     names(
         &mut text,
-        "Flags of RocksDB that are accepted at this value only",
+        "Flags of RocksDB that accept only the value shown",
         fixed.iter().map(String::as_str).collect(),
     );
     text.push_str(
-        "\nThe values shown are the defaults. Other flags are an error; --undefok=a,b allows unknown ones.\n",
+        "\nThe values shown are the defaults. Unknown flags are an error unless listed in --undefok=a,b.\n",
     );
     text
 }
@@ -73,7 +73,8 @@ fn entry(text: &mut String, title: &str, help: &str) {
     }
 }
 
-/// Appends `words`, broken into lines; the first begins with `first` spaces, the others with `rest`.
+/// Appends `words`, wrapped at `WIDTH`. The first line is indented by `first_indent` spaces and the
+/// following lines by `indent`.
 fn wrap(text: &mut String, first: usize, rest: usize, words: &str) {
     let _ = write!(text, "{:1$}", "", first);
     let mut column = rest;

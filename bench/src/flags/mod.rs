@@ -1,8 +1,12 @@
-//! The command line, in the syntax of gflags.
+//! Parses the command line using gflags syntax.
 //!
-//! `--name=value`, `--name value`, `-name`, and for truth values `--name` and `--noname`; `--` ends the flags. `--undefok`
-//! lists names that may be unknown, `--flagfile` reads further flags from a file, one per line. A later flag overrides
-//! an earlier one. Every error is one line that says what is possible.
+//! - A flag is written `--name=value` or `--name value`, with one or two dashes.
+//! - A boolean flag is also written `--name` or `--noname`.
+//! - `--` ends the flags.
+//! - `--undefok` lists unknown flags to tolerate.
+//! - `--flagfile` reads more flags from a file, one per line.
+//!
+//! A later flag overrides an earlier one. Each error is a single line that names the flag.
 
 mod foreign;
 mod help;
@@ -18,16 +22,16 @@ use foreign::{AT_ONE_VALUE, WITHOUT_EFFECT};
 use std::collections::BTreeSet;
 use table::Kind;
 
-/// Files may name further files; this deep and no deeper.
+/// Maximum nesting depth of `--flagfile`.
 const FLAGFILE_DEPTH_MAX: usize = 8;
 
-/// What the command line says.
+/// The parsed command line, before validation.
 #[derive(Debug)]
 pub(crate) struct CommandLine {
     pub(crate) flags: Flags,
-    /// Names of the flags that were given and do something.
+    /// Names of the implemented flags that were set explicitly.
     pub(crate) given: BTreeSet<String>,
-    /// Flags that were given and accepted without effect.
+    /// Names of the flags that were set but are ignored.
     pub(crate) without_effect: BTreeSet<String>,
     pub(crate) wants_help: bool,
     pub(crate) wants_version: bool,
@@ -36,14 +40,14 @@ pub(crate) struct CommandLine {
 struct Parser {
     line: CommandLine,
     undefok: BTreeSet<String>,
-    /// Unknown flags, judged at the end because --undefok may come later.
+    /// Unknown flags. They are checked after parsing, because `--undefok` may follow them.
     unknown: Vec<String>,
 }
 
-/// Reads the arguments that follow the program's name.
+/// Parses the arguments that follow the program name.
 ///
 /// # Errors
-/// One line that names the flag and what is possible.
+/// Returns a one-line message if a flag is unknown or has an invalid value.
 pub(crate) fn parse(arguments: impl IntoIterator<Item = String>) -> Result<CommandLine, String> {
     let mut parser = Parser {
         line: CommandLine {
@@ -100,10 +104,11 @@ impl Parser {
             if value.is_none() && takes_next {
                 value = arguments.next();
                 if value.is_none() {
-                    return Err(format!("--{name}: needs a value"));
+                    return Err(format!("--{name}: missing value"));
                 }
             }
-            // An unknown flag in the form `--name value` takes its value along, so that --undefok can cover it.
+            // Consume the value of an unknown flag written as `--name value`, so that `--undefok`
+            // covers both arguments.
             if value.is_none() && kind.is_none() && !Parser::is_known_word(name) {
                 arguments.next_if(|next| !next.starts_with('-'));
             }
@@ -150,8 +155,8 @@ impl Parser {
         } else if let Some((_, kind, only)) = AT_ONE_VALUE.iter().find(|flag| flag.0 == name) {
             if !is_same(*kind, value, only) {
                 return Err(match *only {
-                    "" => format!("--{name}={value}: Treering does not offer this; leave it out"),
-                    only => format!("--{name}={value}: Treering offers only {only} here"),
+                    "" => format!("--{name}={value}: not supported by Treering; remove the flag"),
+                    only => format!("--{name}={value}: Treering supports only the value {only}"),
                 });
             }
         } else {
@@ -162,17 +167,18 @@ impl Parser {
 
     fn flagfile(&mut self, path: &str, depth: usize) -> Result<(), String> {
         if depth == FLAGFILE_DEPTH_MAX {
-            return Err(format!("--flagfile={path}: flag files nest deeper than {depth}"));
+            return Err(format!("--flagfile={path}: flag files are nested more than {depth} deep"));
         }
         let text = std::fs::read_to_string(path)
-            .map_err(|error| format!("--flagfile={path}: cannot be read: {error}"))?;
+            .map_err(|error| format!("--flagfile={path}: cannot read the file: {error}"))?;
         let lines = text.lines().map(str::trim);
         let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
         self.arguments(lines.map(str::to_owned).collect(), depth + 1)
     }
 }
 
-/// True if both texts are the same value of a kind: `0` and `false`, `1` and `1.0`.
+/// Returns true if both strings parse to the same value of type `kind`. For example, `0` equals
+/// `false` as a boolean and `1` equals `1.0` as a number.
 fn is_same(kind: Kind, text: &str, other: &str) -> bool {
     use table::FlagValue;
     let truth = |text: &str| <bool as FlagValue>::parse(text).ok();
@@ -229,7 +235,7 @@ mod tests {
             parsed("--compaction_style=0 --noenable_blob_files --inplace_update_support=0").is_ok()
         );
         let error = parsed("--compaction_style=1").unwrap_err();
-        assert_eq!(error, "--compaction_style=1: Treering offers only 0 here");
+        assert_eq!(error, "--compaction_style=1: Treering supports only the value 0");
         assert!(parsed("--use_uint64_comparator").is_err());
         let line =
             parsed("--cache_numshardbits=6 --memtablerep=skip_list --num_levels -1").unwrap();
@@ -240,8 +246,8 @@ mod tests {
     #[test]
     fn a_wrong_value_names_the_flag_and_the_reason() {
         assert_eq!(parsed("--num=many").unwrap_err(), "--num=many: not an integer");
-        assert_eq!(parsed("--num").unwrap_err(), "--num: needs a value");
-        assert!(parsed("--sync=maybe").unwrap_err().contains("not a truth value"));
+        assert_eq!(parsed("--num").unwrap_err(), "--num: missing value");
+        assert!(parsed("--sync=maybe").unwrap_err().contains("not a boolean"));
     }
 
     #[test]
@@ -250,7 +256,7 @@ mod tests {
         let path = directory.path().join("flags");
         std::fs::write(&path, format!("# loop\n--num=9\n--flagfile={}\n", path.display())).unwrap();
         let line = format!("--flagfile={}", path.display());
-        assert!(parse([line.clone()]).unwrap_err().contains("nest deeper"));
+        assert!(parse([line.clone()]).unwrap_err().contains("nested more than"));
         std::fs::write(&path, "--num=9\n\n--sync\n").unwrap();
         assert!(parse([line]).is_ok_and(|line| line.flags.num == 9 && line.flags.sync));
     }

@@ -1,4 +1,5 @@
-//! Flags made into what a run needs, with every value checked before any file is touched.
+//! Converts parsed flags into the `Settings` of a run. All values are validated before any file is
+//! accessed.
 
 use super::{CommandLine, Flags};
 use crate::generate::key::KeyFormat;
@@ -8,13 +9,13 @@ use crate::generate::value::ValueSize;
 use crate::list::{self, Effect, Item};
 use std::path::PathBuf;
 
-/// Bytes of the derived memory limit for jobs, filters and indexes.
+/// The part of the default memory limit that is reserved for background jobs, filters and indexes.
 const METADATA_AND_JOBS_BYTES: u64 = 64 << 20;
 const THREADS_MAX: i32 = 1024;
 const KEY_BYTES_MAX: i32 = 64 << 10;
 const VALUE_BYTES_MAX: i32 = 64 << 20;
 
-/// How blocks are compressed.
+/// The block compression algorithm.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Codec {
     None,
@@ -23,7 +24,7 @@ pub(crate) enum Codec {
 }
 
 impl Codec {
-    /// The name in RocksDB's header.
+    /// Returns the name that RocksDB's `db_bench` prints in its header.
     pub(crate) fn header_name(self) -> &'static str {
         match self {
             Codec::None => "NoCompression",
@@ -33,7 +34,7 @@ impl Codec {
     }
 }
 
-/// Which filter tables carry.
+/// The Bloom filter type of tables, with its bits per key.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Filter {
     None,
@@ -41,7 +42,7 @@ pub(crate) enum Filter {
     Standard(u8),
 }
 
-/// Which way input and output go.
+/// The I/O backend.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Io {
     Auto,
@@ -49,7 +50,7 @@ pub(crate) enum Io {
     Posix,
 }
 
-/// What the engine is opened with; `engine` makes its options from it.
+/// Storage engine settings. The `engine` module converts them to `treering_lsm::Options`.
 #[derive(Clone, Debug)]
 pub(crate) struct Tuning {
     pub(crate) memory_limit: u64,
@@ -68,7 +69,8 @@ pub(crate) struct Tuning {
     pub(crate) level0_tables: u32,
 }
 
-/// A rate that swings like a sine.
+/// The sinusoidal rate limit of `mixgraph`. `curve` holds `[a, b, c, d]`, and the rate after `x`
+/// seconds is `a * sin(b * x + c) + d`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SineRate {
     pub(crate) curve: [f64; 4],
@@ -76,39 +78,40 @@ pub(crate) struct SineRate {
     pub(crate) interval_ms: u64,
 }
 
-/// A checked run.
+/// The validated configuration of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) flags: Flags,
     pub(crate) items: Vec<Item>,
-    /// The lists of the earlier processes that made the data.
+    /// From `--verify_benchmarks`: the benchmark list of each earlier process that wrote the data.
     pub(crate) earlier: Option<Vec<Vec<Item>>>,
     pub(crate) directory: PathBuf,
     pub(crate) seed: u64,
-    /// The database that is there is used; otherwise it is destroyed.
+    /// Whether to use an existing database instead of replacing it.
     pub(crate) keep_database: bool,
-    /// A database that is there may be destroyed: a fill was asked for, or --use_existing_db=0.
+    /// Whether an existing database may be destroyed. This requires a fill benchmark or an explicit
+    /// `--use_existing_db=0`.
     pub(crate) may_destroy: bool,
     pub(crate) create_if_missing: bool,
     pub(crate) value_size: ValueSize,
     pub(crate) tuning: Tuning,
     pub(crate) sine: Option<SineRate>,
-    /// Lines for stderr: what was accepted without effect or otherwise than said.
+    /// Notices for stderr about flags that were ignored or adjusted.
     pub(crate) notes: Vec<String>,
 }
 
 impl Settings {
-    /// Checks everything. `clock_seed` is used when --seed is 0.
+    /// Validates the command line. `clock_seed` is used if `--seed` is 0.
     ///
     /// # Errors
-    /// One line that names the flag and what is possible.
+    /// Returns a one-line message that names the invalid flag or benchmark.
     pub(crate) fn new(line: CommandLine, clock_seed: u64) -> Result<Settings, String> {
         let flags = line.flags;
         let mut notes = Vec::new();
         if !line.without_effect.is_empty() {
             let names: Vec<String> =
                 line.without_effect.iter().map(|name| format!("--{name}")).collect();
-            notes.push(format!("accepted without effect: {}", names.join(" ")));
+            notes.push(format!("ignored flags: {}", names.join(" ")));
         }
         let items = list::parse(&flags.benchmarks)?;
         let earlier = match flags.verify_benchmarks.as_str() {
@@ -137,7 +140,7 @@ impl Settings {
         })
     }
 
-    /// Keys as the fills write them.
+    /// Returns the format of keys that are `key_size` bytes long.
     pub(crate) fn key_format(&self, key_size: usize) -> KeyFormat {
         KeyFormat {
             key_size,
@@ -147,7 +150,7 @@ impl Settings {
         }
     }
 
-    /// The mix of the benchmark mixgraph.
+    /// Returns the parameters of the `mixgraph` benchmark.
     pub(crate) fn mix(&self) -> MixOptions {
         let flags = &self.flags;
         MixOptions {
@@ -180,7 +183,7 @@ fn within<T: PartialOrd + std::fmt::Display>(
     if value >= min && value <= max {
         Ok(value)
     } else {
-        Err(format!("--{name}={value}: {min} to {max} possible"))
+        Err(format!("--{name}={value}: must be between {min} and {max}"))
     }
 }
 
@@ -209,15 +212,15 @@ fn check_ranges(flags: &Flags) -> Result<(), String> {
         && flags.multiread_stride.saturating_mul(flags.batch_size) > flags.num
     {
         let stride = flags.multiread_stride;
-        return Err(format!("--multiread_stride={stride}: times --batch_size is more than --num"));
+        return Err(format!("--multiread_stride={stride}: the stride times --batch_size must not exceed --num"));
     }
     if flags.keys_per_prefix > 0 && flags.prefix_size == 0 {
-        return Err("--prefix_size=0: --keys_per_prefix needs a prefix".to_owned());
+        return Err("--prefix_size=0: must be greater than 0 with --keys_per_prefix".to_owned());
     }
     if flags.seek_missing_prefix && (flags.prefix_size <= 8 || flags.keys_per_prefix == 0) {
         let size = flags.prefix_size;
         return Err(format!(
-            "--prefix_size={size}: --seek_missing_prefix needs more than 8, and --keys_per_prefix"
+            "--prefix_size={size}: --seek_missing_prefix requires a prefix size above 8 and a nonzero --keys_per_prefix"
         ));
     }
     for (name, ratio) in [
@@ -228,7 +231,7 @@ fn check_ranges(flags: &Flags) -> Result<(), String> {
         within(name, ratio, 0.0, 1e9)?;
     }
     if flags.mix_get_ratio + flags.mix_put_ratio + flags.mix_seek_ratio <= 0.0 {
-        return Err("--mix_get_ratio=0: the three ratios of mixgraph are all 0".to_owned());
+        return Err("--mix_get_ratio=0: at least one of the get, put and seek ratios must be positive".to_owned());
     }
     within("mix_max_value_size", flags.mix_max_value_size, 11, i64::from(VALUE_BYTES_MAX))?;
     within("mix_max_scan_len", flags.mix_max_scan_len, 1, i64::MAX)?;
@@ -250,29 +253,29 @@ fn check_list(
         && let Some(item) = has(Effect::Writes).or(has(Effect::Fills))
     {
         let name = item.name.name;
-        return Err(format!("--readonly: benchmark {name} writes; leave one of both out"));
+        return Err(format!("--readonly: benchmark {name} writes to the database; remove the flag or the benchmark"));
     }
     if has_name("filluniquerandom") && flags.num as u64 > SHUFFLE_COUNT_MAX {
         return Err(format!(
-            "--num={}: filluniquerandom takes up to {SHUFFLE_COUNT_MAX}",
+            "--num={}: filluniquerandom supports at most {SHUFFLE_COUNT_MAX} keys",
             flags.num
         ));
     }
     if has_name("filluniquerandom") && flags.writes > flags.num {
         return Err(format!(
-            "--writes={}: filluniquerandom writes --num keys at most",
+            "--writes={}: must not exceed --num for filluniquerandom",
             flags.writes
         ));
     }
     if !flags.verify_benchmarks.is_empty() && !given.contains("seed") {
-        return Err("--verify_benchmarks: needs the --seed that the data was made with".to_owned());
+        return Err("--verify_benchmarks: requires the --seed that was used to write the data".to_owned());
     }
     Ok(())
 }
 
 fn directory(flags: &Flags) -> PathBuf {
     if flags.db.is_empty() {
-        // SAFETY: getuid cannot fail and touches no memory.
+        // SAFETY: `getuid` cannot fail and accesses no caller memory.
         let user = unsafe { libc::getuid() };
         std::env::temp_dir().join(format!("treering-bench-{user}")).join("dbbench")
     } else {
@@ -284,14 +287,14 @@ fn value_size(flags: &Flags) -> Result<ValueSize, String> {
     let (min, max) = (flags.value_size_min as usize, flags.value_size_max as usize);
     let kind = flags.value_size_distribution_type.to_ascii_lowercase();
     if kind != "fixed" && min > max {
-        return Err(format!("--value_size_min={min}: more than --value_size_max={max}"));
+        return Err(format!("--value_size_min={min}: must not exceed --value_size_max={max}"));
     }
     match kind.as_str() {
         "fixed" => Ok(ValueSize::Fixed(flags.value_size as usize)),
         "uniform" => Ok(ValueSize::Uniform(min, max)),
         "normal" => Ok(ValueSize::Normal(min, max)),
         _ => Err(format!(
-            "--value_size_distribution_type={}: unknown; use fixed, uniform or normal",
+            "--value_size_distribution_type={}: unknown distribution; use fixed, uniform or normal",
             flags.value_size_distribution_type
         )),
     }
@@ -322,7 +325,7 @@ fn tuning(flags: &Flags, notes: &mut Vec<String>) -> Result<Tuning, String> {
     )? as u32;
     let mut limited = |name: &str, value: u64, max: u64| {
         if value > max {
-            notes.push(format!("--{name}={value}: {max} is used, the most that Treering takes"));
+            notes.push(format!("--{name}={value}: using Treering's maximum of {max}"));
         }
         value.min(max)
     };
@@ -338,7 +341,7 @@ fn tuning(flags: &Flags, notes: &mut Vec<String>) -> Result<Tuning, String> {
             "auto" => Io::Auto,
             "uring" => Io::Uring,
             "posix" => Io::Posix,
-            other => return Err(format!("--io={other}: unknown; use auto, uring or posix")),
+            other => return Err(format!("--io={other}: unknown backend; use auto, uring or posix")),
         },
         direct_io: flags.use_direct_reads || flags.use_direct_io_for_flush_and_compaction,
         open_files: usize::try_from(flags.open_files).ok().map(|count| count.max(1)),
@@ -375,11 +378,11 @@ fn codec(name: &str, notes: &mut Vec<String>) -> Result<Codec, String> {
         "lz4" => Ok(Codec::Lz4),
         "zstd" => Ok(Codec::Zstd),
         "snappy" => {
-            notes.push("--compression_type=snappy: stored as lz4, which Treering has".to_owned());
+            notes.push("--compression_type=snappy: not supported; using lz4".to_owned());
             Ok(Codec::Lz4)
         }
         _ => Err(format!(
-            "--compression_type={name}: unknown; use none, lz4 or zstd (snappy is stored as lz4)"
+            "--compression_type={name}: unknown type; use none, lz4 or zstd (snappy selects lz4)"
         )),
     }
 }
@@ -393,7 +396,7 @@ fn filter(flags: &Flags) -> Result<Filter, String> {
         ("blocked" | "standard", 0) => Ok(Filter::None),
         ("blocked", bits) => Ok(Filter::Blocked(bits)),
         ("standard", bits) => Ok(Filter::Standard(bits)),
-        (other, _) => Err(format!("--filter_policy={other}: unknown; use blocked or standard")),
+        (other, _) => Err(format!("--filter_policy={other}: unknown policy; use blocked or standard")),
     }
 }
 
@@ -418,30 +421,30 @@ mod tests {
     #[test]
     fn every_wrong_value_is_one_line_that_names_the_flag() {
         for (line, start) in [
-            ("--num=0", "--num=0: 1 to "),
-            ("--threads=0", "--threads=0: 1 to 1024 possible"),
+            ("--num=0", "--num=0: must be between 1 and "),
+            ("--threads=0", "--threads=0: must be between 1 and 1024"),
             (
                 "--compression_type=foo",
-                "--compression_type=foo: unknown; use none, lz4 or zstd (snappy",
+                "--compression_type=foo: unknown type; use none, lz4 or zstd (snappy",
             ),
-            ("--filter_policy=ribbon", "--filter_policy=ribbon: unknown; use blocked or standard"),
-            ("--io=mmap", "--io=mmap: unknown; use auto, uring or posix"),
+            ("--filter_policy=ribbon", "--filter_policy=ribbon: unknown policy; use blocked or standard"),
+            ("--io=mmap", "--io=mmap: unknown backend; use auto, uring or posix"),
             ("--value_size_distribution_type=zipf", "--value_size_distribution_type=zipf: unknown"),
             (
                 "--value_size_distribution_type=normal --value_size_min=9 --value_size_max=8",
                 "--value_size_min=9",
             ),
-            ("--block_size=100", "--block_size=100: 1024 to 1048576 possible"),
+            ("--block_size=100", "--block_size=100: must be between 1024 and 1048576"),
             ("--write_buffer_size=1", "--write_buffer_size=1: "),
-            ("--bloom_bits=99", "--bloom_bits=99: 0 to 40 possible"),
-            ("--benchmarks=fillseekseq", "benchmark \"fillseekseq\": not offered"),
+            ("--bloom_bits=99", "--bloom_bits=99: must be between 0 and 40"),
+            ("--benchmarks=fillseekseq", "benchmark \"fillseekseq\": not supported"),
             ("--readonly", "--readonly: benchmark overwrite writes"),
             ("--keys_per_prefix=5", "--prefix_size=0: "),
             ("--seek_missing_prefix", "--prefix_size=0: "),
-            ("--prefix_size=16", "--prefix_size=16: 0 to 15 possible"),
-            ("--verify_benchmarks=fillseq", "--verify_benchmarks: needs the --seed"),
+            ("--prefix_size=16", "--prefix_size=16: must be between 0 and 15"),
+            ("--verify_benchmarks=fillseq", "--verify_benchmarks: requires the --seed"),
             ("--multiread_stride=10 --num=50 --batch_size=10", "--multiread_stride=10: "),
-            ("--value_size=-1", "--value_size=-1: 0 to "),
+            ("--value_size=-1", "--value_size=-1: must be between 0 and "),
         ] {
             let error = settings(line).map(|_| ()).unwrap_err();
             assert!(error.starts_with(start) && !error.contains('\n'), "{line}: {error}");

@@ -1,6 +1,7 @@
-//! The flags that do something, with RocksDB's names, defaults and meaning.
+//! The flags that `db_bench` implements. Those shared with RocksDB use its names and meanings.
 //!
-//! One table makes the struct, the defaults, the parser's types and the text of `--help`, so that they cannot differ.
+//! One macro invocation generates the `Flags` struct, its defaults, the parser's type information
+//! and the `--help` entries, so they always agree.
 
 /// The type of a flag's value.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -11,7 +12,7 @@ pub(crate) enum Kind {
     Text,
 }
 
-/// A type that a flag can have.
+/// A Rust type that can hold a flag's value.
 pub(super) trait FlagValue: Sized {
     const KIND: Kind;
     fn parse(text: &str) -> Result<Self, &'static str>;
@@ -24,7 +25,7 @@ impl FlagValue for bool {
         match text.to_ascii_lowercase().as_str() {
             "1" | "t" | "true" | "y" | "yes" => Ok(true),
             "0" | "f" | "false" | "n" | "no" => Ok(false),
-            _ => Err("not a truth value; use true or false"),
+            _ => Err("not a boolean; use true or false"),
         }
     }
     fn show(&self) -> String {
@@ -52,7 +53,7 @@ impl FlagValue for String {
     }
 }
 
-/// An integer in decimal or with `0x` in hexadecimal, as gflags reads them.
+/// Parses a decimal or `0x`-prefixed hexadecimal integer, as gflags does.
 fn parse_integer(text: &str) -> Option<i128> {
     let (sign, digits) = match text.strip_prefix('-') {
         Some(digits) => (-1, digits),
@@ -82,12 +83,12 @@ macro_rules! integer_flags {
 }
 
 integer_flags! {
-    i32, "not in the range of 32-bit integers";
-    i64, "not in the range of 64-bit integers";
-    u64, "not in the range of unsigned 64-bit integers";
+    i32, "out of range for a 32-bit integer";
+    i64, "out of range for a 64-bit integer";
+    u64, "out of range for an unsigned 64-bit integer";
 }
 
-/// What `--help` and the parser know of a flag.
+/// The description of a flag, used by the parser and by `--help`.
 pub(crate) struct Flag {
     pub(crate) group: &'static str,
     pub(crate) name: &'static str,
@@ -97,7 +98,7 @@ pub(crate) struct Flag {
 
 macro_rules! flags {
     ($($group:literal { $($name:ident: $type:ty = $default:expr, $help:literal;)* })*) => {
-        /// The value of every flag that does something.
+        /// The values of all implemented flags.
         #[derive(Clone, Debug)]
         pub(crate) struct Flags {
             $($(#[doc = $help] pub(crate) $name: $type,)*)*
@@ -109,7 +110,7 @@ macro_rules! flags {
             }
         }
 
-        /// All flags that do something, in the order of `--help`.
+        /// All implemented flags, in `--help` order.
         pub(crate) const TABLE: &[Flag] = &[$($(Flag {
             group: $group,
             name: stringify!($name),
@@ -118,7 +119,7 @@ macro_rules! flags {
         },)*)*];
 
         impl Flags {
-            /// Sets a flag from its text; `None` if there is none of this name.
+            /// Parses `text` and sets the flag `name`. Returns `None` if there is no such flag.
             pub(super) fn set(&mut self, name: &str, text: &str) -> Option<Result<(), &'static str>> {
                 Some(match name {
                     $($(stringify!($name) => {
@@ -128,7 +129,7 @@ macro_rules! flags {
                 })
             }
 
-            /// The value of a flag as text.
+            /// Returns the value of the flag `name` as text, or `None` if there is no such flag.
             pub(crate) fn text(&self, name: &str) -> Option<String> {
                 Some(match name {
                     $($(stringify!($name) => self.$name.show(),)*)*
@@ -139,111 +140,111 @@ macro_rules! flags {
     };
 }
 
-/// The benchmarks of a run without flags: every kind of load once, a check of all data at the end.
+/// The default `--benchmarks` list. It runs each main workload once and then verifies all data.
 pub(crate) const DEFAULT_BENCHMARKS: &str = "fillseq,fillrandom,overwrite,readrandom,readmissing,multireadrandom,\
 seekrandom,readseq,readreverse,readrandomwriterandom,compact,stats,verify";
 
 flags! {
-    "What to run" {
-        benchmarks: String = DEFAULT_BENCHMARKS, "Benchmarks to run, in this order, separated by commas; name[X5] repeats, name[W2] warms up, name[X5-W2] does both";
-        num: i64 = 1_000_000, "Keys of the database; also the operations of each thread where --reads, --writes or --deletes do not say otherwise";
-        reads: i64 = -1, "Read operations of each thread; negative means --num";
-        writes: i64 = -1, "Write operations of each thread; negative means --num";
-        deletes: i64 = -1, "Delete operations of each thread; negative means --num";
-        threads: i32 = 1, "Threads that run a benchmark at once";
-        duration: i32 = 0, "Seconds that benchmarks in random order run; 0 means that the number of operations decides";
-        ops_between_duration_checks: i32 = 1000, "Operations between two looks at the clock for --duration";
-        batch_size: i64 = 1, "Keys of a write batch or of a multireadrandom request";
-        seed: i64 = 0, "Seed of the keys; 0 takes it from the clock";
-        finish_after_writes: bool = false, "Let the background writer finish its --writes after the readers are done";
+    "Workload" {
+        benchmarks: String = DEFAULT_BENCHMARKS, "Comma-separated benchmarks to run in order. name[X5] runs one 5 times, name[W2] adds 2 warm-up runs, and name[X5-W2] does both";
+        num: i64 = 1_000_000, "Number of keys in the database, and the default for --reads, --writes and --deletes";
+        reads: i64 = -1, "Read operations per thread; negative means --num";
+        writes: i64 = -1, "Write operations per thread; negative means --num";
+        deletes: i64 = -1, "Delete operations per thread; negative means --num";
+        threads: i32 = 1, "Number of concurrent threads";
+        duration: i32 = 0, "Run time in seconds of the random-order benchmarks; 0 uses the operation count instead";
+        ops_between_duration_checks: i32 = 1000, "Operations between clock checks for --duration";
+        batch_size: i64 = 1, "Keys per write batch or multireadrandom request";
+        seed: i64 = 0, "Random seed; 0 uses the current time";
+        finish_after_writes: bool = false, "Run the background writer for exactly --writes writes instead of stopping it with the readers";
     }
     "Keys and values" {
-        key_size: i32 = 16, "Bytes of a key";
-        prefix_size: i32 = 0, "Bytes of a key's prefix; used with --keys_per_prefix";
-        keys_per_prefix: i64 = 0, "Keys that share a prefix; 0 means keys without a prefix";
-        value_size: i32 = 100, "Bytes of a value";
-        value_size_distribution_type: String = "fixed", "Lengths of values: fixed, uniform or normal";
-        value_size_min: i32 = 100, "Shortest value of the uniform and normal lengths";
-        value_size_max: i32 = 102_400, "Longest value of the uniform and normal lengths";
-        compression_ratio: f64 = 0.5, "Part of its size to which a value can be compressed";
+        key_size: i32 = 16, "Key size in bytes";
+        prefix_size: i32 = 0, "Key prefix size in bytes; used with --keys_per_prefix";
+        keys_per_prefix: i64 = 0, "Number of keys per prefix; 0 disables prefixes";
+        value_size: i32 = 100, "Value size in bytes";
+        value_size_distribution_type: String = "fixed", "Value size distribution: fixed, uniform or normal";
+        value_size_min: i32 = 100, "Minimum value size for the uniform and normal distributions";
+        value_size_max: i32 = 102_400, "Maximum value size for the uniform and normal distributions";
+        compression_ratio: f64 = 0.5, "Generate values that compress to this fraction of their size";
     }
     "Reading and seeking" {
-        read_random_exp_range: f64 = 0.0, "Skew of the keys of readrandom and multireadrandom; 0 is even";
-        multiread_stride: i64 = 0, "Distance of the keys of one request; 0 draws each";
-        readwritepercent: i32 = 90, "Reads of a hundred operations of readrandomwriterandom";
-        seek_nexts: i32 = 0, "Steps after each seek";
-        reverse_iterator: bool = false, "Step backwards after a seek";
-        max_scan_distance: i64 = 0, "Bound of an iterator in keys from the seek; 0 means no bound";
-        seek_missing_prefix: bool = false, "Seek to keys of prefixes that do not exist; needs --prefix_size above 8";
-        benchmark_write_rate_limit: u64 = 0u64, "Bytes per second that all writers together write; 0 means no limit";
-        benchmark_read_rate_limit: u64 = 0u64, "Operations per second that all readers together read; 0 means no limit";
+        read_random_exp_range: f64 = 0.0, "Key skew for readrandom and multireadrandom; 0 is uniform";
+        multiread_stride: i64 = 0, "Distance between the keys of a batch; 0 picks each key at random";
+        readwritepercent: i32 = 90, "Percentage of reads in readrandomwriterandom";
+        seek_nexts: i32 = 0, "Iterator steps after each seek";
+        reverse_iterator: bool = false, "Iterate backwards after each seek";
+        max_scan_distance: i64 = 0, "Set an iterator bound this many keys from the seek key; 0 means no bound";
+        seek_missing_prefix: bool = false, "Seek to prefixes that do not exist; requires --prefix_size above 8";
+        benchmark_write_rate_limit: u64 = 0u64, "Write rate limit in bytes per second across all threads; 0 means no limit";
+        benchmark_read_rate_limit: u64 = 0u64, "Read rate limit in operations per second across all threads; 0 means no limit";
     }
     "Mixgraph" {
-        mix_get_ratio: f64 = 1.0, "Share of gets";
-        mix_put_ratio: f64 = 0.0, "Share of puts";
-        mix_seek_ratio: f64 = 0.0, "Share of seeks with a scan";
-        mix_max_scan_len: i64 = 10_000, "Bound of a scan's length";
-        mix_max_value_size: i64 = 1024, "Longest value";
+        mix_get_ratio: f64 = 1.0, "Relative weight of gets";
+        mix_put_ratio: f64 = 0.0, "Relative weight of puts";
+        mix_seek_ratio: f64 = 0.0, "Relative weight of seeks, each followed by a scan";
+        mix_max_scan_len: i64 = 10_000, "Upper bound on the scan length";
+        mix_max_value_size: i64 = 1024, "Maximum value size in bytes";
         keyrange_num: i64 = 1, "Number of key ranges";
-        keyrange_dist_a: f64 = 0.0, "Hotness of key ranges: a of a*exp(b*x) + c*exp(d*x)";
-        keyrange_dist_b: f64 = 0.0, "Hotness of key ranges: b";
-        keyrange_dist_c: f64 = 0.0, "Hotness of key ranges: c";
-        keyrange_dist_d: f64 = 0.0, "Hotness of key ranges: d";
-        key_dist_a: f64 = 0.0, "Hotness of keys in a range: a of a*x^b";
-        key_dist_b: f64 = 0.0, "Hotness of keys in a range: b";
-        value_theta: f64 = 0.0, "Value sizes: theta of the generalised Pareto distribution";
+        keyrange_dist_a: f64 = 0.0, "Key range hotness: a in a*exp(b*x) + c*exp(d*x)";
+        keyrange_dist_b: f64 = 0.0, "Key range hotness: b";
+        keyrange_dist_c: f64 = 0.0, "Key range hotness: c";
+        keyrange_dist_d: f64 = 0.0, "Key range hotness: d";
+        key_dist_a: f64 = 0.0, "Key hotness within a range: a in a*x^b";
+        key_dist_b: f64 = 0.0, "Key hotness within a range: b";
+        value_theta: f64 = 0.0, "Value sizes: theta of the generalized Pareto distribution";
         value_k: f64 = 0.2615, "Value sizes: k";
         value_sigma: f64 = 25.45, "Value sizes: sigma";
-        iter_theta: f64 = 0.0, "Scan lengths: theta of the generalised Pareto distribution";
+        iter_theta: f64 = 0.0, "Scan lengths: theta of the generalized Pareto distribution";
         iter_k: f64 = 2.517, "Scan lengths: k";
         iter_sigma: f64 = 14.236, "Scan lengths: sigma";
-        sine_mix_rate: bool = false, "Let the rate of operations follow a*sin(b*x + c) + d over the seconds x";
-        sine_mix_rate_interval_milliseconds: u64 = 10_000u64, "Interval in which that rate is set anew";
-        sine_mix_rate_noise: f64 = 0.0, "Noise of that rate, 0 to 1";
+        sine_mix_rate: bool = false, "Vary the operation rate as a*sin(b*x + c) + d, where x is the elapsed time in seconds";
+        sine_mix_rate_interval_milliseconds: u64 = 10_000u64, "Interval between updates of the sine rate";
+        sine_mix_rate_noise: f64 = 0.0, "Relative noise applied to the sine rate, from 0 to 1";
         sine_a: f64 = 1.0, "See --sine_mix_rate";
         sine_b: f64 = 1.0, "See --sine_mix_rate";
         sine_c: f64 = 0.0, "See --sine_mix_rate";
         sine_d: f64 = 1.0, "See --sine_mix_rate";
     }
     "Database" {
-        db: String = "", "Directory of the database; empty means one under the system's temporary directory";
-        use_existing_db: bool = false, "Use the database that is there; the fill benchmarks are then skipped";
-        readonly: bool = false, "Use the database that is there and refuse benchmarks that write";
-        sync: bool = false, "Make every write survive the loss of power before it returns";
-        disable_wal: bool = false, "Write no log: writes are lost with the process unless flushed";
-        memory_limit: u64 = 0u64, "Bytes of memtables, cache, filters, indexes and jobs together; 0 adds up --cache_size, --write_buffer_size times max(3, --max_write_buffer_number) and 64 MiB";
-        cache_size: i64 = 8 << 20, "Bytes of the cache of uncompressed blocks";
-        write_buffer_size: i64 = 64 << 20, "Bytes of a memtable";
-        max_write_buffer_number: i32 = 2, "Memtables in memory; above 3 it only raises the derived --memory_limit";
-        max_background_jobs: i32 = 2, "Background flushes and compactions at once";
-        block_size: i32 = 4096, "Uncompressed bytes of a data block; also the input of crc32c, compress and uncompress";
-        bloom_bits: i32 = -1, "Filter bits per key; 0 means no filter, negative the engine's default of 10";
-        filter_policy: String = "blocked", "Kind of filter: blocked (one cache line per key) or standard";
-        compression_type: String = "lz4", "Compression of blocks: none, lz4 or zstd";
-        min_level_to_compress: i32 = -1, "First level that is compressed; negative compresses all";
-        target_file_size_base: i64 = 64 << 20, "Bytes of a table";
-        max_bytes_for_level_base: u64 = 256u64 << 20, "Bytes of the smallest level below level 0";
-        max_bytes_for_level_multiplier: f64 = 10.0, "Ratio of the sizes of neighbouring levels";
-        level0_file_num_compaction_trigger: i32 = 4, "Tables of level 0 that start a compaction";
-        open_files: i32 = -1, "Tables that stay open; negative allows half of RLIMIT_NOFILE";
-        use_direct_reads: bool = false, "Read and write tables past the page cache";
-        use_direct_io_for_flush_and_compaction: bool = false, "The same as --use_direct_reads";
-        io: String = "auto", "Input and output through: auto, uring or posix";
+        db: String = "", "Database directory; empty means a subdirectory of the system's temporary directory";
+        use_existing_db: bool = false, "Use the existing database and skip the fill benchmarks";
+        readonly: bool = false, "Use the existing database and reject benchmarks that write";
+        sync: bool = false, "Sync every write to disk before it returns";
+        disable_wal: bool = false, "Disable the write-ahead log; a crash loses unflushed writes";
+        memory_limit: u64 = 0u64, "Memory limit in bytes for memtables, cache, filters, indexes and background jobs; 0 means --cache_size + --write_buffer_size * max(3, --max_write_buffer_number) + 64 MiB";
+        cache_size: i64 = 8 << 20, "Bytes that the default --memory_limit includes for the block cache";
+        write_buffer_size: i64 = 64 << 20, "Memtable size in bytes";
+        max_write_buffer_number: i32 = 2, "Number of memtables; its only effect is that values above 3 raise the default --memory_limit";
+        max_background_jobs: i32 = 2, "Maximum number of concurrent flushes and compactions";
+        block_size: i32 = 4096, "Uncompressed data block size in bytes; also the input size for crc32c, compress and uncompress";
+        bloom_bits: i32 = -1, "Bloom filter bits per key; 0 disables filters, and negative uses the engine default of 10";
+        filter_policy: String = "blocked", "Bloom filter type: blocked (one cache line per key) or standard";
+        compression_type: String = "lz4", "Block compression: none, lz4 or zstd";
+        min_level_to_compress: i32 = -1, "First level to compress; negative compresses all levels";
+        target_file_size_base: i64 = 64 << 20, "Target SST file size in bytes";
+        max_bytes_for_level_base: u64 = 256u64 << 20, "Target size in bytes of the base level, into which L0 is compacted";
+        max_bytes_for_level_multiplier: f64 = 10.0, "Size ratio between adjacent levels";
+        level0_file_num_compaction_trigger: i32 = 4, "Number of L0 files that triggers a compaction";
+        open_files: i32 = -1, "Maximum number of open SST files; negative means half of RLIMIT_NOFILE";
+        use_direct_reads: bool = false, "Use direct I/O to read and write SST files";
+        use_direct_io_for_flush_and_compaction: bool = false, "Same as --use_direct_reads";
+        io: String = "auto", "I/O backend: auto, uring or posix";
     }
     "Reports" {
-        histogram: bool = false, "Print a histogram of the latencies";
+        histogram: bool = false, "Print latency histograms";
         json: String = "", "Write all results to this file as one JSON document";
         statistics: bool = false, "Print the engine's counters at the end";
-        stats_interval: i64 = 0, "Print a line every so many operations of a thread; 0 prints progress on a terminal only";
-        stats_interval_seconds: i64 = 0, "Print a line every so many seconds; overrides --stats_interval";
-        stats_per_interval: i32 = 0, "Print the engine's statistics with the lines of thread 0";
-        report_interval_seconds: i64 = 0, "Write operations per second to --report_file every so many seconds";
-        report_file: String = "report.csv", "File of --report_interval_seconds";
-        report_open_timing: bool = false, "Print how long opening the database took";
+        stats_interval: i64 = 0, "Print a status line every N operations of each thread; 0 shows only terminal progress";
+        stats_interval_seconds: i64 = 0, "Print a status line every N seconds; overrides --stats_interval";
+        stats_per_interval: i32 = 0, "If positive, print engine statistics with each status line of thread 0";
+        report_interval_seconds: i64 = 0, "Write the number of completed operations to --report_file every N seconds";
+        report_file: String = "report.csv", "CSV output file for --report_interval_seconds";
+        report_open_timing: bool = false, "Print the time taken to open the database";
         progress_reports: bool = true, "Show progress on a terminal";
-        slow_usecs: u64 = 1_000_000u64, "Report an operation that takes at least so many microseconds (with --histogram)";
-        confidence_interval_only: bool = false, "Print only the 95 % confidence interval of repeated runs";
-        verify_benchmarks: String = "", "What the data was made by, for verify in a later process: the earlier --benchmarks list, from its start; readwhilewriting[N123] gives the keys that it wrote, fillseq[N?] was cut off by the end of the process, a semicolon begins the list of a further process";
+        slow_usecs: u64 = 1_000_000u64, "Report operations that take at least this many microseconds (with --histogram)";
+        confidence_interval_only: bool = false, "Print only the 95% confidence interval between repeated runs";
+        verify_benchmarks: String = "", "The complete --benchmarks list of the earlier process that wrote the data, for verify. readwhilewriting[N123] states that it wrote 123 keys, and fillseq[N?] that the process ended during that benchmark. Separate the lists of several processes with semicolons";
     }
 }
 

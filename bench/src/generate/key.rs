@@ -1,31 +1,33 @@
-//! Keys: the number in big-endian bytes, filled up with the digit `0`.
+//! Key encoding. A key is its key number in big-endian order, padded with ASCII `0` to `key_size`
+//! bytes.
 //!
 //! ```text
-//! keys_per_prefix = 0:   | number, 8 bytes big-endian | '0' '0' ...      | key_size bytes
-//! keys_per_prefix > 0:   | prefix number | '0' ...    | number | '0' ... | prefix_size, then the rest
+//! keys_per_prefix = 0:   | number, 8 bytes big-endian | '0' '0' ...      |
+//! keys_per_prefix > 0:   | prefix number | '0' ...    | number | '0' ... |
 //! ```
-//! A field that is shorter than eight bytes holds the low bytes of its number.
+//! With prefixes, the first two fields take `prefix_size` bytes. A field shorter than 8 bytes holds
+//! the low bytes of its number.
 
-/// The form of all keys of a benchmark.
+/// The format of the keys of a benchmark.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyFormat {
-    /// Bytes of a key.
+    /// Key size in bytes.
     pub key_size: usize,
-    /// Bytes of the prefix, 0 if there is none.
+    /// Prefix size in bytes, or 0 without prefixes.
     pub prefix_size: usize,
-    /// Keys that share a prefix, 0 if there is none.
+    /// Number of keys per prefix, or 0 without prefixes.
     pub keys_per_prefix: u64,
-    /// Keys of the whole database; decides the number of prefixes.
+    /// Number of keys in the database. It determines the number of prefixes.
     pub num: u64,
 }
 
 impl KeyFormat {
-    /// A buffer of the right length, to be filled by [`KeyFormat::write`].
+    /// Returns a key-sized buffer for [`KeyFormat::write`].
     pub(crate) fn buffer(&self) -> Vec<u8> {
         vec![b'0'; self.key_size]
     }
 
-    /// Writes the key of `number`.
+    /// Encodes `number` into `key`.
     #[inline]
     pub(crate) fn write(&self, number: u64, key: &mut [u8]) {
         let start = if self.keys_per_prefix > 0 {
@@ -51,18 +53,20 @@ impl KeyFormat {
         key[length..self.prefix_size].fill(b'0');
     }
 
-    /// A key in a prefix that no fill writes (`--seek_missing_prefix`): the padding of the prefix has a `1`.
+    /// Changes `key` to have a prefix that no fill writes, by putting a `1` in the prefix padding.
+    /// Used by `--seek_missing_prefix`, which requires a prefix longer than 8 bytes.
     pub(crate) fn spoil_prefix(&self, key: &mut [u8]) {
         key[8] = b'1';
     }
 
-    /// True if keys of different numbers below `num` differ, and a number can be read back from its key.
+    /// Returns true if every number below `num` has a distinct key, so that keys can be decoded.
     pub(crate) fn is_invertible(&self) -> bool {
         let field = self.key_size - if self.keys_per_prefix > 0 { self.prefix_size } else { 0 };
         field >= 8 || self.num <= 1u64 << (8 * field)
     }
 
-    /// The number whose key this is; `None` if it is no key of this form.
+    /// Decodes the number of `key`. Returns `None` unless it is a key in this format for a number
+    /// below `num`.
     pub(crate) fn number(&self, key: &[u8]) -> Option<u64> {
         if key.len() != self.key_size {
             return None;

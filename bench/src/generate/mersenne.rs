@@ -1,14 +1,16 @@
-//! The Mersenne Twisters `mt19937_64` and `mt19937`, bit for bit those of the C++ standard library.
+//! The Mersenne Twister generators `mt19937_64` and `mt19937`, bit-compatible with the C++ standard
+//! library.
 //!
-//! RocksDB draws keys from `std::mt19937_64`, one per thread, and shuffles unique keys with `std::mt19937`. A crate would
-//! do for one of the two; both are a page, and the test vectors are published.
+//! RocksDB's `db_bench` generates keys with one `std::mt19937_64` per thread and shuffles unique
+//! keys with `std::mt19937`. Both are implemented here instead of imported, because they are short
+//! and have published test vectors.
 
 const LENGTH_64: usize = 312;
 const SHIFT_64: usize = 156;
 const LENGTH_32: usize = 624;
 const SHIFT_32: usize = 397;
 
-/// `std::mt19937_64`.
+/// The equivalent of `std::mt19937_64`.
 #[derive(Clone)]
 pub(crate) struct Mersenne64 {
     state: Box<[u64; LENGTH_64]>,
@@ -16,7 +18,7 @@ pub(crate) struct Mersenne64 {
 }
 
 impl Mersenne64 {
-    /// The generator that `std::mt19937_64(seed)` makes.
+    /// Creates a generator that matches `std::mt19937_64(seed)`.
     pub(crate) fn new(seed: u64) -> Mersenne64 {
         let mut state = Box::new([0; LENGTH_64]);
         state[0] = seed;
@@ -29,7 +31,7 @@ impl Mersenne64 {
         Mersenne64 { state, next: LENGTH_64 }
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 random bits.
     #[inline]
     pub(crate) fn next(&mut self) -> u64 {
         if self.next == LENGTH_64 {
@@ -57,14 +59,14 @@ impl Mersenne64 {
     }
 }
 
-/// `std::mt19937`.
+/// The equivalent of `std::mt19937`.
 pub(crate) struct Mersenne32 {
     state: Box<[u32; LENGTH_32]>,
     next: usize,
 }
 
 impl Mersenne32 {
-    /// The generator that `std::mt19937(seed)` makes.
+    /// Creates a generator that matches `std::mt19937(seed)`.
     pub(crate) fn new(seed: u32) -> Mersenne32 {
         let mut state = Box::new([0; LENGTH_32]);
         state[0] = seed;
@@ -76,7 +78,7 @@ impl Mersenne32 {
         Mersenne32 { state, next: LENGTH_32 }
     }
 
-    /// The next 32 bits.
+    /// Returns the next 32 random bits.
     #[inline]
     pub(crate) fn next(&mut self) -> u32 {
         if self.next == LENGTH_32 {
@@ -90,8 +92,8 @@ impl Mersenne32 {
         word ^ (word >> 18)
     }
 
-    /// A number below `range`, drawn as `std::uniform_int_distribution` of libstdc++ 11 and later draws it: the upper
-    /// half of a product, with Lemire's rejection of the uneven rest.
+    /// Returns a uniform random number in `0..range`. Uses Lemire's multiply-and-reject method, to
+    /// match `std::uniform_int_distribution` in libstdc++ 11 and later.
     #[inline]
     pub(crate) fn below(&mut self, range: u32) -> u32 {
         let mut product = u64::from(self.next()) * u64::from(range);
@@ -127,7 +129,7 @@ mod tests {
         let mut random = Mersenne64::new(5489);
         let first = [random.next(), random.next(), random.next()];
         assert_eq!(first, [14514284786278117030, 4620546740167642908, 13109570281517897720]);
-        // The C++ standard (rand.predef) fixes the 10,000th number of the default seed.
+        // The C++ standard ([rand.predef]) specifies the 10,000th output for the default seed.
         let mut random = Mersenne64::new(5489);
         let last = (0..10_000).map(|_| random.next()).last();
         assert_eq!(last, Some(9981545732273789042));

@@ -1,19 +1,21 @@
-//! The social-graph mix of RocksDB's FAST '20 paper: gets, puts and scans over hot and cold key ranges.
+//! Generates the `mixgraph` workload, the social graph model from RocksDB's FAST '20 paper. It
+//! mixes gets, puts and scans over hot and cold key ranges.
 //!
-//! Three models, as in RocksDB: the key ranges' hotness is a two-term exponential, the keys' hotness inside a range a
-//! power law, value sizes and scan lengths generalised Pareto. All formulas and roundings are those of RocksDB.
+//! Key range hotness follows a two-term exponential, and key hotness within a range follows a power
+//! law. Value sizes and scan lengths follow generalized Pareto distributions. All formulas and
+//! rounding match RocksDB.
 
 use crate::generate::mersenne::Mersenne64;
 use crate::generate::stream::ReadDraws;
 use crate::generate::value::{ValuePlace, ValueStream};
 
-/// The largest value that RocksDB's workload writes, whatever the flags say.
+/// RocksDB's cap on the value size, which applies regardless of the flags.
 const VALUE_BYTES_MAX: i64 = 1 << 20;
 const VALUE_BYTES_MIN: i64 = 10;
-/// The operations are chosen out of this many shares.
+/// The operation ratios are scaled to integer shares of this total.
 const SHARE_COUNT: f64 = 1000.0;
 
-/// The parameters of the mix, all from flags of the same names.
+/// The workload parameters, taken from the Mixgraph flags.
 #[derive(Clone, Debug)]
 pub(crate) struct MixOptions {
     pub num: u64,
@@ -23,15 +25,15 @@ pub(crate) struct MixOptions {
     pub keyrange_dist: [f64; 4],
     pub keyrange_num: u64,
     pub key_dist: [f64; 2],
-    /// theta, k, sigma
+    /// Pareto parameters for value sizes: theta, k and sigma.
     pub value: [f64; 3],
-    /// theta, k, sigma
+    /// Pareto parameters for scan lengths: theta, k and sigma.
     pub scan: [f64; 3],
     pub value_bytes_max: i64,
     pub scan_length_max: i64,
 }
 
-/// One operation.
+/// One operation of the workload. `number` is the key number.
 #[derive(Debug, PartialEq)]
 pub(crate) enum MixOperation {
     Get { number: u64 },
@@ -39,18 +41,18 @@ pub(crate) enum MixOperation {
     Seek { number: u64, scan_length: u64 },
 }
 
-/// The operations of one thread.
+/// The operation sequence of one thread.
 pub(crate) struct MixStream {
     draws: ReadDraws,
     pub(crate) values: ValueStream,
     options: MixOptions,
-    /// Upper bounds of the shares of get, put and seek.
+    /// Cumulative shares of gets, puts and seeks.
     shares: [u64; 3],
     ranges: Option<KeyRanges>,
 }
 
 impl MixStream {
-    /// A stream for one thread.
+    /// Creates the stream for one thread.
     pub(crate) fn new(draws: ReadDraws, values: ValueStream, options: MixOptions) -> MixStream {
         let ratios = [options.get_ratio, options.put_ratio, options.seek_ratio];
         let total: f64 = ratios.iter().sum();
@@ -64,7 +66,7 @@ impl MixStream {
         MixStream { draws, values, options, shares, ranges }
     }
 
-    /// The next operation.
+    /// Returns the next operation.
     pub(crate) fn next(&mut self) -> MixOperation {
         self.draws.choose_database();
         let draw = self.draws.number();
@@ -94,8 +96,9 @@ impl MixStream {
         }
         match &self.ranges {
             Some(ranges) => ranges.key(draw, a, b),
-            // RocksDB takes the draw as a signed number here: half of the keys are "negative" ones that no fill writes.
-            // Its counts of found keys can only be met by doing the same.
+            // RocksDB treats this random value as signed, so half of the key numbers are negative
+            // and match no key that a fill writes. Do the same to reproduce its counts of found
+            // keys.
             None => {
                 let draw = Mersenne64::new(power(unit, a, b) as u64).next() as i64;
                 (draw % self.options.num as i64) as u64
@@ -117,7 +120,7 @@ fn power(unit: f64, a: f64, b: f64) -> i64 {
     (unit / a).powf(1.0 / b).ceil() as i64
 }
 
-/// One range of keys: which draws lead to it.
+/// The interval of random values that select one key range. Hotter ranges have wider intervals.
 #[derive(Clone, Copy)]
 struct KeyRange {
     start: u64,
@@ -150,7 +153,8 @@ impl KeyRanges {
             ranges.push(KeyRange { start: 0, width });
             draw_bound += width;
         }
-        // Hot and cold ranges are mixed; the seed depends on the distribution only, so every run mixes them alike.
+        // Shuffle hot and cold ranges. The seed depends only on the distribution, so every run
+        // produces the same order.
         let mut random = Mersenne64::new(draw_bound);
         for i in 0..ranges.len() {
             let other = (random.next() % count) as usize;
@@ -227,6 +231,6 @@ mod tests {
         assert!((2600..3000).contains(&puts), "{puts}");
         assert!((500..700).contains(&seeks), "{seeks}");
         let even = MixOptions { key_dist: [0.0, 0.0], ..options() };
-        assert_eq!(counts(even, 20_000), [gets, puts, seeks], "keys do not change the shares");
+        assert_eq!(counts(even, 20_000), [gets, puts, seeks], "the key distribution must not affect the operation mix");
     }
 }

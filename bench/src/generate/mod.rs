@@ -1,6 +1,7 @@
-//! What RocksDB's db_bench would write: keys, values and the order of both, for a given seed.
+//! Generates the same keys and values, in the same order, as RocksDB's `db_bench` for a given seed.
 //!
-//! Everything here is a pure function of flags, seed and thread number, so that `verify` can replay a run.
+//! All output is a pure function of the flags, the seed and the thread number, so `verify` can
+//! replay a run.
 
 pub(crate) mod key;
 pub(crate) mod mersenne;

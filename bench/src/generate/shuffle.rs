@@ -1,14 +1,15 @@
-//! The order of unique keys: `std::shuffle` of libstdc++ over 0, 1, 2, ... with `std::mt19937`.
+//! Reproduces libstdc++'s `std::shuffle` with `std::mt19937`, for `filluniquerandom`.
 //!
-//! RocksDB's filluniquerandom shuffles all key numbers with the seed cut to 32 bits. libstdc++ draws two swap positions
-//! from one number while the product of both ranges fits 32 bits, and one at a time for longer lists.
+//! RocksDB shuffles all key numbers using the low 32 bits of the seed. If the square of the list
+//! length fits in 32 bits, libstdc++ derives two swap positions from each random number. For longer
+//! lists it derives one.
 
 use crate::generate::mersenne::Mersenne32;
 
-/// Largest list that can be shuffled: positions are drawn as 32-bit numbers.
+/// Maximum length of a shuffled list. Positions are 32-bit numbers.
 pub(crate) const SHUFFLE_COUNT_MAX: u64 = u32::MAX as u64;
 
-/// The numbers below `count` in RocksDB's order for `seed`.
+/// Returns the numbers `0..count` in the order that RocksDB produces for `seed`.
 pub(crate) fn shuffled(count: u32, seed: u64) -> Vec<u32> {
     let mut numbers: Vec<u32> = (0..count).collect();
     if count == 0 {
@@ -30,7 +31,7 @@ pub(crate) fn shuffled(count: u32, seed: u64) -> Vec<u32> {
         }
     } else {
         for i in 1..count {
-            // The range i + 1 is at most `count`, so it fits.
+            // `i + 1` is at most `count`, so it cannot overflow.
             numbers.swap(i as usize, random.below(i + 1) as usize);
         }
     }

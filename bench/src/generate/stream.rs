@@ -1,24 +1,25 @@
-//! What one thread of a writing benchmark does, step by step, as pure data.
+//! Deterministic operation sequences for benchmark threads.
 //!
-//! The workloads execute these streams and `verify` replays them, so both agree by construction. The order of draws is
-//! RocksDB's (checked against 7.8.3): every batch or single operation first burns one draw for the choice of a database,
-//! then each key takes one; sequential writes draw nothing.
+//! The workloads execute these streams and `verify` replays them, so the two always agree. The
+//! streams consume random numbers in the same order as RocksDB (checked against 7.8.3). Each batch
+//! or single operation discards one number, which RocksDB uses to select a database, and then uses
+//! one number per key. Sequential writes use none.
 
 use crate::generate::mersenne::Mersenne64;
 use crate::generate::value::{ValuePlace, ValueStream};
 use std::sync::Arc;
 
-/// The order of the keys of a fill.
+/// The order in which a benchmark writes keys.
 pub(crate) enum KeyOrder {
-    /// 0, 1, 2, ...
+    /// Ascending key numbers, starting at 0.
     Sequential,
-    /// Drawn below the bound, with repetition.
+    /// Random key numbers below the bound. Numbers may repeat.
     Random(u64),
-    /// A permutation, each key once.
+    /// A permutation in which each key number appears once.
     Unique(Arc<Vec<u32>>),
 }
 
-/// Writes of the fill benchmarks, overwrite, updaterandom and the background writer.
+/// The writes of the fill benchmarks, `overwrite`, `updaterandom` and the background writer.
 pub(crate) struct WriteStream {
     random: Mersenne64,
     order: KeyOrder,
@@ -28,7 +29,7 @@ pub(crate) struct WriteStream {
 }
 
 impl WriteStream {
-    /// A stream for one thread.
+    /// Creates the stream for one thread.
     pub(crate) fn new(
         random: Mersenne64,
         order: KeyOrder,
@@ -38,7 +39,7 @@ impl WriteStream {
         WriteStream { random, order, values, entries_per_batch, written: 0 }
     }
 
-    /// The next key number and the place of its value.
+    /// Returns the next key number and the location of its value in the value buffer.
     #[inline]
     pub(crate) fn next(&mut self) -> (u64, ValuePlace) {
         let first_of_batch = self.written.is_multiple_of(self.entries_per_batch);
@@ -57,17 +58,17 @@ impl WriteStream {
     }
 }
 
-/// Key numbers of deleteseq and deleterandom.
+/// The key numbers that `deleteseq` and `deleterandom` delete.
 pub(crate) struct DeleteStream {
     random: Mersenne64,
-    /// `None` deletes in order.
+    /// Exclusive upper bound of random key numbers, or `None` to delete sequentially.
     bound: Option<u64>,
     entries_per_batch: u64,
     deleted: u64,
 }
 
 impl DeleteStream {
-    /// A stream for one thread.
+    /// Creates the stream for one thread.
     pub(crate) fn new(
         random: Mersenne64,
         bound: Option<u64>,
@@ -76,7 +77,7 @@ impl DeleteStream {
         DeleteStream { random, bound, entries_per_batch, deleted: 0 }
     }
 
-    /// The next key number.
+    /// Returns the next key number.
     #[inline]
     pub(crate) fn next(&mut self) -> u64 {
         let first_of_batch = self.deleted.is_multiple_of(self.entries_per_batch);
@@ -94,7 +95,8 @@ impl DeleteStream {
     }
 }
 
-/// Operations of readrandomwriterandom: `read_percent` reads, then the writes, in rounds of one hundred.
+/// The operations of `readrandomwriterandom`. Each cycle of 100 operations has `read_percent` reads
+/// followed by writes.
 pub(crate) struct ReadWriteStream {
     random: Mersenne64,
     bound: u64,
@@ -104,7 +106,7 @@ pub(crate) struct ReadWriteStream {
 }
 
 impl ReadWriteStream {
-    /// A stream for one thread.
+    /// Creates the stream for one thread.
     pub(crate) fn new(
         random: Mersenne64,
         bound: u64,
@@ -114,7 +116,7 @@ impl ReadWriteStream {
         ReadWriteStream { random, bound, values, read_percent, done: 0 }
     }
 
-    /// The next key number, with the place of a value if it is a write.
+    /// Returns the next key number, with a value for a write or `None` for a read.
     #[inline]
     pub(crate) fn next(&mut self) -> (u64, Option<ValuePlace>) {
         self.random.next();
@@ -125,40 +127,41 @@ impl ReadWriteStream {
     }
 }
 
-/// Draws of the reading benchmarks.
+/// Random key numbers for the read benchmarks.
 pub(crate) struct ReadDraws {
     random: Mersenne64,
     num: u64,
-    /// `--read_random_exp_range`: 0 is even, larger prefers few keys.
+    /// The value of `--read_random_exp_range`. 0 is uniform, and larger values are more skewed.
     exp_range: f64,
 }
 
 impl ReadDraws {
-    /// The draws of one thread.
+    /// Creates the stream for one thread.
     pub(crate) fn new(random: Mersenne64, num: u64, exp_range: f64) -> ReadDraws {
         ReadDraws { random, num, exp_range }
     }
 
-    /// Burns the draw that chooses the database.
+    /// Discards the random number that RocksDB uses to select a database.
     #[inline]
     pub(crate) fn choose_database(&mut self) {
         self.random.next();
     }
 
-    /// A key number, evenly drawn.
+    /// Returns a uniformly distributed key number.
     #[inline]
     pub(crate) fn even(&mut self) -> u64 {
         self.random.next() % self.num
     }
 
-    /// A key number, drawn as the flags say.
+    /// Returns a key number, skewed according to `exp_range`.
     #[inline]
     pub(crate) fn number(&mut self) -> u64 {
         let draw = self.random.next();
         if self.exp_range == 0.0 { draw % self.num } else { self.skewed(draw) }
     }
 
-    /// RocksDB computes this in 80-bit floats; the 64-bit ones here pick a neighbouring key now and then.
+    /// Maps `draw` to an exponentially skewed key number. RocksDB uses 80-bit floats here, so the
+    /// 64-bit computation occasionally selects an adjacent rank.
     fn skewed(&self, draw: u64) -> u64 {
         const BIG: u64 = 1 << 62;
         let order = -((draw % BIG) as f64) / BIG as f64 * self.exp_range;
@@ -178,7 +181,7 @@ mod tests {
         ValueStream::new(ValueBuffer::new(0.5, 100), ValueSize::Fixed(100), 0)
     }
 
-    /// Key numbers and the first four bytes of their values after `count` writes.
+    /// Applies `count` writes and returns the first 4 bytes of the final value of each key number.
     fn contents(mut stream: WriteStream, count: usize) -> BTreeMap<u64, [u8; 4]> {
         let mut entries = BTreeMap::new();
         for _ in 0..count {
@@ -191,7 +194,8 @@ mod tests {
 
     #[test]
     fn fillrandom_never_differs_from_rocksdb() {
-        // `db_bench --benchmarks=fillrandom --num=100 --writes=5 --seed=7` of RocksDB 7.8.3, read with ldb.
+        // The data written by RocksDB 7.8.3 for `db_bench --benchmarks=fillrandom --num=100
+        // --writes=5 --seed=7`, dumped with `ldb`.
         let written = BTreeMap::from([
             (0x0e, *b"L*bQ"),
             (0x45, *b"axew"),
@@ -207,7 +211,8 @@ mod tests {
 
     #[test]
     fn filluniquerandom_never_differs_from_rocksdb() {
-        // As above with filluniquerandom, --writes=6, below and above the change of method at 65,536 keys.
+        // The keys written by RocksDB 7.8.3 for `filluniquerandom --writes=6 --seed=7`. The sizes
+        // cover both sides of the change of shuffle algorithm at 65,536 keys.
         for (num, numbers) in [
             (100, [0x33, 0x34, 0x37, 0x4c, 0x57, 0x5d]),
             (65_535, [0xc95, 0x1802, 0x2a00, 0x614b, 0x897e, 0xf8fd]),

@@ -1,8 +1,9 @@
-//! Values: slices of one buffer that compresses as asked, taken one after the other.
+//! Generates values as consecutive slices of a shared buffer with a given compression ratio.
 //!
-//! The buffer is made of pieces of 100 bytes; of each piece the part `compression_ratio` is random printable text and the
-//! rest repeats it. The text comes from the Park-Miller generator with seed 301, so the buffer is the same in every run.
-//! A value costs no generation, only the next position; at the end of the buffer the position starts again.
+//! The buffer consists of 100-byte pieces. The first `compression_ratio` of each piece is random
+//! printable text, and the remainder repeats that text. The text comes from the Park-Miller
+//! generator with seed 301, so it is the same in every run. Producing a value only advances an
+//! offset, which wraps at the end of the buffer.
 
 use crate::generate::mersenne::Mersenne64;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 const PIECE_BYTES: usize = 100;
 const BUFFER_BYTES_MIN: usize = 1 << 20;
 
-/// The minimal standard generator of Park and Miller: multiply by 16807 modulo 2^31 - 1.
+/// The Park-Miller "minimal standard" generator, which multiplies by 16807 modulo 2^31 - 1.
 struct ParkMiller(u32);
 
 impl ParkMiller {
@@ -20,19 +21,20 @@ impl ParkMiller {
     }
 }
 
-/// How long values are.
+/// The distribution of value sizes in bytes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum ValueSize {
-    /// Always the same.
+    /// A constant size.
     Fixed(usize),
-    /// Evenly between both bounds, inclusive.
+    /// Uniform between the minimum and the maximum, inclusive.
     Uniform(usize, usize),
-    /// Around the middle; 99.7 % between the bounds, the rest cut to them.
+    /// Normal around the midpoint. 99.7% of samples fall within the bounds, and the rest are
+    /// clamped.
     Normal(usize, usize),
 }
 
 impl ValueSize {
-    /// Longest possible value.
+    /// Returns the largest possible size.
     pub(crate) fn max(self) -> usize {
         match self {
             ValueSize::Fixed(size) => size,
@@ -41,11 +43,11 @@ impl ValueSize {
     }
 }
 
-/// The shared text that values are slices of.
+/// The shared buffer from which values are sliced.
 pub(crate) struct ValueBuffer(Vec<u8>);
 
 impl ValueBuffer {
-    /// A buffer for values of up to `value_bytes_max` bytes.
+    /// Creates a buffer for values of up to `value_bytes_max` bytes.
     pub(crate) fn new(compression_ratio: f64, value_bytes_max: usize) -> Arc<ValueBuffer> {
         let mut random = ParkMiller(301);
         let raw_bytes = ((PIECE_BYTES as f64 * compression_ratio) as usize).max(1);
@@ -57,41 +59,42 @@ impl ValueBuffer {
         Arc::new(ValueBuffer(text))
     }
 
-    /// The bytes at a place.
+    /// Returns the bytes of the value at `span`.
     #[inline]
     pub(crate) fn at(&self, place: ValuePlace) -> &[u8] {
         &self.0[place.position..place.position + place.length]
     }
 
-    /// The whole text.
+    /// Returns the entire buffer.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.0
     }
 }
 
-/// Where in the buffer a value stands.
+/// The offset and length of a value in the `ValueBuffer`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct ValuePlace {
     pub(crate) position: usize,
     pub(crate) length: usize,
 }
 
-/// The values of one thread of one benchmark.
+/// The value sequence of one thread in one benchmark.
 pub(crate) struct ValueStream {
     buffer: Arc<ValueBuffer>,
     size: ValueSize,
     position: usize,
-    /// Draws the lengths. RocksDB takes these from the system's random device; here they repeat with the seed.
+    /// Generates value sizes. RocksDB seeds this from the system's random device. Here it depends
+    /// only on the seed, so runs can be replayed.
     random: Mersenne64,
 }
 
 impl ValueStream {
-    /// A stream that starts at the front of the buffer.
+    /// Creates a stream that starts at the beginning of the buffer.
     pub(crate) fn new(buffer: Arc<ValueBuffer>, size: ValueSize, seed: u64) -> ValueStream {
         ValueStream { buffer, size, position: 0, random: Mersenne64::new(!seed) }
     }
 
-    /// The next value.
+    /// Returns the next value, with a size from the stream's distribution.
     #[inline]
     pub(crate) fn next(&mut self) -> ValuePlace {
         let length = match self.size {
@@ -104,7 +107,7 @@ impl ValueStream {
         self.take(length)
     }
 
-    /// The next value, of a given length not above the one that the buffer was made for.
+    /// Returns the next value with the given `length`, which must not exceed the buffer size.
     #[inline]
     pub(crate) fn take(&mut self, length: usize) -> ValuePlace {
         if self.position + length > self.buffer.0.len() {
@@ -115,7 +118,7 @@ impl ValueStream {
         ValuePlace { position, length }
     }
 
-    /// The bytes at a place.
+    /// Returns the bytes of the value at `span`.
     #[inline]
     pub(crate) fn at(&self, place: ValuePlace) -> &[u8] {
         self.buffer.at(place)
@@ -145,7 +148,7 @@ mod tests {
         assert_eq!(places[10_485].position, 1_048_500);
         assert_eq!(places[10_486].position, 0);
         let first = values.at(places[0]);
-        assert_eq!(first[..50], first[50..], "half of a piece repeats the other half");
+        assert_eq!(first[..50], first[50..], "the second half of a piece must repeat the first");
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! report.csv: operations per second while a benchmark runs, written by a thread of its own.
+//! Writes `--report_file`, a CSV file with the number of operations completed in each interval. A
+//! dedicated thread writes it while a benchmark runs.
 
 use crate::report::thread_stats::SharedCount;
 use std::fs::File;
@@ -8,10 +9,10 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-/// Makes the file with its header line.
+/// Creates the file and writes its header line.
 ///
 /// # Errors
-/// One line that names the file.
+/// Returns a one-line message with the path and the I/O error.
 pub(crate) fn create(path: &Path) -> Result<File, String> {
     let fail = |error| format!("--report_file={}: {error}", path.display());
     let mut file = File::create(path).map_err(fail)?;
@@ -19,7 +20,7 @@ pub(crate) fn create(path: &Path) -> Result<File, String> {
     Ok(file)
 }
 
-/// Writes a line every `interval` until the other end of `stop` is dropped.
+/// Writes one line per `interval` until the sender of `stop` is dropped.
 pub(crate) fn report(
     mut file: File,
     interval: Duration,
@@ -32,7 +33,7 @@ pub(crate) fn report(
         let total: u64 = counts.iter().map(|count| count.0.load(Ordering::Relaxed)).sum();
         let seconds = start.elapsed().as_secs_f64().round();
         if let Err(error) = writeln!(file, "{seconds},{}", total - before) {
-            eprintln!("cannot write the report file: {error}; it ends here");
+            eprintln!("cannot write the report file: {error}; continuing without it");
             break;
         }
         before = total;

@@ -1,9 +1,10 @@
-//! The engine's statistics as text: RocksDB's tables and lines, in the column layout that its scripts read.
+//! Formats engine statistics in the text layout that RocksDB's scripts parse.
 //!
-//! tools/benchmark.sh greps for `^Uptime(secs)`, `^Cumulative writes`, `^Cumulative stall`, `^Stalls(count)`,
-//! `^Cumulative compaction`, `^Flush(GB)`, `^ Sum` and `^Blob file count` and counts columns, so the columns are those
-//! of RocksDB up to 11.4. Where Treering has nothing to say (blobs, ingested files) the
-//! column says 0; commit groups are not counted and left out.
+//! RocksDB's `tools/benchmark.sh` greps for `^Uptime(secs)`, `^Cumulative writes`,
+//! `^Cumulative stall`, `^Stalls(count)`, `^Cumulative compaction`, `^Flush(GB)`, `^ Sum` and
+//! `^Blob file count`, and selects columns by position. The columns therefore match RocksDB up to
+//! 11.4. Columns for blob files and ingested files are always 0. Commit groups are not counted and
+//! are omitted.
 
 use crate::engine::Stats;
 use std::fmt::Write;
@@ -12,7 +13,7 @@ use std::time::Duration;
 const MB: f64 = 1048576.0;
 const GB: f64 = MB * 1024.0;
 
-/// Sums over levels.
+/// Compaction counters of one level, or their sum over several levels.
 #[derive(Clone, Copy, Default)]
 struct Work {
     read_upper: u64,
@@ -26,7 +27,7 @@ struct Work {
     keys_dropped: u64,
 }
 
-/// Remembers what was printed last, for the `interval` figures.
+/// Formats the output of `stats`. It keeps the previous values to compute the interval statistics.
 #[derive(Default)]
 pub(crate) struct StatsText {
     before: Stats,
@@ -35,12 +36,13 @@ pub(crate) struct StatsText {
 }
 
 impl StatsText {
-    /// Forgets the last print, as after a reset of the counters.
+    /// Clears the previous values. Must be called when the engine's counters are reset.
     pub(crate) fn reset(&mut self) {
         *self = StatsText::default();
     }
 
-    /// The whole text of `stats`; `writes` are the write calls of this program, which the engine does not count.
+    /// Formats `stats` and starts a new interval. `writes` is the number of write calls that
+    /// `db_bench` has made, which the engine does not count.
     pub(crate) fn text(&mut self, stats: &Stats, writes: u64) -> String {
         let mut text = String::new();
         let total = self.levels(&mut text, stats);
@@ -102,7 +104,7 @@ impl StatsText {
         let gb = |bytes: u64| bytes as f64 / GB;
         let rate = |bytes: u64, seconds: f64| bytes as f64 / MB / seconds.max(0.001);
         let interval = total.minus(self.work_before);
-        // Writing to a string cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(
             text,
             "\nBlob file count: 0, total size: 0.0 GB, garbage size: 0.0 GB, space amp: 0.0\n\n\
@@ -129,7 +131,8 @@ impl StatsText {
                 work.time.as_secs_f64(),
             );
         }
-        // Back-pressure here is one smooth delay; RocksDB's nearest name is the slowdown for compaction debt.
+        // Treering has a single, gradual write throttle. The closest RocksDB counter is the
+        // slowdown for pending compaction bytes.
         let _ = write!(
             text,
             "Stalls(count): 0 level0_slowdown, 0 level0_slowdown_with_compaction, 0 level0_numfiles, \
@@ -180,7 +183,7 @@ impl StatsText {
     }
 }
 
-/// The figures of the lines on writes, over all time or since the last print.
+/// Write statistics for one period: cumulative, or since the previous report.
 struct Span {
     word: &'static str,
     seconds: f64,
@@ -196,7 +199,7 @@ impl Span {
     fn write(&self, text: &mut String) {
         let word = self.word;
         let seconds = self.seconds.max(0.001);
-        // RocksDB gives the interval's ingest in MB.
+        // RocksDB reports the interval's ingest in MB and the cumulative ingest in GB.
         let ingest = match word {
             "Interval" => format!("{:.2} MB", self.user as f64 / MB),
             _ => format!("{:.2} GB", self.user as f64 / GB),
@@ -299,7 +302,7 @@ fn level_line(
     );
 }
 
-/// The text of `levelstats`.
+/// Returns the output of `levelstats`.
 pub(crate) fn level_text(stats: &Stats) -> String {
     let mut text = String::from("Level Files Size(MB)\n--------------------\n");
     for level in stats.keyspaces.first().map_or(&[][..], |keyspace| &keyspace.levels) {
@@ -309,7 +312,8 @@ pub(crate) fn level_text(stats: &Stats) -> String {
     text
 }
 
-/// The text of `memstats`: RocksDB's property where there is one, the memory knob and what fills it.
+/// Returns the output of `memstats`. It uses RocksDB's property names where they apply, and adds
+/// Treering's total memory usage and limit.
 pub(crate) fn memory_text(stats: &Stats) -> String {
     format!(
         "rocksdb.cur-size-all-mem-tables: {0}\n\
@@ -328,7 +332,7 @@ pub(crate) fn memory_text(stats: &Stats) -> String {
     )
 }
 
-/// The text of `--statistics`.
+/// Returns the output of `--statistics`.
 pub(crate) fn counters_text(stats: &Stats) -> String {
     let counters = [
         ("rocksdb.block.cache.hit", stats.block_cache_hits),

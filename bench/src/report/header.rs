@@ -1,11 +1,11 @@
-//! The lines before the first benchmark, in RocksDB's words.
+//! The header printed before the first benchmark, in RocksDB's format.
 
 use crate::flags::Settings;
 use crate::generate::value::ValueSize;
 use crate::report::local_time;
 use std::fmt::Write;
 
-/// The processors of this machine.
+/// A description of the machine's CPUs.
 pub(crate) struct Cpu {
     pub(crate) count: usize,
     pub(crate) model: String,
@@ -13,7 +13,7 @@ pub(crate) struct Cpu {
 }
 
 impl Cpu {
-    /// Reads /proc/cpuinfo; empty words where it says nothing.
+    /// Reads `/proc/cpuinfo`. Missing fields are left empty.
     pub(crate) fn read() -> Cpu {
         let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let values = |key: &str| {
@@ -26,7 +26,7 @@ impl Cpu {
     }
 }
 
-/// The lines for stderr: what runs where.
+/// Returns the part of the header for stderr: the version, date and CPU.
 pub(crate) fn environment() -> String {
     let cpu = Cpu::read();
     format!(
@@ -39,14 +39,14 @@ pub(crate) fn environment() -> String {
     )
 }
 
-/// The lines for stdout: what is run.
+/// Returns the part of the header for stdout: the benchmark configuration.
 pub(crate) fn text(settings: &Settings, io_backend: &str) -> String {
     let flags = &settings.flags;
     let ratio = flags.compression_ratio;
     let after = |size: i32| (f64::from(size) * ratio + 0.5) as i32;
     let mut text =
         format!("Keys:       {} bytes each (+ 0 bytes user-defined timestamp)\n", flags.key_size);
-    // Writing to a string cannot fail.
+    // Writing to a `String` cannot fail.
     let size = match settings.value_size {
         ValueSize::Fixed(_) => {
             let size = flags.value_size;

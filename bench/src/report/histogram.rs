@@ -1,12 +1,13 @@
-//! Latencies in RocksDB's buckets, printed as RocksDB prints them.
+//! A latency histogram with RocksDB's buckets and output format.
 //!
-//! Bucket bounds are 1, 2, then each 1.5 times the one before, cut to two leading digits. Values are whole microseconds.
-//! Owned by one thread while it runs, merged afterwards.
+//! Values are whole microseconds. The bucket bounds start at 1 and 2 and then grow by a factor of
+//! 1.5, truncated to about 2 significant digits. Each thread records into its own histogram, and
+//! the histograms are merged after the run.
 
 use std::fmt::Write;
 use std::sync::LazyLock;
 
-/// Values up to this have their bucket in a table; the search is for the rest.
+/// Values below this use a lookup table to find their bucket. Larger values use binary search.
 const TABLE_LENGTH: usize = 1024;
 
 struct Buckets {
@@ -19,7 +20,7 @@ static BUCKETS: LazyLock<Buckets> = LazyLock::new(|| {
     let mut bound = 2.0f64;
     loop {
         bound *= 1.5;
-        // u64::MAX is not a float; the next one above it is 2^64.
+        // `u64::MAX` is not representable as an `f64` and rounds up to 2^64.
         if bound > u64::MAX as f64 {
             break;
         }
@@ -50,7 +51,7 @@ impl Buckets {
     }
 }
 
-/// A histogram of microseconds.
+/// A histogram of latencies in microseconds.
 #[derive(Clone)]
 pub(crate) struct Histogram {
     counts: Vec<u64>,
@@ -62,7 +63,7 @@ pub(crate) struct Histogram {
 }
 
 impl Histogram {
-    /// An empty one.
+    /// Creates an empty histogram.
     pub(crate) fn new() -> Histogram {
         let bounds = &BUCKETS.bounds;
         let min = bounds.last().copied().unwrap_or(u64::MAX);
@@ -70,7 +71,7 @@ impl Histogram {
         Histogram { counts, min, max: 0, count: 0, sum: 0, sum_of_squares: 0 }
     }
 
-    /// Counts one value.
+    /// Records one value.
     #[inline]
     pub(crate) fn add(&mut self, micros: u64) {
         self.counts[BUCKETS.index(micros)] += 1;
@@ -81,7 +82,7 @@ impl Histogram {
         self.sum_of_squares = self.sum_of_squares.wrapping_add(micros.wrapping_mul(micros));
     }
 
-    /// Adds another thread's values.
+    /// Adds all values of `other` to this histogram.
     pub(crate) fn merge(&mut self, other: &Histogram) {
         for (count, added) in self.counts.iter_mut().zip(&other.counts) {
             *count += added;
@@ -93,7 +94,7 @@ impl Histogram {
         self.sum_of_squares = self.sum_of_squares.wrapping_add(other.sum_of_squares);
     }
 
-    /// The value below which `percent` of all values lie, interpolated inside its bucket.
+    /// Returns the given percentile, interpolated linearly within its bucket.
     pub(crate) fn percentile(&self, percent: f64) -> f64 {
         let threshold = self.count as f64 * (percent / 100.0);
         let mut below = 0u64;
@@ -106,7 +107,7 @@ impl Histogram {
                 let part =
                     if *count == 0 { 0.0 } else { (threshold - before as f64) / *count as f64 };
                 let value = left as f64 + width * part;
-                // Not clamp: of an empty histogram the least value is above the greatest.
+                // `clamp` would panic on an empty histogram, where `min` is greater than `max`.
                 return value.max(self.min as f64).min(self.max as f64);
             }
         }
@@ -126,12 +127,12 @@ impl Histogram {
         variance.max(0.0).sqrt()
     }
 
-    /// RocksDB's text.
+    /// Formats the histogram as RocksDB does.
     pub(crate) fn text(&self) -> String {
         let mut text = String::new();
         let (min, max) = if self.count == 0 { (0, 0) } else { (self.min, self.max) };
         let percentile = |percent| self.percentile(percent);
-        // Writing to a string cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(
             text,
             "Count: {} Average: {:.4}  StdDev: {:.2}\n\
@@ -187,7 +188,8 @@ mod tests {
 
     #[test]
     fn the_text_is_that_of_rocksdb() {
-        // Buckets and percentiles of a readrandom of RocksDB 7.8.3 with one value more; sums worked out by hand.
+        // Buckets and percentiles from a `readrandom` run of RocksDB 7.8.3, plus one extra value.
+        // The expected average and standard deviation were computed separately.
         let mut histogram = Histogram::new();
         let mut other = Histogram::new();
         for (value, count) in [(1, 15_750), (2, 2157), (3, 69), (4, 5), (6, 6), (10, 4), (13, 1)] {

@@ -1,4 +1,4 @@
-//! The document of `--json`: everything that a machine may want to know of a run.
+//! The machine-readable report that `--json` writes: flags, machine, results and engine statistics.
 
 use crate::engine::Stats;
 use crate::flags::{Settings, TABLE};
@@ -7,13 +7,13 @@ use crate::report::memory;
 use crate::report::result::Outcome;
 use serde_json::{Map, Value, json};
 
-/// Collects the document while a run goes on.
+/// Accumulates benchmark results for the JSON report.
 pub(crate) struct Document {
     benchmarks: Vec<Value>,
 }
 
 impl Document {
-    /// An empty one.
+    /// Creates an empty report.
     pub(crate) fn new() -> Document {
         Document { benchmarks: Vec::new() }
     }
@@ -58,13 +58,13 @@ impl Document {
         }));
     }
 
-    /// Adds the result of a check.
+    /// Adds the result of a check such as `verify`.
     pub(crate) fn add_check(&mut self, name: &str, seconds: f64, figures: Value) {
         self.benchmarks
             .push(json!({ "name": name, "elapsed_seconds": seconds, "figures": figures }));
     }
 
-    /// The whole document.
+    /// Returns the complete report.
     pub(crate) fn finish(self, settings: &Settings, date: &str, stats: &Stats) -> Value {
         let flags: Map<String, Value> = TABLE
             .iter()

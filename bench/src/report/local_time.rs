@@ -1,4 +1,4 @@
-//! Local time in the two forms that RocksDB prints.
+//! Formats the local time in the two formats that RocksDB prints.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -9,7 +9,7 @@ const DAYS: [&str; 7] = ["Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"];
 fn now() -> libc::tm {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
     let seconds = seconds as libc::time_t;
-    // SAFETY: a tm of zeros is valid, and localtime_r writes only to the one it is given.
+    // SAFETY: an all-zero `tm` is valid, and `localtime_r` writes only to the `tm` passed to it.
     unsafe {
         let mut time: libc::tm = std::mem::zeroed();
         libc::localtime_r(&seconds, &mut time);
@@ -17,7 +17,7 @@ fn now() -> libc::tm {
     }
 }
 
-/// `Fri Nov 20 12:23:12 2026`, as ctime prints it.
+/// Returns the current time in `ctime` format, such as `Fri Nov 20 12:23:12 2026`.
 pub(crate) fn date() -> String {
     let time = now();
     let name =
@@ -34,7 +34,7 @@ pub(crate) fn date() -> String {
     )
 }
 
-/// `2026/11/20-12:23:12 `, the stamp of an interval line, with its trailing space.
+/// Returns the timestamp for a status line, such as `2026/11/20-12:23:12 `. It ends with a space.
 pub(crate) fn stamp() -> String {
     let time = now();
     format!(

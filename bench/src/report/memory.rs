@@ -1,6 +1,6 @@
-//! Peak memory of the process, held against the one memory knob.
+//! Reports the peak memory usage of the process relative to the configured memory limit.
 
-/// Peak resident bytes of this process, from /proc; `None` where there is no such file.
+/// Returns the peak resident set size in bytes, or `None` if `/proc` does not provide it.
 pub(crate) fn peak_resident_bytes() -> Option<u64> {
     status_bytes("VmHWM:")
 }
@@ -12,7 +12,7 @@ fn status_bytes(field: &str) -> Option<u64> {
     Some(kib << 10)
 }
 
-/// The line at the end of a run.
+/// Returns a line that compares peak memory usage with `memory_limit`.
 pub(crate) fn line(memory_limit: u64) -> String {
     const MB: f64 = 1048576.0;
     let limit = memory_limit as f64;
@@ -23,7 +23,7 @@ pub(crate) fn line(memory_limit: u64) -> String {
             limit / MB,
             100.0 * peak as f64 / limit
         ),
-        None => format!("Peak memory: not known here, memory limit {:.1} MB", limit / MB),
+        None => format!("Peak memory: unavailable, memory limit {:.1} MB", limit / MB),
     }
 }
 

@@ -1,4 +1,4 @@
-//! What a run prints and writes: RocksDB's lines on the screen, report.csv, the JSON document.
+//! The output of a run: RocksDB-compatible console text, the CSV report and the JSON report.
 
 pub(crate) mod csv;
 pub(crate) mod engine_stats;

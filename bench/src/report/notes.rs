@@ -1,16 +1,17 @@
-//! The file LOG beside the data: which program works on it.
+//! Writes the program's version and commit to the `LOG` file in the database directory.
 //!
-//! RocksDB writes an information log of this name, and scripts (tools/benchmark.sh) take the version and the commit from its lines, by
-//! the labels that stand here. The engine lets the file be.
+//! RocksDB writes its info log under this name, and scripts such as its `tools/benchmark.sh` read
+//! the version and commit from it. The labels used here must match what they search for. The
+//! storage engine ignores the file's contents.
 
 use crate::report::local_time;
 use std::io::Write;
 use std::path::Path;
 
-/// Adds a run's lines.
+/// Appends the version and commit lines to `LOG` in `directory`.
 ///
 /// # Errors
-/// The file cannot be written.
+/// Fails if the file cannot be written.
 pub(crate) fn write(directory: &Path) -> Result<(), String> {
     let path = directory.join(treering_lsm::file::name::LOG);
     let say = |error: std::io::Error| format!("{}: {error}", path.display());

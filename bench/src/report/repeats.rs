@@ -1,6 +1,6 @@
-//! Average, median and confidence interval of repeated runs, as RocksDB prints them.
+//! Formats the mean, median and confidence interval of repeated runs as RocksDB does.
 
-/// Throughput of the runs so far.
+/// The throughput of each completed run of a benchmark.
 #[derive(Default)]
 pub(crate) struct Repeats {
     operations: Vec<f64>,
@@ -8,7 +8,7 @@ pub(crate) struct Repeats {
 }
 
 impl Repeats {
-    /// Adds a run: operations per second, and megabytes per second if it counted bytes.
+    /// Records a run's operations per second and, if it counted bytes, its MB per second.
     pub(crate) fn add(&mut self, operations: f64, megabytes: Option<f64>) {
         self.operations.push(operations);
         self.megabytes.extend(megabytes);
@@ -18,7 +18,7 @@ impl Repeats {
         self.megabytes.len() == self.operations.len()
     }
 
-    /// The line after each run but the first.
+    /// Returns the running average line, or `None` before the second run.
     pub(crate) fn running(&self, name: &str) -> Option<String> {
         self.average_line(name, "AVG ")
     }
@@ -38,7 +38,7 @@ impl Repeats {
         Some(line)
     }
 
-    /// The line after each run but the first with --confidence_interval_only.
+    /// Returns the line for `--confidence_interval_only`, or `None` before the second run.
     pub(crate) fn confidence(&self, name: &str) -> Option<String> {
         let runs = self.operations.len();
         if runs < 2 {
@@ -55,7 +55,7 @@ impl Repeats {
         Some(line)
     }
 
-    /// The two lines at the end.
+    /// Returns the final average and median lines, or `None` if there were fewer than 2 runs.
     pub(crate) fn last(&self, name: &str) -> Option<String> {
         let average = self.average_line(name, "AVG    ")?;
         let runs = self.operations.len();
@@ -70,7 +70,8 @@ impl Repeats {
     }
 }
 
-/// The mean and the half width of its 95 % interval, for normally spread samples.
+/// Returns the mean and the half-width of its 95% confidence interval, assuming normally
+/// distributed samples.
 fn average_and_confidence(samples: &[f64]) -> (f64, f64) {
     let count = samples.len() as f64;
     let average = samples.iter().sum::<f64>() / count;
@@ -92,7 +93,7 @@ mod tests {
 
     #[test]
     fn the_lines_are_those_of_rocksdb() {
-        // Three fillseq runs of RocksDB 7.8.3.
+        // Results of 3 `fillseq` runs of RocksDB 7.8.3.
         let mut repeats = Repeats::default();
         repeats.add(199_084.3, Some(22.0));
         assert_eq!(repeats.running("fillseq"), None);

@@ -1,25 +1,26 @@
-//! The result of a benchmark: the counts of its threads put together, and RocksDB's line for it.
+//! Merges per-thread statistics into a benchmark result and formats RocksDB's result line.
 
 use crate::report::thread_stats::{Latencies, Operation, ThreadStats};
 use std::fmt::Write;
 use std::time::Instant;
 
-/// The merged counts of all threads that are part of the result.
+/// The merged statistics of one benchmark run. Threads marked as excluded contribute only to
+/// `writes`.
 pub(crate) struct Outcome {
-    /// From the first start to the last finish.
+    /// Wall-clock time from the first thread's start to the last thread's finish.
     pub(crate) elapsed_seconds: f64,
-    /// The sum over all threads.
+    /// The sum of the threads' run times.
     pub(crate) thread_seconds: f64,
     pub(crate) operations: u64,
     pub(crate) bytes: u64,
     pub(crate) message: String,
     pub(crate) latencies: Vec<(Operation, Latencies)>,
-    /// Write calls of all threads, background ones included.
+    /// Number of write calls by all threads, including background threads.
     pub(crate) writes: u64,
 }
 
 impl Outcome {
-    /// Merges the counts of the threads of one run.
+    /// Merges the statistics of the threads of one run.
     pub(crate) fn merge(threads: &[ThreadStats<'_>]) -> Outcome {
         let counted = || threads.iter().filter(|thread| !thread.excluded);
         let start = counted().map(|thread| thread.start).min();
@@ -39,7 +40,7 @@ impl Outcome {
             thread_seconds: counted().map(|thread| seconds(thread.start, thread.finish)).sum(),
             operations: counted().map(|thread| thread.done).sum(),
             bytes: counted().map(|thread| thread.bytes).sum(),
-            // As RocksDB: of the messages, that of the first thread.
+            // Like RocksDB, keep only the first non-empty message.
             message: counted()
                 .map(|thread| thread.message.as_str())
                 .find(|message| !message.is_empty())
@@ -50,27 +51,28 @@ impl Outcome {
         }
     }
 
-    /// Operations, at least one: a benchmark such as compact counts none.
+    /// Returns the operation count, or 1 for a benchmark such as `compact` that counts none.
     fn operations_or_one(&self) -> u64 {
         self.operations.max(1)
     }
 
-    /// Operations per second of wall time.
+    /// Returns the operations per second of wall-clock time.
     pub(crate) fn operations_per_second(&self) -> f64 {
         self.operations_or_one() as f64 / self.elapsed_seconds.max(1e-9)
     }
 
-    /// Megabytes per second of wall time, if bytes were counted.
+    /// Returns the MB per second of wall-clock time, or `None` if no bytes were counted.
     pub(crate) fn megabytes_per_second(&self) -> Option<f64> {
         (self.bytes > 0).then(|| self.bytes as f64 / 1048576.0 / self.elapsed_seconds.max(1e-9))
     }
 
-    /// Microseconds that an operation took, on average over all threads.
+    /// Returns the mean time per operation in microseconds, across all threads.
     pub(crate) fn micros_per_operation(&self) -> f64 {
         self.thread_seconds * 1e6 / self.operations_or_one() as f64
     }
 
-    /// RocksDB's line, without its end; with `histogram` also the text of the latencies.
+    /// Formats RocksDB's result line, without appending a newline. If `histogram` is true, the
+    /// latency histograms follow it.
     pub(crate) fn text(&self, name: &str, histogram: bool) -> String {
         let mut text = format!(
             "{name:<12} : {:11.3} micros/op {} ops/sec {:.3} seconds {} operations;",
@@ -79,7 +81,7 @@ impl Outcome {
             self.elapsed_seconds,
             self.operations_or_one(),
         );
-        // Writing to a string cannot fail.
+        // Writing to a `String` cannot fail.
         if let Some(rate) = self.megabytes_per_second() {
             let _ = write!(text, " {rate:6.1} MB/s");
         }
@@ -127,7 +129,8 @@ mod tests {
 
     #[test]
     fn awk_of_benchmark_sh_finds_its_columns() {
-        // `if (NF >= 10 && $8 == "seconds")`, $5 operations per second, $11 megabytes per second.
+        // The awk script checks `NF >= 10 && $8 == "seconds"`, then reads ops/sec from `$5` and
+        // MB/s from `$11`.
         let line = outcome().text("readrandom", false);
         let fields: Vec<&str> = line.split_whitespace().collect();
         assert_eq!((fields[7], fields[4], fields[10]), ("seconds", "666666", "73.8"));

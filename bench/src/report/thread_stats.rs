@@ -1,7 +1,8 @@
-//! What one thread counts while it runs a benchmark.
+//! Per-thread counters, latency histograms and progress output.
 //!
-//! Promise: counting an operation touches nothing that another thread touches. The clock is read only if latencies are
-//! asked for; progress and interval lines are looked at when an operation count is reached.
+//! Counting an operation takes no lock and writes only to memory that no other thread writes. The
+//! clock is read per operation only if latencies are recorded. Progress and status lines are
+//! considered only when the operation count reaches a threshold.
 
 use crate::report::histogram::Histogram;
 use crate::report::local_time;
@@ -10,7 +11,7 @@ use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// The kind of an operation; each has a histogram of its own.
+/// The type of an operation. Each type has its own histogram.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Operation {
     Read,
@@ -25,7 +26,7 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    /// All of them, in the order of [`Operation::index`].
+    /// All operation types, in [`Operation::index`] order.
     pub(crate) const ALL: [Operation; 9] = [
         Operation::Read,
         Operation::Write,
@@ -38,7 +39,7 @@ impl Operation {
         Operation::Other,
     ];
 
-    /// The word in `Microseconds per ...`.
+    /// Returns the name used in `Microseconds per ...` headings and in the JSON report.
     pub(crate) fn word(self) -> &'static str {
         match self {
             Operation::Read => "read",
@@ -58,18 +59,19 @@ impl Operation {
     }
 }
 
-/// Latencies of one kind of operation.
+/// The latencies of one operation type.
 #[derive(Clone)]
 pub(crate) struct Latencies {
-    /// Microseconds, for the printed text.
+    /// Latencies in microseconds, for the console output.
     pub(crate) histogram: Histogram,
-    /// Nanoseconds, for the JSON document.
+    /// Latencies in nanoseconds, for the JSON report.
     pub(crate) percentiles: Option<Percentiles<u64>>,
 }
 
 impl Latencies {
     fn new(precise: bool) -> Latencies {
-        // Three digits need no upper bound; the constructor fails for other digits only.
+        // The histogram resizes automatically. The constructor fails only for an invalid precision,
+        // and 3 significant digits is valid.
         let percentiles = if precise { Percentiles::new(3).ok() } else { None };
         Latencies { histogram: Histogram::new(), percentiles }
     }
@@ -78,49 +80,52 @@ impl Latencies {
     pub(crate) fn merge(&mut self, other: &Latencies) {
         self.histogram.merge(&other.histogram);
         if let (Some(mine), Some(theirs)) = (&mut self.percentiles, &other.percentiles) {
-            // Fails only for values out of range, and a growing histogram has no range.
+            // This fails only for out-of-range values, and the histogram resizes automatically.
             let _ = mine.add(theirs);
         }
     }
 }
 
-/// What to record and to show while a benchmark runs; the same for all threads.
+/// Controls what threads record and print during a benchmark. All threads use the same options.
 #[derive(Clone, Copy)]
 pub(crate) struct Watch<'a> {
     pub(crate) latencies: bool,
     pub(crate) precise: bool,
     pub(crate) slow_micros: u64,
-    /// Operations between looks at --stats_interval_seconds, or between lines.
+    /// Operations between status lines. With `--stats_interval_seconds`, operations between clock
+    /// checks.
     pub(crate) interval: Option<u64>,
     pub(crate) interval_seconds: u64,
-    /// Progress is shown: stderr is a terminal and no interval is asked for.
+    /// Whether to show progress, which requires stderr to be a terminal. Ignored if `interval` is
+    /// set.
     pub(crate) progress: bool,
-    /// Called with the interval lines of thread 0.
+    /// Called after each status line of thread 0.
     pub(crate) per_interval: Option<&'a (dyn Fn() + Sync)>,
 }
 
-/// A count in a cache line of its own, written by one thread and read by the reporter of report.csv.
+/// An operation count padded to its own cache line. One benchmark thread writes it, and the CSV
+/// reporter reads it.
 #[derive(Default)]
 #[repr(align(128))]
 pub(crate) struct SharedCount(pub(crate) AtomicU64);
 
-/// The counts of one thread.
+/// The statistics of one benchmark thread.
 pub(crate) struct ThreadStats<'a> {
     pub(crate) id: usize,
     pub(crate) start: Instant,
     pub(crate) finish: Instant,
     pub(crate) done: u64,
     pub(crate) bytes: u64,
-    /// Keys that were put or deleted, for the engine's statistics text.
+    /// Number of keys put or deleted. `verify` uses it to replay the run.
     pub(crate) keys_written: u64,
     pub(crate) writes: u64,
     pub(crate) message: String,
-    /// Not part of the result, as for background threads.
+    /// Whether to exclude this thread from the result, as for the background writer.
     pub(crate) excluded: bool,
     pub(crate) latencies: [Option<Box<Latencies>>; Operation::ALL.len()],
     watch: Watch<'a>,
     count: Option<&'a SharedCount>,
-    /// Latencies are recorded or operations are counted for the reporter.
+    /// True if latencies are recorded or the count is published to the CSV reporter.
     is_watched: bool,
     next_report: u64,
     last_operation: Instant,
@@ -129,7 +134,7 @@ pub(crate) struct ThreadStats<'a> {
 }
 
 impl<'a> ThreadStats<'a> {
-    /// Starts the clock.
+    /// Creates empty statistics and starts the timer.
     pub(crate) fn start(
         id: usize,
         watch: Watch<'a>,
@@ -161,12 +166,12 @@ impl<'a> ThreadStats<'a> {
         }
     }
 
-    /// Stops the clock.
+    /// Stops the timer.
     pub(crate) fn stop(&mut self) {
         self.finish = Instant::now();
     }
 
-    /// Counts operations that just ended.
+    /// Records the completion of `operations` operations as one latency sample.
     #[inline]
     pub(crate) fn finished(&mut self, operations: u64, kind: Operation) {
         self.done += operations;
@@ -178,26 +183,27 @@ impl<'a> ThreadStats<'a> {
         }
     }
 
-    /// Counts a write of `keys` keys.
+    /// Records one write call that put or deleted `keys` keys.
     #[inline]
     pub(crate) fn wrote(&mut self, keys: u64) {
         self.writes += 1;
         self.keys_written += keys;
     }
 
-    /// Leaves the time since the last operation, as a pause of a rate limit, out of the next latency.
+    /// Excludes the time since the last operation, such as a rate limiter delay, from the next
+    /// latency sample.
     pub(crate) fn skip_pause(&mut self) {
         if self.watch.latencies {
             self.last_operation = Instant::now();
         }
     }
 
-    /// Seconds since the start.
+    /// Returns the seconds since the timer started.
     pub(crate) fn elapsed_seconds(&self) -> f64 {
         self.start.elapsed().as_secs_f64()
     }
 
-    /// Adds words to the message of the result line.
+    /// Appends `message` to the text at the end of the result line.
     pub(crate) fn add_message(&mut self, message: &str) {
         if !self.message.is_empty() {
             self.message.push(' ');
@@ -208,7 +214,7 @@ impl<'a> ThreadStats<'a> {
     #[inline(never)]
     fn record(&mut self, kind: Operation) {
         if let Some(count) = self.count {
-            // One writer, so a plain store of the sum is enough.
+            // Only this thread writes the counter, so a plain store is sufficient.
             count.0.store(self.done, Ordering::Relaxed);
         }
         if !self.watch.latencies {
@@ -222,7 +228,7 @@ impl<'a> ThreadStats<'a> {
             self.latencies[kind.index()].get_or_insert_with(|| Box::new(Latencies::new(precise)));
         latencies.histogram.add(nanos / 1000);
         if let Some(percentiles) = &mut latencies.percentiles {
-            // Fails only for values out of range, and a growing histogram has no range.
+            // This fails only for out-of-range values, and the histogram resizes automatically.
             let _ = percentiles.record(nanos);
         }
         if nanos / 1000 >= self.watch.slow_micros && self.watch.interval.is_none() {
@@ -275,7 +281,7 @@ impl<'a> ThreadStats<'a> {
     }
 }
 
-/// RocksDB's growing distance between two lines of progress.
+/// Returns the number of operations until the next progress line, following RocksDB's schedule.
 fn progress_step(at: u64) -> u64 {
     match at {
         0..1000 => 100,

@@ -1,14 +1,18 @@
-//! `verify`: reads the whole database, with all its checksums, and checks what it finds.
+//! The `verify` benchmark. It verifies all checksums, scans the database and checks its contents.
 //!
-//! How much can be checked depends on what is known of the data:
-//! 1. Nothing: every key has the form of a key, keys ascend, every value is a slice of the value buffer.
-//! 2. The runs that made it: they are replayed, and every key must hold exactly what its last write left, no key may be
-//!    missing and none too many. Inside one process the runs are known; a later one is told by --verify_benchmarks.
-//! 3. All runs, but not how many writes the last of them made (its process was killed, or it wrote in the background):
-//!    the database must be the state after some number of these writes.
+//! The strength of the check depends on what is known about the benchmark runs that wrote the data.
+//! A process knows its own runs, and `--verify_benchmarks` describes those of earlier processes.
 //!
-//! The replay holds four bytes per key (a hash of the value), six per key and thread if several threads wrote at once,
-//! since then the last write of any of them may have won, and four more in case 3.
+//! - If the runs are unknown, keys must be well-formed and ascending, and every value must be a
+//!   slice of the value buffer.
+//! - If the runs are known, they are replayed. Every key must have the value of its last write, and
+//!   no key may be missing or unexpected.
+//! - If only the write count of the last run is unknown, because its process was killed or it wrote
+//!   in the background, the database must match the state after some prefix of that run's writes.
+//!
+//! Replay uses 4 bytes of memory per key, for a hash of the value. With concurrent writers it uses
+//! 6 bytes per key and thread, because any thread's last write may have won. The prefix check uses
+//! another 4 bytes per key.
 
 mod replay;
 mod slices;
@@ -23,35 +27,35 @@ use slices::Slices;
 
 pub(crate) use replay::{Run, plan};
 
-/// Hash of a key that is not there.
+/// The hash value that represents a missing key.
 const ABSENT: u32 = 0;
-/// Every so many keys are also looked for by a get.
+/// The scan also looks up one in every `GET_EVERY` keys with a get.
 const GET_EVERY: u64 = 16;
-/// Differences that are described one by one.
+/// Maximum number of mismatches that the error message describes.
 const DESCRIBED_MAX: usize = 3;
 
-/// What a check found.
+/// The result of a successful verification.
 pub(crate) struct Report {
     pub(crate) keys: u64,
     pub(crate) bytes: u64,
-    /// What was checked beside the checksums.
+    /// A description of what was checked in addition to the checksums.
     pub(crate) checked: String,
     pub(crate) gets: u64,
 }
 
 impl Report {
-    /// The figures for the JSON document.
+    /// Returns the fields for the JSON report.
     pub(crate) fn figures(&self) -> Value {
         json!({ "keys": self.keys, "bytes": self.bytes, "gets": self.gets, "checked": self.checked })
     }
 }
 
-/// Hash of a value; never [`ABSENT`].
+/// Returns the hash of a value, which is never [`ABSENT`].
 fn hash(value: &[u8]) -> u32 {
     (xxhash_rust::xxh3::xxh3_64(value) as u32).max(1)
 }
 
-/// Differences found so far.
+/// The number of mismatches found, with descriptions of the first few.
 #[derive(Default)]
 struct Differences {
     count: u64,
@@ -70,14 +74,16 @@ impl Differences {
         if self.count == 0 {
             return Ok(());
         }
-        Err(format!("{} differences: {}", self.count, self.described.join("; ")))
+        Err(format!("{} mismatches: {}", self.count, self.described.join("; ")))
     }
 }
 
-/// Checks the database against `runs`, or against the form of keys and values alone if they are not known.
+/// Verifies the database against `runs`. If `runs` is `None`, checks only the format of keys and
+/// values.
 ///
 /// # Errors
-/// The first differences, or the engine's error, as one line.
+/// Returns a one-line message with the first mismatches, the reason why the runs cannot be
+/// replayed, or the engine's error.
 pub(crate) fn verify(
     settings: &Settings,
     engine: &Engine,
@@ -94,13 +100,14 @@ pub(crate) fn verify(
     }
 }
 
-/// Calls `each` with every entry in order. Checks that keys ascend and every sixteenth is found by a get.
+/// Calls `visit` for every entry in key order. Also checks that keys ascend and that a get of every
+/// 16th key returns the scanned value.
 fn scan(
     engine: &Engine,
     differences: &mut Differences,
     mut each: impl FnMut(&[u8], &[u8], &mut Differences),
 ) -> Result<Report, Failure> {
-    // A big scan must not push the working set out of the cache.
+    // A full scan must not evict the working set from the block cache.
     let options = ReadOptions {
         snapshot: Some(engine.snapshot()),
         fill_cache: false,
@@ -115,7 +122,7 @@ fn scan(
         match &mut before {
             Some(before) => {
                 if before.as_slice() >= key {
-                    differences.add(|| format!("key {} does not ascend", hexadecimal(key)));
+                    differences.add(|| format!("key {} is out of order", hexadecimal(key)));
                 }
                 before.clear();
                 before.extend_from_slice(key);
@@ -127,7 +134,7 @@ fn scan(
             report.gets += 1;
             if engine.get(key)?.as_deref() != Some(value) {
                 let key = hexadecimal(key);
-                differences.add(|| format!("key {key}: a get and the scan do not agree"));
+                differences.add(|| format!("key {key}: get and scan returned different values"));
             }
         }
         report.keys += 1;
@@ -144,7 +151,7 @@ fn verify_form(settings: &Settings, engine: &Engine) -> Result<Report, Failure> 
     let buffer = ValueBuffer::new(flags.compression_ratio, longest);
     let mut slices = Slices::new(&buffer);
     let has_length = |length: usize| match settings.value_size {
-        // The values of fill100K have a length of their own, those of mixgraph have many.
+        // `fill100K` has its own value size, and `mixgraph` writes values of many sizes.
         _ if length == FILL_100K_BYTES || flags.mix_put_ratio > 0.0 => true,
         ValueSize::Fixed(size) => length == size,
         ValueSize::Uniform(min, max) | ValueSize::Normal(min, max) => (min..=max).contains(&length),
@@ -152,16 +159,16 @@ fn verify_form(settings: &Settings, engine: &Engine) -> Result<Report, Failure> 
     let mut differences = Differences::default();
     let mut report = scan(engine, &mut differences, |key, value, differences| {
         if format.number(key).is_none() {
-            differences.add(|| format!("key {} is none of these flags", hexadecimal(key)));
+            differences.add(|| format!("key {} does not match the flags", hexadecimal(key)));
         } else if !has_length(value.len()) || !slices.contains(value) {
             let (key, length) = (hexadecimal(key), value.len());
             differences
-                .add(|| format!("key {key}: its value of {length} bytes is none of these flags"));
+                .add(|| format!("key {key}: its {length}-byte value does not match the flags"));
         }
     })?;
     differences.into_result()?;
-    report.checked = "keys and values have the form of these flags; \
-                      give --seed and --verify_benchmarks to check each value"
+    report.checked = "the format of keys and values matches the flags; \
+                      pass --seed and --verify_benchmarks to check each value"
         .to_owned();
     Ok(report)
 }
@@ -183,8 +190,8 @@ fn verify_exactly(
         if !expected.allows(number, hash(value)) {
             let key = hexadecimal(key);
             differences.add(|| match expected.allows(number, ABSENT) {
-                true => format!("key {key} (number {number}) should not be there"),
-                false => format!("key {key} (number {number}) has not the value written last"),
+                true => format!("key {key} (number {number}) should not exist"),
+                false => format!("key {key} (number {number}) does not have its last written value"),
             });
         }
     })?;
@@ -197,7 +204,7 @@ fn verify_exactly(
         }
     }
     differences.into_result()?;
-    report.checked = "every key and value is the one written last, none is missing".to_owned();
+    report.checked = "every key has its last written value and none is missing".to_owned();
     Ok(report)
 }
 
@@ -221,11 +228,11 @@ fn verify_some_prefix(
     let (writes, wrong) = replay.nearest_prefix(run, &actual);
     if wrong > 0 {
         return Err(format!(
-            "{wrong} keys differ from the state after any number of writes of {name}; nearest are {writes} writes"
+            "{wrong} keys differ from the closest expected state, which is after {writes} writes of {name}"
         ));
     }
     report.checked = format!(
-        "every key and value is the one written last, none is missing, after {writes} writes of {name}"
+        "every key has its last written value and none is missing, after {writes} writes of {name}"
     );
     Ok(report)
 }
@@ -235,7 +242,7 @@ fn hexadecimal(key: &[u8]) -> String {
     const SHOWN_MAX: usize = 40;
     let mut text = String::from("0x");
     for byte in key.iter().take(SHOWN_MAX) {
-        // Writing to a string cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(text, "{byte:02X}");
     }
     if key.len() > SHOWN_MAX {
@@ -255,7 +262,8 @@ mod tests {
         Settings::new(line, 1).unwrap()
     }
 
-    /// Runs a list, then verifies in a second opening of the database, told `told` about the first.
+    /// Runs the benchmarks in `list`, reopens the database and calls `tamper` on it. Then verifies
+    /// it with `history` as `--verify_benchmarks`.
     fn run_and_verify(
         list: &str,
         flags: &str,
@@ -292,7 +300,7 @@ mod tests {
         ] {
             let report = run_and_verify(list, flags, list, |_| {});
             let report = report.unwrap_or_else(|error| panic!("{list} {flags}: {error}"));
-            assert!(report.keys > 0 && report.checked.contains("written last"), "{list}");
+            assert!(report.keys > 0 && report.checked.contains("last written"), "{list}");
         }
     }
 
@@ -315,9 +323,9 @@ mod tests {
             run_and_verify(list, "", list, spoil).map(|_| ()).unwrap_err()
         };
         let lost = error(&|engine, writes, key| engine.delete(key, writes).unwrap());
-        assert!(lost.starts_with("1 differences: ") && lost.ends_with("is missing"), "{lost}");
+        assert!(lost.starts_with("1 mismatches: ") && lost.ends_with("is missing"), "{lost}");
         let changed = error(&|engine, writes, key| engine.put(key, b"other", writes).unwrap());
-        assert!(changed.contains("has not the value written last"), "{changed}");
+        assert!(changed.contains("does not have its last written value"), "{changed}");
         let strange = error(&|engine, writes, _| {
             let mut key = format.buffer();
             format.write(3001, &mut key);
@@ -339,7 +347,7 @@ mod tests {
             engine.put(cursor.key(), b"other", &Writes::new(false, false)).unwrap();
         };
         let error = run_and_verify(list, "--reads=2000", list, spoil).map(|_| ()).unwrap_err();
-        assert!(error.starts_with("1 keys differ from the state after any number"), "{error}");
+        assert!(error.starts_with("1 keys differ from the closest expected state"), "{error}");
         let unknown =
             run_and_verify(list, "--reads=100", "fillrandom,readwhilewriting,overwrite", |_| {});
         assert!(unknown.is_err_and(|error| error.contains("readwhilewriting[N123]")));
@@ -347,7 +355,7 @@ mod tests {
 
     #[test]
     fn a_run_that_was_cut_off_is_checked_up_to_its_last_write() {
-        // 2500 of 3000 writes stand for a process that was killed.
+        // Stopping after 2500 of 3000 writes simulates a killed process.
         for list in ["fillrandom", "fillseq", "fillrandom,overwrite"] {
             let told = format!("{list}[N?]");
             let report = run_and_verify(list, "--writes=2500", &told, |_| {}).unwrap();
@@ -370,18 +378,18 @@ mod tests {
             assert!(error.starts_with("1 keys differ"), "{list}: {error}");
         }
         let beyond = run_and_verify("fillseq", "--writes=4000", "fillseq", |_| {});
-        assert!(beyond.is_err_and(|error| error.contains("went past --num")));
+        assert!(beyond.is_err_and(|error| error.contains("exceeded --num")));
     }
 
     #[test]
     fn without_knowledge_the_form_is_still_checked() {
         let report = run_and_verify("fillrandom", "", "", |_| {}).unwrap();
-        assert!(report.checked.contains("form of these flags"));
+        assert!(report.checked.contains("matches the flags"));
         let spoil = |engine: &Engine| {
             let writes = Writes::new(false, false);
             engine.put(b"a strange key", b"", &writes).unwrap();
         };
         let error = run_and_verify("fillrandom", "", "", spoil).map(|_| ()).unwrap_err();
-        assert!(error.contains("is none of these flags"), "{error}");
+        assert!(error.contains("does not match the flags"), "{error}");
     }
 }

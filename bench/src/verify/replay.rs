@@ -1,4 +1,4 @@
-//! Replays the runs that made a database: which hash each key should have.
+//! Replays benchmark runs in memory to compute the expected value hash of every key.
 
 use super::{ABSENT, hash};
 use crate::engine::Failure;
@@ -11,30 +11,31 @@ use crate::list::{Effect, Form, Item, Name, Sizes};
 use crate::workload;
 use std::sync::Arc;
 
-/// Most runs that write, after the last fill.
+/// Maximum number of writing runs since the last fill. Run numbers are stored as `u16`.
 const WRITING_RUNS_MAX: usize = u16::MAX as usize - 1;
-/// How many writes the search for a prefix goes on without coming nearer: a writer may write a small database over and
-/// over, and only its last round counts.
+/// The prefix search stops after this many writes without a closer match. The limit is large
+/// because a writer may overwrite a small database many times, and only its last pass matches.
 const SEARCH_WRITES: u64 = 1 << 28;
-/// How far past the nearest state the search goes, in keys that differ more.
+/// The prefix search also stops when the mismatch count exceeds the best so far by more than this.
 const SEARCH_DIFFERENCES: u64 = 10_000;
 
-/// One run of one benchmark: its threads' seeds follow from the threads that ran before.
+/// One run of a benchmark, with the information needed to replay it.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
     pub(crate) name: &'static Name,
     pub(crate) sizes: Sizes,
-    /// Threads that were started before, in the process of this run.
+    /// Number of threads that the process started before this run. It determines the threads'
+    /// seeds.
     pub(crate) first_thread: u64,
-    /// The database was emptied before this run.
+    /// Whether the database was recreated before this run.
     pub(crate) is_fresh: bool,
-    /// Keys that each thread wrote; empty if it follows from the flags, or if nobody knows.
+    /// Number of keys that each thread wrote. Empty if the flags determine it or it is unknown.
     pub(crate) written: Vec<u64>,
-    /// Nobody knows how far it came.
+    /// Whether the process ended during this run, at an unknown point.
     pub(crate) is_cut: bool,
 }
 
-/// The runs of a process whose list was `items`.
+/// Returns the runs of a process that executed the benchmark list `entries`.
 pub(crate) fn plan(settings: &Settings, items: &[Item]) -> Vec<Run> {
     let mut runs = Vec::new();
     let mut first_thread = 0;
@@ -55,7 +56,7 @@ pub(crate) fn plan(settings: &Settings, items: &[Item]) -> Vec<Run> {
     runs
 }
 
-/// What one thread of a run writes.
+/// The write sequence of one thread of a run.
 enum Writes {
     Fill(WriteStream),
     Delete(DeleteStream),
@@ -64,7 +65,8 @@ enum Writes {
 }
 
 impl Writes {
-    /// The next operation that writes, and how many operations it took; a place of `None` is a delete.
+    /// Advances to the next write. Returns its key number, its value (`None` for a delete), and the
+    /// number of operations consumed, including skipped reads.
     fn next(&mut self) -> (u64, Option<ValuePlace>, u64) {
         match self {
             Writes::Fill(stream) => {
@@ -94,19 +96,19 @@ impl Writes {
     }
 }
 
-/// How many operations a thread makes.
+/// The length of one thread's run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Amount {
-    /// So many writes.
+    /// A number of writes.
     Writes(u64),
-    /// So many operations, of which some write.
+    /// A number of operations, some of which are writes.
     Operations(u64),
-    /// Nobody knows.
+    /// The length is unknown.
     Open,
 }
 
 impl Run {
-    /// True if the number of writes does not follow from the flags and is not known otherwise.
+    /// Returns true if the number of writes was not recorded and cannot be derived from the flags.
     pub(crate) fn is_open(&self, settings: &Settings) -> bool {
         let open = |thread| self.amount(settings, thread) == Amount::Open;
         self.writes_anything() && (0..self.writers()).any(open)
@@ -116,7 +118,7 @@ impl Run {
         matches!(self.name.effect, Effect::Fills | Effect::Writes)
     }
 
-    /// Threads that write.
+    /// Returns the number of writer threads.
     pub(crate) fn writers(&self) -> usize {
         if self.name.form == Form::ThreadsAndOne { 1 } else { self.sizes.threads }
     }
@@ -125,7 +127,7 @@ impl Run {
         if self.is_cut { Amount::Open } else { self.amount_to_end(settings, thread) }
     }
 
-    /// The operations of a thread that was not cut off.
+    /// Returns the length of a thread's run, assuming that it was not interrupted.
     fn amount_to_end(&self, settings: &Settings, thread: usize) -> Amount {
         if let Some(written) = self.written.get(thread) {
             return Amount::Writes(*written);
@@ -185,12 +187,12 @@ impl Run {
     }
 }
 
-/// What every key should hold.
+/// The expected value hashes of all keys.
 pub(super) struct Expected {
     num: usize,
-    /// Hash of the last write of each thread to each key: thread after thread.
+    /// The hash of each thread's last write to each key, at index `thread * num + key number`.
     hashes: Vec<u32>,
-    /// The run of that write, from 1; empty if one thread wrote alone.
+    /// The 1-based run number of each write in `hashes`. Empty if every run had a single writer.
     runs: Vec<u16>,
 }
 
@@ -208,7 +210,8 @@ impl Expected {
         }
     }
 
-    /// True if `hash` is what the key may hold: the last write of any thread of the last run that wrote it.
+    /// Returns true if `hash` is valid for key `number`. It must match the last write of some
+    /// thread in the last run that wrote the key.
     pub(super) fn allows(&self, number: u64, hash: u32) -> bool {
         let at = |thread: usize| thread * self.num + number as usize;
         if self.runs.is_empty() {
@@ -222,33 +225,33 @@ impl Expected {
     }
 }
 
-/// The runs since the last fill.
+/// The writing runs from the last fill onward.
 pub(super) struct Replay<'a> {
     settings: &'a Settings,
     runs: Vec<&'a Run>,
 }
 
 impl<'a> Replay<'a> {
-    /// Chooses the runs that count.
+    /// Selects the runs that determine the current contents of the database.
     ///
     /// # Errors
-    /// They cannot be replayed, and why.
+    /// Returns the reason if these runs cannot be replayed.
     pub(super) fn new(settings: &'a Settings, runs: &'a [Run]) -> Result<Replay<'a>, Failure> {
         let format = settings.key_format(settings.flags.key_size as usize);
         if !format.is_invertible() {
-            return Err("keys are too short to tell their numbers; raise --key_size".to_owned());
+            return Err("keys are too short to encode --num distinct numbers; increase --key_size".to_owned());
         }
         let first = runs.iter().rposition(|run| run.is_fresh).unwrap_or(0);
         let runs: Vec<&Run> = runs[first..].iter().filter(|run| run.writes_anything()).collect();
         if runs.len() > WRITING_RUNS_MAX {
-            return Err(format!("more than {WRITING_RUNS_MAX} runs wrote since the last fill"));
+            return Err(format!("cannot replay more than {WRITING_RUNS_MAX} writing runs since the last fill"));
         }
         let mix = settings.mix();
         let is_unbound = mix.key_dist.iter().all(|parameter| *parameter != 0.0)
             && mix.keyrange_dist.iter().all(|parameter| *parameter == 0.0);
         if is_unbound && mix.put_ratio > 0.0 && runs.iter().any(|run| run.name.name == "mixgraph") {
             return Err(
-                "mixgraph with --key_dist_a and without key ranges writes keys outside of --num"
+                "cannot replay mixgraph with --key_dist_a and no key ranges, because it writes keys outside the range of --num"
                     .to_owned(),
             );
         }
@@ -258,9 +261,9 @@ impl<'a> Replay<'a> {
                 "deleteseq" => run.sizes.deletes,
                 _ => 0,
             };
-            // Which also bounds the shuffle of filluniquerandom, as --num was checked against it there.
+            // This also keeps `filluniquerandom` within its permutation of `--num` keys.
             if count > settings.flags.num as u64 {
-                return Err(format!("{} went past --num, which cannot be replayed", run.name.name));
+                return Err(format!("cannot replay {}, because its operation count exceeded --num", run.name.name));
             }
         }
         let replay = Replay { settings, runs };
@@ -268,7 +271,8 @@ impl<'a> Replay<'a> {
         Ok(replay)
     }
 
-    /// Only the last run may be open, and only if one thread of it writes.
+    /// Checks that only the last run has an unknown write count, and only if it has a single
+    /// writer.
     fn check_open_runs(&self) -> Result<(), Failure> {
         let last = self.runs.len().saturating_sub(1);
         for (i, run) in self.runs.iter().enumerate() {
@@ -276,7 +280,7 @@ impl<'a> Replay<'a> {
             if is_open && (i < last || run.writers() > 1) {
                 let name = run.name.name;
                 return Err(format!(
-                    "how many writes {name} made is not known; give it as {name}[N123], as the run itself printed it"
+                    "the write count of {name} is unknown; specify it in --verify_benchmarks as {name}[N123], using the count that the run printed"
                 ));
             }
         }
@@ -287,12 +291,12 @@ impl<'a> Replay<'a> {
         run.is_open(self.settings)
     }
 
-    /// The last run, if the number of its writes is not known.
+    /// Returns the last run if its write count is unknown.
     pub(super) fn open_run(&self) -> Option<&'a Run> {
         self.runs.last().copied().filter(|run| self.is_open(run))
     }
 
-    /// The state after all runs but an open one.
+    /// Returns the expected state after all runs with a known write count.
     pub(super) fn expected(&self) -> Expected {
         let threads = self.runs.iter().map(|run| run.writers()).max().unwrap_or(1);
         let mut expected = Expected::new(self.settings.flags.num as usize, threads);
@@ -327,8 +331,10 @@ impl<'a> Replay<'a> {
         expected
     }
 
-    /// Of the states after 0, 1, 2, ... writes of `run`, the one nearest to `actual`: how many writes, and how many keys
-    /// still differ. Each write changes one key, so the differences are counted along.
+    /// Finds the prefix of the writes of `run` that produces the state closest to `actual`. Returns
+    /// the length of the prefix and the number of keys that still differ.
+    ///
+    /// Each write changes one key, so the mismatch count is updated incrementally.
     pub(super) fn nearest_prefix(&self, run: &Run, actual: &[u32]) -> (u64, u64) {
         let mut expected = self.expected();
         let agrees =
@@ -338,7 +344,8 @@ impl<'a> Replay<'a> {
         let buffer = run.buffer(self.settings);
         let mut stream = run.stream(self.settings, &buffer, 0);
         let run_number = self.runs.len() as u16;
-        // Past the true end nearly every write makes one more key differ, so the search ends soon after it.
+        // After the true end of the run, almost every write adds a mismatch, so the search stops
+        // soon after that point.
         let writes_max = match run.amount_to_end(self.settings, 0) {
             Amount::Writes(count) => count,
             Amount::Operations(_) if !can_write(self.settings, run) => 0,
@@ -363,7 +370,8 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// False if a mixed run makes no writes at all, so that waiting for one would not end.
+/// Returns false for a mixed run that never writes, for which `WriteSource::next` would loop
+/// forever.
 fn can_write(settings: &Settings, run: &Run) -> bool {
     match run.name.name {
         "readrandomwriterandom" => settings.flags.readwritepercent < 100,

@@ -1,21 +1,22 @@
-//! Is this value a slice of the value buffer? An index over the first eight bytes of every position answers it.
+//! Checks whether a value is a slice of the value buffer, using an index of the 8 bytes at every
+//! offset.
 
 use crate::generate::value::ValueBuffer;
 use std::collections::{HashMap, HashSet};
 
 const HEAD_BYTES: usize = 8;
 
-/// The index.
+/// A substring index over a `ValueBuffer`.
 pub(super) struct Slices<'a> {
     text: &'a [u8],
-    /// First bytes and position, sorted.
+    /// The 8 bytes at each offset, paired with that offset and sorted.
     heads: Vec<(u64, u32)>,
-    /// All slices of a length below eight, made when first asked for.
+    /// All slices shorter than 8 bytes, by length. Each set is built on first use.
     short: HashMap<usize, HashSet<&'a [u8]>>,
 }
 
 impl<'a> Slices<'a> {
-    /// Indexes a buffer.
+    /// Builds the index for `buffer`.
     pub(super) fn new(buffer: &'a ValueBuffer) -> Slices<'a> {
         let text = buffer.bytes();
         let heads = text.windows(HEAD_BYTES).enumerate();
@@ -25,7 +26,7 @@ impl<'a> Slices<'a> {
         Slices { text, heads, short: HashMap::new() }
     }
 
-    /// True if `value` is a slice.
+    /// Returns true if `value` occurs in the buffer.
     pub(super) fn contains(&mut self, value: &[u8]) -> bool {
         if value.len() < HEAD_BYTES {
             let all = || self.text.windows(value.len().max(1)).collect();

@@ -1,4 +1,4 @@
-//! Benchmarks of the processor alone: the checksum and the codecs that the engine uses.
+//! CPU-only benchmarks of the checksum and compression algorithms that the engine uses.
 
 use crate::engine::Failure;
 use crate::flags::Codec;
@@ -11,7 +11,7 @@ const CHECKSUM_BYTES: u64 = 5000 << 20;
 const COMPRESS_BYTES: u64 = 1 << 30;
 const ZSTD_LEVEL: i32 = 3;
 
-/// Checksums 5000 MB.
+/// Runs `crc32c`, which checksums 5000 MiB.
 pub(super) fn checksum(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let size = context.settings.flags.block_size as u64;
     let data = vec![b'x'; size as usize];
@@ -25,7 +25,7 @@ pub(super) fn checksum(context: &Context<'_>, worker: &mut Worker<'_>) -> Result
     Ok(())
 }
 
-/// Compresses 1 GB.
+/// Runs `compress`, which compresses 1 GiB.
 pub(super) fn compress(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let mut codec = Packer::new(context)?;
     let size = codec.input.len() as u64;
@@ -41,7 +41,7 @@ pub(super) fn compress(context: &Context<'_>, worker: &mut Worker<'_>) -> Result
     Ok(())
 }
 
-/// Uncompresses to 1 GB.
+/// Runs `uncompress`, which decompresses 1 GiB of output.
 pub(super) fn uncompress(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let mut codec = Packer::new(context)?;
     let size = codec.input.len() as u64;
@@ -55,7 +55,7 @@ pub(super) fn uncompress(context: &Context<'_>, worker: &mut Worker<'_>) -> Resu
     Ok(())
 }
 
-/// One block, packed over and over into the same buffer.
+/// Compresses or decompresses one block repeatedly, reusing its buffers.
 struct Packer {
     codec: Codec,
     input: Vec<u8>,
@@ -66,7 +66,7 @@ struct Packer {
 }
 
 fn failed(error: std::io::Error) -> Failure {
-    format!("the codec failed: {error}")
+    format!("compression codec error: {error}")
 }
 
 impl Packer {
@@ -116,6 +116,6 @@ impl Packer {
                 self.unzstd.decompress_to_buffer(packed, &mut unpacked[..]).map_err(failed)?
             }
         };
-        if length == unpacked.len() { Ok(()) } else { Err("the codec lost bytes".to_owned()) }
+        if length == unpacked.len() { Ok(()) } else { Err("the decompressed block has the wrong length".to_owned()) }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads and writes in one thread.
+//! Workloads in which each thread both reads and writes.
 
 use crate::engine::{Failure, ReadOptions, say};
 use crate::generate::mersenne::Mersenne64;
@@ -9,10 +9,10 @@ use crate::workload::{Context, Worker};
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-/// Operations of mixgraph that are asked of a rate limit at once.
+/// Number of operations that `mixgraph` requests from a rate limiter at a time.
 const RATE_CHUNK: u64 = 100;
 
-/// Gets and puts of random keys in rounds of one hundred.
+/// Runs `readrandomwriterandom`, which gets and puts random keys in cycles of 100 operations.
 pub(super) fn read_write(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let (sizes, flags) = (&context.sizes, &context.settings.flags);
     let percent = flags.readwritepercent as u64;
@@ -46,7 +46,7 @@ pub(super) fn read_write(context: &Context<'_>, worker: &mut Worker<'_>) -> Resu
     Ok(())
 }
 
-/// Gets a random key, then puts it.
+/// Runs `updaterandom`, which reads a random key and then overwrites it.
 pub(super) fn update(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let (sizes, flags) = (&context.sizes, &context.settings.flags);
     let order = KeyOrder::Random(flags.num as u64);
@@ -77,7 +77,7 @@ pub(super) fn update(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(
     Ok(())
 }
 
-/// Gets, puts and scans of the social graph.
+/// Runs `mixgraph`, the social graph mix of gets, puts and scans.
 pub(super) fn graph(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let values = worker.values(context);
     let mut stream = MixStream::new(worker.draws(context), values, context.settings.mix());
@@ -176,7 +176,7 @@ fn scan(
     Ok(bytes)
 }
 
-/// Sets the rates of mixgraph along a sine.
+/// Periodically updates the rate limits of `mixgraph` to follow a sine wave.
 struct Pace {
     last: Instant,
     random: Mersenne64,

@@ -1,7 +1,7 @@
-//! What the threads of a benchmark do.
+//! The code that benchmark threads run.
 //!
-//! A workload takes its operations from a stream of `generate`, makes them against the engine and counts them; nothing
-//! else happens between two operations.
+//! A workload takes operations from a stream in `generate`, executes them against the engine and
+//! counts them. Workloads keep all other work out of the measured loop.
 
 mod compute;
 mod mixed;
@@ -22,17 +22,17 @@ use crate::report::thread_stats::ThreadStats;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// What the threads of one run share. Read-mostly: no operation writes to it.
+/// State shared by the threads of one run. Operations only read it, except for the rate limiters.
 pub(crate) struct Shared {
-    /// Threads of the foreground that still run.
+    /// Number of foreground threads that are still running.
     pub(crate) foreground: AtomicUsize,
-    /// A thread failed; the others stop.
+    /// Set when a thread fails, to stop the other threads.
     pub(crate) stop: AtomicBool,
     pub(crate) read_rate: Option<RateLimit>,
     pub(crate) write_rate: Option<RateLimit>,
 }
 
-/// Everything that a workload needs beside its thread's own state.
+/// The inputs of a workload that are the same for all threads.
 pub(crate) struct Context<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) engine: &'a Engine,
@@ -43,7 +43,7 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// The lengths of values of this benchmark.
+    /// Returns the value size distribution of this benchmark.
     pub(crate) fn value_size(&self) -> ValueSize {
         value_size(self.settings, &self.sizes)
     }
@@ -58,7 +58,8 @@ impl Context<'_> {
     }
 }
 
-/// The lengths of values of a benchmark.
+/// Returns the value size distribution of a benchmark. A benchmark's own size overrides only a
+/// fixed `--value_size`.
 pub(crate) fn value_size(settings: &Settings, sizes: &Sizes) -> ValueSize {
     match (settings.value_size, sizes.value_size) {
         (ValueSize::Fixed(_), Some(size)) => ValueSize::Fixed(size),
@@ -66,11 +67,12 @@ pub(crate) fn value_size(settings: &Settings, sizes: &Sizes) -> ValueSize {
     }
 }
 
-/// A thread of a run.
+/// The state of one benchmark thread.
 pub(crate) struct Worker<'a> {
-    /// 0 is the background thread where there is one.
+    /// The thread's index in this run. The background thread, if any, has index 0.
     pub(crate) id: usize,
-    /// Seed of this thread: the seed of the run plus the number of the thread, counted over all benchmarks.
+    /// The thread's random seed: the base seed plus the thread's 1-based number, counted across all
+    /// benchmarks of the process.
     pub(crate) seed: u64,
     pub(crate) stats: ThreadStats<'a>,
 }
@@ -90,10 +92,10 @@ impl Worker<'_> {
     }
 }
 
-/// Runs the part of one thread in benchmark `name`.
+/// Runs one thread of the benchmark `name`.
 ///
 /// # Errors
-/// The engine's error, as one line.
+/// Returns a one-line message if an operation fails.
 pub(crate) fn run(
     name: &str,
     context: &Context<'_>,
@@ -123,7 +125,7 @@ pub(crate) fn run(
         "crc32c" => compute::checksum(context, worker),
         "compress" => compute::compress(context, worker),
         "uncompress" => compute::uncompress(context, worker),
-        _ => Err(format!("benchmark {name} has no workload")),
+        _ => Err(format!("benchmark {name} is not implemented")),
     }
 }
 

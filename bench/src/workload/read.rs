@@ -1,13 +1,13 @@
-//! Gets, requests of many keys, and scans.
+//! Read workloads: gets, multi-gets and scans.
 
 use crate::engine::{Failure, ReadOptions, say};
 use crate::report::thread_stats::Operation;
 use crate::workload::{Context, Worker};
 
-/// Operations that are asked of the rate limit at once.
+/// Number of operations requested from the rate limiter at a time.
 pub(super) const RATE_CHUNK: u64 = 256;
 
-/// Gets random keys.
+/// Gets random keys, for `readrandom` and its variants.
 pub(super) fn random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let (sizes, flags) = (&context.sizes, &context.settings.flags);
     let (num, stride) = (flags.num as u64, flags.multiread_stride as u64);
@@ -51,7 +51,7 @@ fn stride_start(drawn: u64, entries: u64, stride: u64, num: u64) -> u64 {
     if drawn + (entries - 1) * stride >= num { num - entries * stride } else { drawn }
 }
 
-/// Gets random keys, a batch at once.
+/// Runs `multireadrandom`, which gets random keys in batches.
 pub(super) fn multi(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let (sizes, flags) = (&context.sizes, &context.settings.flags);
     let (num, stride) = (flags.num as u64, flags.multiread_stride as u64);
@@ -76,7 +76,7 @@ pub(super) fn multi(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<()
                 format.write(draws.number(), key);
             }
         }
-        // One small allocation per request, as a caller of the engine would make it.
+        // This makes one small allocation per request, as a typical caller of the engine would.
         let keys: Vec<&[u8]> = bytes_of_keys.chunks_exact(format.key_size).collect();
         context.engine.multi_get(&keys, &options, |key, value| {
             found += 1;
@@ -95,7 +95,7 @@ pub(super) fn multi(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<()
     Ok(())
 }
 
-/// Reads keys in order, from either end.
+/// Reads keys sequentially, forward from the first key or backward from the last.
 pub(super) fn scan(
     context: &Context<'_>,
     worker: &mut Worker<'_>,
@@ -119,7 +119,8 @@ pub(super) fn scan(
     Ok(())
 }
 
-/// Scans the database over and over, as many steps as there are reads.
+/// Runs the scanner of `readwhilescanning`. It takes `--reads` iterator steps, restarting whenever
+/// it reaches the end of the database.
 pub(super) fn background_scan(
     context: &Context<'_>,
     worker: &mut Worker<'_>,

@@ -1,4 +1,4 @@
-//! Seeks with a new iterator each, and the making of iterators alone.
+//! Iterator workloads: random seeks and iterator creation.
 
 use crate::engine::{Failure, ReadOptions, say};
 use crate::report::thread_stats::Operation;
@@ -6,10 +6,11 @@ use crate::workload::read::RATE_CHUNK;
 use crate::workload::{Context, Worker};
 use std::hint::black_box;
 
-/// Bytes of a value that are copied out at each step, so that it is really read.
+/// Maximum number of value bytes copied at each step, to force the value to be read.
 const COPIED_BYTES: usize = 256;
 
-/// Seeks to random keys and steps on from there.
+/// Runs `seekrandom`. Each operation creates an iterator, seeks to a random key and takes up to
+/// `--seek_nexts` steps.
 pub(super) fn random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let (sizes, flags) = (&context.sizes, &context.settings.flags);
     let mut draws = worker.draws(context);
@@ -65,7 +66,7 @@ pub(super) fn random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(
     Ok(())
 }
 
-/// Makes iterators and drops them.
+/// Runs `newiterator`, which creates and drops iterators.
 pub(super) fn create(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let options = ReadOptions::default();
     let mut limit = context.limit(context.sizes.reads);

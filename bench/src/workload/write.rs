@@ -1,4 +1,4 @@
-//! Fills, overwrites, deletes, and the writer in the background.
+//! Write workloads: fills, overwrites, deletes and the background writer.
 
 use crate::engine::{Failure, WriteBatch};
 use crate::generate::shuffle::shuffled;
@@ -7,17 +7,17 @@ use crate::report::thread_stats::Operation;
 use crate::workload::{Context, Worker};
 use std::sync::Arc;
 
-/// The order of keys of a fill or overwrite.
+/// Returns the key order of the fill or overwrite benchmark `name`.
 pub(crate) fn order(name: &str, num: u64, seed: u64) -> KeyOrder {
     match name {
         "fillseq" | "fillbatch" => KeyOrder::Sequential,
-        // The flags were checked: there are no more keys than the shuffle takes.
+        // Flag validation guarantees that `num` is at most `SHUFFLE_COUNT_MAX`.
         "filluniquerandom" => KeyOrder::Unique(Arc::new(shuffled(num as u32, seed))),
         _ => KeyOrder::Random(num),
     }
 }
 
-/// Writes in the order of the benchmark.
+/// Runs the fill or overwrite benchmark `name`.
 pub(super) fn fill(
     name: &str,
     context: &Context<'_>,
@@ -76,7 +76,7 @@ fn pause(context: &Context<'_>, worker: &mut Worker<'_>, bytes: u64) {
     }
 }
 
-/// Deletes keys in order or drawn below `bound`.
+/// Deletes random keys below `bound`, or sequential keys if `bound` is `None`.
 pub(super) fn delete(
     context: &Context<'_>,
     worker: &mut Worker<'_>,
@@ -108,7 +108,8 @@ pub(super) fn delete(
     Ok(())
 }
 
-/// Writes random keys until the threads of the foreground are done; not part of the result.
+/// Writes random keys until the foreground threads finish, or for `--writes` writes with
+/// `--finish_after_writes`. This thread is excluded from the result.
 pub(super) fn background(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let flags = &context.settings.flags;
     worker.stats.excluded = true;
