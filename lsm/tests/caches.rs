@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::Chance;
+use common::Random;
 use common::watched::WatchedDisk;
 use std::sync::Arc;
 use treering_lsm::io::Advice;
@@ -13,7 +13,7 @@ const KEY_COUNT: u32 = 6000;
 
 /// 6 MB in tables of L0 that overlap, and that nobody has read.
 fn filled(direct_io: bool) -> (WatchedDisk, Db) {
-    let (disk, mut chance) = (WatchedDisk::new(1), Chance(1));
+    let (disk, mut random) = (WatchedDisk::new(1), Random::new(1));
     let mut options = Options::default();
     options.direct_io = direct_io;
     options.memory_limit = 16 << 20;
@@ -21,7 +21,7 @@ fn filled(direct_io: bool) -> (WatchedDisk, Db) {
     let db = Db::open_in(Environment::manual(Arc::new(disk.clone())), "/db", options).unwrap();
     for first in 0..2 {
         for number in (first..KEY_COUNT).step_by(2) {
-            let value: Vec<u8> = (0..125).flat_map(|_| chance.next().to_le_bytes()).collect();
+            let value: Vec<u8> = (0..125).flat_map(|_| random.next_u64().to_le_bytes()).collect();
             db.put(&number.to_be_bytes(), &value).unwrap();
         }
         db.flush().unwrap();
@@ -46,10 +46,10 @@ fn a_compaction_drops_only_pages_that_nobody_else_reads() {
 #[test]
 fn room_that_a_multi_get_makes_ahead_does_not_wear_the_cache_down() {
     let (_, db) = filled(true);
-    let (mut chance, mut fullest) = (Chance(2), 0);
+    let (mut random, mut fullest) = (Random::new(2), 0);
     for _ in 0..200 {
         let keys: Vec<_> =
-            (0..64).map(|_| (chance.next() as u32 % KEY_COUNT).to_be_bytes()).collect();
+            (0..64).map(|_| (random.next_u64() as u32 % KEY_COUNT).to_be_bytes()).collect();
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         let found = db.default_keyspace().multi_get(&keys, &ReadOptions::default());
         assert!(found.into_iter().all(|value| value.unwrap().is_some()));

@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Chance, open, other_options, tiny_options};
+use common::{Random, open, other_options, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -82,13 +82,13 @@ fn drain(feed: &mut ChangeFeed, map: &mut Map, db: &Db) -> u64 {
     count
 }
 
-fn commit(db: &Db, chance: &mut Chance, number: u64) {
+fn commit(db: &Db, random: &mut Random, number: u64) {
     let keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
     let mut batch = WriteBatch::new();
-    for _ in 0..1 + chance.below(4) {
-        let keyspace = &keyspaces[chance.below(2) as usize];
-        let key = format!("key{:03}", chance.below(300)).into_bytes();
-        match chance.below(20) {
+    for _ in 0..1 + random.below(4) {
+        let keyspace = &keyspaces[random.below(2) as usize];
+        let key = format!("key{:03}", random.below(300)).into_bytes();
+        match random.below(20) {
             0 => {
                 let end = [&key[..], b"~"].concat();
                 batch.delete_range(keyspace, &key[..5]..&end[..]).unwrap();
@@ -96,11 +96,11 @@ fn commit(db: &Db, chance: &mut Chance, number: u64) {
             1..5 => batch.delete(keyspace, &key).unwrap(),
             5..9 if keyspace.id().0 == 1 => batch.merge(keyspace, &key, b"+").unwrap(),
             // Now and then far larger than a memtable.
-            9 if chance.one_in(30) => batch.put(keyspace, &key, &[9; 50_000]).unwrap(),
+            9 if random.one_in(30) => batch.put(keyspace, &key, &[9; 50_000]).unwrap(),
             _ => batch.put(keyspace, &key, &number.to_le_bytes().repeat(10)).unwrap(),
         }
     }
-    let class = [Durability::Buffered, Durability::Sync][chance.below(2) as usize];
+    let class = [Durability::Buffered, Durability::Sync][random.below(2) as usize];
     db.write(&batch, &WriteOptions { durability: Some(class) }).unwrap();
 }
 
@@ -117,14 +117,14 @@ fn started(seed: u64, options: &Options) -> (SimDisk, Db) {
 fn a_follower_has_what_the_database_has() {
     for seed in 0..16 {
         let (disk, mut db) = started(seed, &kept(ALL));
-        let mut chance = Chance(seed);
+        let mut random = Random::new(seed);
         let mut map = Map::new();
         let (mut followed, mut seen) = (0, 0);
         for round in 0..6 {
             let mut feed = db.changes(followed).unwrap();
-            for number in 0..chance.below(400) {
-                commit(&db, &mut chance, number);
-                match chance.below(40) {
+            for number in 0..random.below(400) {
+                commit(&db, &mut random, number);
+                match random.below(40) {
                     0 => db.flush().unwrap(),
                     1..8 => drop(db.step().unwrap()),
                     8 => {
@@ -133,11 +133,11 @@ fn a_follower_has_what_the_database_has() {
                     }
                     9 => {
                         let from = format!("/files-{round}-{number}");
-                        let key = format!("key{:02}", chance.below(30)).into_bytes();
+                        let key = format!("key{:02}", random.below(30)).into_bytes();
                         let options = ReadOptions::default();
                         let files = db.default_keyspace().export(&key[..].., from, &options);
                         // As it was at the export: what comes between is overwritten.
-                        commit(&db, &mut chance, number);
+                        commit(&db, &mut random, number);
                         seen += drain(&mut feed, &mut map, &db);
                         let paths: Vec<_> = files.unwrap().into_iter().map(|f| f.path).collect();
                         db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
@@ -150,7 +150,7 @@ fn a_follower_has_what_the_database_has() {
             followed = feed.position() - 1;
             drop(feed);
             db.put(b"round", &[round]).unwrap();
-            match chance.below(3) {
+            match random.below(3) {
                 0 => db.clone().close().unwrap(),
                 1 => {}
                 _ => db.compact().unwrap(),
@@ -175,21 +175,21 @@ fn a_power_cut_takes_from_the_feed_what_it_takes_from_the_database() {
     // Guards: promise 3 of db/change_log.rs: no commit that was lost is told, none that was kept is missing.
     for seed in 0..30 {
         let (disk, db) = started(seed, &kept(ALL));
-        let mut chance = Chance(seed);
+        let mut random = Random::new(seed);
         for number in 0..300 {
-            commit(&db, &mut chance, number);
-            if chance.one_in(10) {
+            commit(&db, &mut random, number);
+            if random.one_in(10) {
                 db.step().unwrap();
             }
         }
         let calls = disk.io_count();
-        disk.cut_power_at(calls + chance.below(60));
+        disk.cut_power_at(calls + random.below(60));
         for number in 0..200u8 {
             if disk.power_is_cut() {
                 break;
             }
             let durability = Some(Durability::Buffered);
-            let key = format!("key{:03}", chance.below(300));
+            let key = format!("key{:03}", random.below(300));
             let options = WriteOptions { durability };
             if db.default_keyspace().put_with(key.as_bytes(), &[number; 300], &options).is_err() {
                 break;
@@ -206,7 +206,7 @@ fn a_power_cut_takes_from_the_feed_what_it_takes_from_the_database() {
                 assert_eq!(map, contents(&db, &ReadOptions::default()), "seed {seed} {model:?}");
                 // And goes on from there.
                 for number in 0..60 {
-                    commit(&db, &mut chance, number);
+                    commit(&db, &mut random, number);
                 }
                 db.flush().unwrap();
             }
@@ -217,12 +217,12 @@ fn a_power_cut_takes_from_the_feed_what_it_takes_from_the_database() {
 #[test]
 fn what_is_not_kept_is_told_and_never_passed_over() {
     let (disk, db) = started(1, &kept(40 << 10));
-    let mut chance = Chance(1);
+    let mut random = Random::new(1);
     let mut slow = db.changes(0).unwrap();
     let first = slow.next().unwrap();
     assert!(first.is_none());
     for number in 0..3000 {
-        commit(&db, &mut chance, number);
+        commit(&db, &mut random, number);
     }
     db.flush().unwrap();
     while db.step().unwrap() {}
@@ -310,9 +310,9 @@ fn what_a_crash_took_back_is_told_to_whoever_has_seen_it() {
 #[test]
 fn damage_in_a_change_file_is_told_to_its_reader_and_to_nobody_else() {
     let (disk, db) = started(1, &kept(ALL));
-    let mut chance = Chance(1);
+    let mut random = Random::new(1);
     for number in 0..200 {
-        commit(&db, &mut chance, number);
+        commit(&db, &mut random, number);
     }
     db.flush().unwrap();
     let names = disk.list(Path::new("/db")).unwrap();

@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Chance, tiny_options};
+use common::{Random, tiny_options};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::Path;
@@ -22,7 +22,7 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A database, and what may be done to it.
 struct World {
-    chance: Chance,
+    random: Random,
     clock: Arc<ManualClock>,
     disk: SimDisk,
     options: Options,
@@ -46,26 +46,26 @@ impl World {
     }
 
     fn key(&mut self) -> Vec<u8> {
-        format!("key{:03}", self.chance.below(200)).into_bytes()
+        format!("key{:03}", self.random.below(200)).into_bytes()
     }
 
     /// One operation, which may fail.
     fn work(&mut self, db: &Db, number: u64) -> Result<(), Error> {
         let keyspace = db.default_keyspace().clone();
         let brief = db.keyspace("brief")?;
-        let value = number.to_le_bytes().repeat(1 + self.chance.below(20) as usize);
+        let value = number.to_le_bytes().repeat(1 + self.random.below(20) as usize);
         let key = self.key();
         let classes = [Durability::Buffered, Durability::Sync, Durability::None];
-        let class = classes[self.chance.below(if self.is_harsh { 3 } else { 2 }) as usize];
+        let class = classes[self.random.below(if self.is_harsh { 3 } else { 2 }) as usize];
         let class = WriteOptions { durability: Some(class) };
-        match self.chance.below(60) {
+        match self.random.below(60) {
             0 => db.flush(),
             1..8 => db.step().map(drop),
             8 => {
-                self.clock.sleep(Duration::from_millis(self.chance.below(40_000)));
+                self.clock.sleep(Duration::from_millis(self.random.below(40_000)));
                 Ok(())
             }
-            9 if self.chance.one_in(4) => db.compact(),
+            9 if self.random.one_in(4) => db.compact(),
             10 | 11 => {
                 self.files += 1;
                 let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
@@ -81,7 +81,7 @@ impl World {
                 keys.sort();
                 keys.dedup();
                 for key in keys {
-                    if self.chance.one_in(4) {
+                    if self.random.one_in(4) {
                         writer.delete(&key)?
                     } else {
                         writer.put(&key, &value)?
@@ -90,7 +90,7 @@ impl World {
                 writer.finish()?;
                 keyspace.ingest(&[path], &IngestOptions::default()).map(drop)
             }
-            12 if self.chance.one_in(4) => {
+            12 if self.random.one_in(4) => {
                 let mut batch = WriteBatch::new();
                 for n in 0..60 {
                     batch.put(&keyspace, &self.key(), &vec![n; 400])?;
@@ -103,7 +103,7 @@ impl World {
             }
             15..20 => keyspace.delete_with(&key, &class),
             20..26 => brief.put_with(&key, &value, &class),
-            26 if self.chance.one_in(4) => {
+            26 if self.random.one_in(4) => {
                 self.files += 1;
                 db.checkpoint(format!("/copy-{}", self.files)).map(drop)
             }
@@ -204,20 +204,20 @@ impl Follower {
 
 /// Some lives of a database. How often the follower was sent away, and how often its copy was compared.
 fn run(seed: u64, is_harsh: bool) -> (u64, u64) {
-    let options = |chance: &mut Chance| {
+    let options = |random: &mut Random| {
         let mut options = tiny_options();
         options.memory_limit = 8 << 20;
-        options.change_log_bytes = match chance.below(6) {
+        options.change_log_bytes = match random.below(6) {
             0 if is_harsh => 0,
             1 if is_harsh => 20 << 10,
             _ => 1 << 30,
         };
         options
     };
-    let mut chance = Chance(seed);
-    let first = options(&mut chance);
+    let mut random = Random::new(seed);
+    let first = options(&mut random);
     let mut world = World {
-        chance,
+        random,
         clock: Arc::default(),
         disk: SimDisk::new(seed),
         options: first,
@@ -228,12 +228,12 @@ fn run(seed: u64, is_harsh: bool) -> (u64, u64) {
     let mut follower = Follower::default();
     let mut number = 0;
     for life in 0..12 {
-        for _ in 0..world.chance.below(300) {
+        for _ in 0..world.random.below(300) {
             number += 1;
             let place = format!("seed {seed} life {life} number {number}");
-            if is_harsh && world.chance.one_in(25) {
-                let code = [libc::ENOSPC, libc::EIO][world.chance.below(2) as usize];
-                let left = AtomicU64::new(world.chance.below(6));
+            if is_harsh && world.random.one_in(25) {
+                let code = [libc::ENOSPC, libc::EIO][world.random.below(2) as usize];
+                let left = AtomicU64::new(world.random.below(6));
                 let at = move |call: Call, _: &Path| {
                     call != Call::Read && left.fetch_sub(1, Ordering::Relaxed) == 0
                 };
@@ -248,36 +248,36 @@ fn run(seed: u64, is_harsh: bool) -> (u64, u64) {
                     break;
                 }
             }
-            if world.chance.one_in(6) {
+            if world.random.one_in(6) {
                 let commits =
-                    if world.chance.one_in(3) { world.chance.below(20) } else { u64::MAX };
+                    if world.random.one_in(3) { world.random.below(20) } else { u64::MAX };
                 follower.follow(&db, commits, &place);
             }
         }
         world.disk.clear_faults();
         follower.feed = None;
         let is_ahead = follower.last < follower.read_up_to;
-        let model_seed = world.chance.next();
-        match world.chance.below(if is_harsh { 4 } else { 2 }) {
+        let model_seed = world.random.next_u64();
+        match world.random.below(if is_harsh { 4 } else { 2 }) {
             0 => {
                 let _it_may_be_poisoned = db.clone().close();
             }
             1 => world.disk = world.disk.after_kill(),
             _ => {
-                let model = LossModel::ALL[world.chance.below(7) as usize];
+                let model = LossModel::ALL[world.random.below(7) as usize];
                 world.disk = world.disk.after_power_cut(model_seed, model);
             }
         }
         drop(db);
         if is_harsh {
-            world.options = options(&mut world.chance);
+            world.options = options(&mut world.random);
         }
         db = world.open();
         let place = format!("seed {seed} life {life}, opened again");
         if is_ahead {
             follower.begin_again(&db);
         }
-        if world.chance.one_in(2) {
+        if world.random.one_in(2) {
             follower.follow(&db, u64::MAX, &place);
         }
     }

@@ -4,7 +4,7 @@
 mod common;
 
 use common::world::{History, check_prefix, contents, work};
-use common::{Chance, open, other_options, tiny_options};
+use common::{Random, open, other_options, tiny_options};
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -20,23 +20,23 @@ fn open_at(disk: &SimDisk, path: &str) -> treering_lsm::Result<Db> {
 }
 
 /// Some commits, in tables and in memory.
-fn filled(disk: &SimDisk, chance: &mut Chance) -> (Db, History) {
+fn filled(disk: &SimDisk, random: &mut Random) -> (Db, History) {
     let db = open(disk, &tiny_options()).unwrap();
     db.create_keyspace("other", other_options()).unwrap();
     let mut history = History::default();
-    work(&db, chance, &mut history, 150).unwrap();
+    work(&db, random, &mut history, 150).unwrap();
     (db, history)
 }
 
 #[test]
 fn a_checkpoint_stays_what_it_was_whatever_both_do_afterwards() {
     for seed in 0..20 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
-        let (db, mut history) = filled(&disk, &mut chance);
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
+        let (db, mut history) = filled(&disk, &mut random);
         let (then, count) = (contents(&db), history.commits.len());
         let sequence = db.checkpoint(TO).unwrap();
         assert_eq!(sequence, db.snapshot().sequence());
-        work(&db, &mut chance, &mut history, 100).unwrap();
+        work(&db, &mut random, &mut history, 100).unwrap();
         db.compact().unwrap();
         let copy = open_at(&disk, TO).unwrap();
         copy.verify().unwrap();
@@ -44,7 +44,7 @@ fn a_checkpoint_stays_what_it_was_whatever_both_do_afterwards() {
         // The copy is a database like any other, and none of the original's business.
         let mut branch =
             History { commits: history.commits[..count].to_vec(), ..History::default() };
-        work(&copy, &mut chance, &mut branch, 100).unwrap();
+        work(&copy, &mut random, &mut branch, 100).unwrap();
         copy.compact().unwrap();
         assert_eq!(contents(&copy), branch.state_after(branch.commits.len()));
         assert_eq!(contents(&db), history.state_after(history.commits.len()));
@@ -58,8 +58,8 @@ fn a_checkpoint_stays_what_it_was_whatever_both_do_afterwards() {
 #[test]
 fn a_checkpoint_survives_a_power_cut_once_it_is_acknowledged() {
     for seed in 0..20 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
-        let (db, history) = filled(&disk, &mut chance);
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
+        let (db, history) = filled(&disk, &mut random);
         db.checkpoint(TO).unwrap();
         for model in [LossModel::DropAll, LossModel::NamesOnly, LossModel::Random] {
             let image = disk.after_power_cut(seed, model);
@@ -78,15 +78,15 @@ fn a_checkpoint_cut_or_failed_at_any_call_is_whole_or_no_database() {
     let (mut whole, mut none, mut failed) = (0, 0, 0);
     for seed in 0..3 {
         let first = {
-            let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
-            let (db, _) = filled(&disk, &mut chance);
+            let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
+            let (db, _) = filled(&disk, &mut random);
             let before = calls(&disk);
             db.checkpoint(TO).unwrap();
             (before, calls(&disk))
         };
         for at in first.0..first.1 {
-            let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
-            let (db, history) = filled(&disk, &mut chance);
+            let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
+            let (db, history) = filled(&disk, &mut random);
             disk.cut_power_at(at);
             let result = db.checkpoint(TO);
             drop(db);
@@ -116,8 +116,8 @@ fn a_checkpoint_cut_or_failed_at_any_call_is_whole_or_no_database() {
             }
         }
         for at in first.0..first.1 {
-            let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
-            let (db, history) = filled(&disk, &mut chance);
+            let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
+            let (db, history) = filled(&disk, &mut random);
             disk.fail_at(at, libc::ENOSPC, true);
             if db.checkpoint(TO).is_err() {
                 failed += 1;
@@ -130,8 +130,8 @@ fn a_checkpoint_cut_or_failed_at_any_call_is_whole_or_no_database() {
 
 #[test]
 fn a_failed_checkpoint_can_be_tried_again_in_the_same_place() {
-    let (disk, mut chance) = (SimDisk::new(3), Chance(3));
-    let (db, history) = filled(&disk, &mut chance);
+    let (disk, mut random) = (SimDisk::new(3), Random::new(3));
+    let (db, history) = filled(&disk, &mut random);
     db.flush().unwrap();
     let call = treering_lsm::io::sim::Call::Link;
     disk.fail_matching(move |seen, _| seen == call, libc::EMLINK, true);

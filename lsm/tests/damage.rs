@@ -11,7 +11,7 @@
 
 mod common;
 
-use common::{Chance, other_options, tiny_options};
+use common::{Random, other_options, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -76,7 +76,7 @@ fn disk_of(files: &Files) -> SimDisk {
 
 /// Makes a database with tables on several levels and a log, and stops it in one of two ways.
 fn make(close: bool) -> Image {
-    let mut chance = Chance(7);
+    let mut random = Random::new(7);
     let disk = SimDisk::new(7);
     let db = open(&disk).unwrap();
     db.create_keyspace("other", other_options()).unwrap();
@@ -93,12 +93,12 @@ fn make(close: bool) -> Image {
             let text = number.to_string().into_bytes();
             batch.put(keyspace, COUNTER, &text).unwrap();
             state.insert((place, COUNTER.to_vec()), text);
-            let key = format!("key{:02}", chance.below(60)).into_bytes();
-            if chance.one_in(4) {
+            let key = format!("key{:02}", random.below(60)).into_bytes();
+            if random.one_in(4) {
                 batch.delete(keyspace, &key).unwrap();
                 state.remove(&(place, key));
             } else {
-                let value = vec![b'a' + (number % 26) as u8; chance.below(90) as usize];
+                let value = vec![b'a' + (number % 26) as u8; random.below(90) as usize];
                 batch.put(keyspace, &key, &value).unwrap();
                 state.insert((place, key), value);
             }

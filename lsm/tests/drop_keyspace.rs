@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Chance, open, other_options, tiny_options};
+use common::{Random, open, other_options, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -121,18 +121,18 @@ fn a_drop_cut_at_any_call_is_whole_or_did_not_happen() {
     let (mut with, mut without) = (0, 0);
     for seed in 0..6 {
         let run = |cut: Option<u64>| {
-            let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+            let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
             let db = open(&disk, &tiny_options()).unwrap();
             let gone = db.create_keyspace("gone", options_with_all()).unwrap();
             let mut model = Map::new();
             for number in 0..300u32 {
-                let key = format!("key{:03}", chance.below(200)).into_bytes();
-                let keyspace = if chance.one_in(2) { &gone } else { db.default_keyspace() };
+                let key = format!("key{:03}", random.below(200)).into_bytes();
+                let keyspace = if random.one_in(2) { &gone } else { db.default_keyspace() };
                 keyspace.put(&key, &number.to_le_bytes().repeat(20)).unwrap();
                 if keyspace.id().0 == 0 {
                     model.insert(key, number.to_le_bytes().repeat(20));
                 }
-                if chance.one_in(20) {
+                if random.one_in(20) {
                     db.step().unwrap();
                 }
             }

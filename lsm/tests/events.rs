@@ -4,7 +4,7 @@
 mod common;
 
 use common::world::{History, work};
-use common::{Chance, other_options, tiny_options};
+use common::{Random, other_options, tiny_options};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -61,11 +61,11 @@ fn is_table(path: &Path) -> bool {
 fn the_same_seed_gives_the_same_events() {
     // Guards: promise 3 of db/listener.rs.
     let run = |seed: u64| {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let (lines, listener) = scribe();
         let db = open(&disk, Background::Manual, listener);
         db.create_keyspace("other", other_options()).unwrap();
-        work(&db, &mut chance, &mut History::default(), 400).unwrap();
+        work(&db, &mut random, &mut History::default(), 400).unwrap();
         db.close().unwrap();
         std::mem::take(&mut *lines.lock().unwrap())
     };
@@ -82,7 +82,7 @@ fn the_same_seed_gives_the_same_events() {
 
 #[test]
 fn every_table_that_is_made_is_announced_and_so_is_its_end() {
-    let (disk, mut chance) = (SimDisk::new(7), Chance(7));
+    let (disk, mut random) = (SimDisk::new(7), Random::new(7));
     let tables: Arc<Mutex<Vec<(bool, u64)>>> = Arc::default();
     struct Tables(Arc<Mutex<Vec<(bool, u64)>>>);
     impl EventListener for Tables {
@@ -95,7 +95,7 @@ fn every_table_that_is_made_is_announced_and_so_is_its_end() {
     }
     let db = open(&disk, Background::Manual, Arc::new(Tables(Arc::clone(&tables))));
     let other = db.create_keyspace("other", other_options()).unwrap();
-    work(&db, &mut chance, &mut History::default(), 600).unwrap();
+    work(&db, &mut random, &mut History::default(), 600).unwrap();
     while db.step().unwrap() {}
     let mut alive = std::collections::BTreeSet::new();
     for (is_new, number) in &*tables.lock().unwrap() {
@@ -126,12 +126,12 @@ fn a_listener_may_use_the_database_in_every_event() {
     // Guards: promise 1 of db/listener.rs. A lock that is held would stop this test for ever.
     for background in [Background::Manual, Background::Threads] {
         let (place, uses, listener) = meddler();
-        let (disk, mut chance) = (SimDisk::new(3), Chance(3));
+        let (disk, mut random) = (SimDisk::new(3), Random::new(3));
         let db = open(&disk, background, listener);
         place.set(db.clone()).unwrap();
         db.create_keyspace("other", other_options()).unwrap();
         for _ in 0..400 {
-            let key = chance.next().to_be_bytes();
+            let key = random.next_u64().to_be_bytes();
             db.put(&key, &[1; 500]).unwrap();
         }
         db.compact().unwrap();

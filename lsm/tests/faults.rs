@@ -6,7 +6,7 @@
 mod common;
 
 use common::world::{History, check_prefix, contents, work};
-use common::{Chance, open, other_options, tiny_options};
+use common::{Random, open, other_options, tiny_options};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::io::Disk;
@@ -38,7 +38,7 @@ fn run_on_real_files(inner: &Arc<dyn Disk>, directory: &Path, index: u64, fault:
     // Few calls of so small a world can be shortened; so all that can are, from there on.
     disk.fail_at(disk.io_count() + index, fault, fault != Fault::Short);
     if let Ok(db) = open() {
-        let result = work(&db, &mut Chance(index), &mut history, 120);
+        let result = work(&db, &mut Random::new(index), &mut history, 120);
         disk.clear_faults();
         if disk.fired() == 0 {
             result.unwrap_or_else(|error| panic!("{place}: {error} without a fault"));

@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Chance, open, tiny_options};
+use common::{Random, open, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -68,14 +68,14 @@ fn check(db: &Db, model: &Map, seed: u64) {
 #[test]
 fn a_filter_removes_and_changes_and_never_brings_anything_back() {
     for seed in 0..16 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let filter = Arc::new(Rules::default());
         let mut db = open(&disk, &filtered_options(&filter)).unwrap();
         let mut model = BTreeMap::new();
         let mut held: Vec<(ReadOptions, Map)> = Vec::new();
         for step in 0..3000u64 {
-            let key = format!("key{:03}", chance.below(200)).into_bytes();
-            match chance.below(200) {
+            let key = format!("key{:03}", random.below(200)).into_bytes();
+            match random.below(200) {
                 0..4 => db.flush().unwrap(),
                 4..24 => drop(db.step().unwrap()),
                 24 => db.compact().unwrap(),
@@ -85,7 +85,7 @@ fn a_filter_removes_and_changes_and_never_brings_anything_back() {
                     let then = contents(&db, &options);
                     held.push((options, then));
                     if held.len() > 3 {
-                        held.swap_remove(chance.below(3) as usize);
+                        held.swap_remove(random.below(3) as usize);
                     }
                 }
                 26..50 => {
@@ -97,7 +97,7 @@ fn a_filter_removes_and_changes_and_never_brings_anything_back() {
                     model.retain(|key: &Vec<u8>, _| &key[..] < b"key050" || &key[..] >= b"key060");
                 }
                 _ => {
-                    let first = [b'k', b'x', b'c', b'k'][chance.below(4) as usize];
+                    let first = [b'k', b'x', b'c', b'k'][random.below(4) as usize];
                     let value = [&[first][..], step.to_string().as_bytes(), &[b'-'; 60]].concat();
                     db.put(&key, &value).unwrap();
                     model.insert(key, value);
@@ -281,13 +281,13 @@ fn is_cut(db: &Db, disk: &SimDisk, guards: &[Vec<u8>]) -> bool {
 #[test]
 fn no_table_goes_over_a_guard_key() {
     for seed in 0..6 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let db = open(&disk, &tiny_options()).unwrap();
         let keyspace = db.default_keyspace();
         let guards: Vec<Vec<u8>> = (1..9).map(|n| format!("key{n}").into_bytes()).collect();
         keyspace.set_guard_keys(&guards).unwrap();
         for number in 0..4000u64 {
-            let key = format!("key{:04}", chance.below(10_000));
+            let key = format!("key{:04}", random.below(10_000));
             keyspace.put(key.as_bytes(), &number.to_le_bytes().repeat(12)).unwrap();
         }
         db.wait_for_compactions().unwrap();

@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Chance, open, tiny_options};
+use common::{Random, open, tiny_options};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use treering_lsm::io::sim::{LossModel, SimDisk};
@@ -93,16 +93,16 @@ fn appending() -> treering_lsm::Options {
 }
 
 /// A range of any kind of bounds that is not the wrong way round.
-fn bounds(chance: &mut Chance, keys: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
-    let from = chance.below(keys);
-    let length = if chance.one_in(4) { keys } else { 10 };
-    let to = from + chance.below(length);
-    let bound = |chance: &mut Chance, number| match chance.below(10) {
+fn bounds(random: &mut Random, keys: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
+    let from = random.below(keys);
+    let length = if random.one_in(4) { keys } else { 10 };
+    let to = from + random.below(length);
+    let bound = |random: &mut Random, number| match random.below(10) {
         0 => Bound::Unbounded,
         1..4 => Bound::Excluded(key(number)),
         _ => Bound::Included(key(number)),
     };
-    (bound(chance, from), bound(chance, to))
+    (bound(random, from), bound(random, to))
 }
 
 fn slices(range: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) -> Bounds<'_> {
@@ -110,11 +110,11 @@ fn slices(range: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) -> Bounds<'_> {
 }
 
 /// Random writes to `own` and to the model of what it shows.
-fn write(own: &mut Own, keyspace: &Keyspace, model: &mut Map, chance: &mut Chance, keys: u64) {
-    let key = key(chance.below(keys));
-    match chance.below(12) {
+fn write(own: &mut Own, keyspace: &Keyspace, model: &mut Map, random: &mut Random, keys: u64) {
+    let key = key(random.below(keys));
+    match random.below(12) {
         0..5 => {
-            let value = vec![b'a' + chance.below(26) as u8; chance.below(40) as usize];
+            let value = vec![b'a' + random.below(26) as u8; random.below(40) as usize];
             own.put(keyspace, &key, &value).unwrap();
             model.insert(key, value);
         }
@@ -127,7 +127,7 @@ fn write(own: &mut Own, keyspace: &Keyspace, model: &mut Map, chance: &mut Chanc
             add(model, &key, b"+");
         }
         _ => {
-            let range = bounds(chance, keys);
+            let range = bounds(random, keys);
             own.delete_range(keyspace, slices(&range)).unwrap();
             remove(model, slices(&range));
         }
@@ -135,12 +135,12 @@ fn write(own: &mut Own, keyspace: &Keyspace, model: &mut Map, chance: &mut Chanc
 }
 
 /// Every way of reading shows the model.
-fn check(own: &mut Own, keyspace: &Keyspace, model: &Map, chance: &mut Chance, keys: u64) {
+fn check(own: &mut Own, keyspace: &Keyspace, model: &Map, random: &mut Random, keys: u64) {
     for number in 0..keys {
         let found = own.get(keyspace, &key(number)).unwrap();
         assert_eq!(found.as_deref(), model.get(&key(number)).map(Vec::as_slice));
     }
-    let range = bounds(chance, keys);
+    let range = bounds(random, keys);
     let inside = |(key, _): &(&Vec<u8>, &Vec<u8>)| {
         std::ops::RangeBounds::<[u8]>::contains(&slices(&range), &key[..])
     };
@@ -160,7 +160,7 @@ fn check(own: &mut Own, keyspace: &Keyspace, model: &Map, chance: &mut Chance, k
     let mut both = own.range(keyspace, slices(&range)).unwrap();
     let (mut front, mut back) = (Vec::new(), Vec::new());
     loop {
-        let entry = if chance.one_in(2) {
+        let entry = if random.one_in(2) {
             both.next().map(|entry| front.push(owned(entry)))
         } else {
             both.next_back().map(|entry| back.push(owned(entry)))
@@ -183,27 +183,27 @@ fn contents(db: &Db) -> Map {
 fn own_reads_show_what_a_commit_makes_true() {
     // Promise: what is read before the commit is what everybody reads after it.
     for seed in 0..40u64 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let db = open(&disk, &appending()).unwrap();
         let keyspace = db.default_keyspace().clone();
-        let keys = 1 + chance.below(150);
+        let keys = 1 + random.below(150);
         let mut stored = Map::new();
         for _ in 0..8 {
-            let mut own = match chance.below(3) {
+            let mut own = match random.below(3) {
                 0 => Own::Batch(db.indexed_batch()),
                 1 => Own::Transaction(Box::new(db.transaction(Isolation::Snapshot))),
                 _ => Own::Transaction(Box::new(db.transaction(Isolation::Serializable))),
             };
             let mut model = stored.clone();
-            for _ in 0..chance.below(40) {
-                write(&mut own, &keyspace, &mut model, &mut chance, keys);
-                if chance.one_in(8) {
-                    check(&mut own, &keyspace, &model, &mut chance, keys);
+            for _ in 0..random.below(40) {
+                write(&mut own, &keyspace, &mut model, &mut random, keys);
+                if random.one_in(8) {
+                    check(&mut own, &keyspace, &model, &mut random, keys);
                 }
             }
-            check(&mut own, &keyspace, &model, &mut chance, keys);
+            check(&mut own, &keyspace, &model, &mut random, keys);
             assert_eq!(contents(&db), stored, "seed {seed}: nothing shows before");
-            if chance.one_in(5) {
+            if random.one_in(5) {
                 drop(own);
                 assert_eq!(contents(&db), stored, "seed {seed}: nothing is left of it");
                 continue;
@@ -211,7 +211,7 @@ fn own_reads_show_what_a_commit_makes_true() {
             own.commit().unwrap();
             stored = model;
             assert_eq!(contents(&db), stored, "seed {seed}");
-            match chance.below(4) {
+            match random.below(4) {
                 0 => db.flush().unwrap(),
                 1 => db.compact().unwrap(),
                 _ => drop(db.step().unwrap()),
@@ -228,13 +228,13 @@ fn a_crash_leaves_all_of_an_indexed_batch_or_nothing() {
     for seed in 0..4u64 {
         let run = |disk: &SimDisk| -> Result<Vec<Map>> {
             let db = open(disk, &appending())?;
-            let (keyspace, mut chance) = (db.default_keyspace().clone(), Chance(seed));
+            let (keyspace, mut random) = (db.default_keyspace().clone(), Random::new(seed));
             let mut states = vec![Map::new()];
             for _ in 0..12 {
                 let mut own = Own::Batch(db.indexed_batch());
                 let mut model = states.last().unwrap().clone();
                 for _ in 0..20 {
-                    write(&mut own, &keyspace, &mut model, &mut chance, 40);
+                    write(&mut own, &keyspace, &mut model, &mut random, 40);
                 }
                 states.push(model);
                 match own.commit() {

@@ -4,7 +4,7 @@
 mod common;
 
 use common::world::{COUNTER, Commit, History, Map, check_prefix, contents, work};
-use common::{Chance, open, other_options, tiny_options};
+use common::{Random, open, other_options, tiny_options};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -33,13 +33,13 @@ fn file(disk: &SimDisk, name: &str, entries: &[(&[u8], Option<&[u8]>)]) -> Resul
     writer.finish()
 }
 
-fn commit_of(chance: &mut Chance, number: usize) -> Commit {
-    let mut keys: Vec<u64> = (0..1 + chance.below(60)).map(|_| chance.below(300)).collect();
+fn commit_of(random: &mut Random, number: usize) -> Commit {
+    let mut keys: Vec<u64> = (0..1 + random.below(60)).map(|_| random.below(300)).collect();
     keys.sort_unstable();
     keys.dedup();
     let mut commit = Commit::new();
     for key in keys {
-        let value = (!chance.one_in(5)).then(|| format!("{number}: ingested").into_bytes());
+        let value = (!random.one_in(5)).then(|| format!("{number}: ingested").into_bytes());
         commit.push((0, format!("key{key:03}").into_bytes(), value));
     }
     commit.push((0, COUNTER.to_vec(), Some(number.to_string().into_bytes())));
@@ -53,20 +53,20 @@ struct Prepared {
     options: IngestOptions,
 }
 
-fn prepare(disk: &SimDisk, chance: &mut Chance, number: usize) -> Prepared {
-    let commit = commit_of(chance, number);
+fn prepare(disk: &SimDisk, random: &mut Random, number: usize) -> Prepared {
+    let commit = commit_of(random, number);
     let entries: Vec<_> = commit.iter().map(|(_, k, v)| (&k[..], v.as_deref())).collect();
-    let pieces = 1 + chance.below(3) as usize;
+    let pieces = 1 + random.below(3) as usize;
     let files = entries.chunks(entries.len().div_ceil(pieces)).enumerate();
     let files = files.map(|(piece, entries)| {
-        file(disk, &format!("{number}-{piece}-{}", chance.0), entries).unwrap().path
+        file(disk, &format!("{number}-{piece}-{}", random.clone().next_u64()), entries).unwrap().path
     });
     let mut paths: Vec<PathBuf> = files.collect();
-    if chance.one_in(2) {
+    if random.one_in(2) {
         paths.reverse();
     }
     let mut options = IngestOptions::default();
-    (options.copy, options.verify) = (chance.one_in(3), chance.one_in(2));
+    (options.copy, options.verify) = (random.one_in(3), random.one_in(2));
     Prepared { commit, paths, options }
 }
 
@@ -83,14 +83,14 @@ impl Prepared {
 fn work_and_ingest(
     db: &Db,
     disk: &SimDisk,
-    chance: &mut Chance,
+    random: &mut Random,
     history: &mut History,
     rounds: usize,
 ) -> Result<()> {
     for _ in 0..rounds {
-        let commits = chance.below(12) as usize;
-        work(db, chance, history, commits)?;
-        let prepared = prepare(disk, chance, history.commits.len());
+        let commits = random.below(12) as usize;
+        work(db, random, history, commits)?;
+        let prepared = prepare(disk, random, history.commits.len());
         prepared.ingest(db, history)?;
         // Linked or copied: the database needs them no more.
         prepared.paths.iter().for_each(|path| disk.remove(path).unwrap());
@@ -110,10 +110,10 @@ fn an_ingest_is_a_commit_like_any_other() {
     // Guards: promise 1 of db/ingest.rs, over flushes, compactions, snapshots, reopens and checkpoints.
     for seed in 0..24 {
         let (disk, mut db) = started(seed);
-        let (mut chance, mut history) = (Chance(seed), History::default());
+        let (mut random, mut history) = (Random::new(seed), History::default());
         for round in 0..6 {
             let (snapshot, then) = (db.snapshot(), contents(&db));
-            work_and_ingest(&db, &disk, &mut chance, &mut history, 5).unwrap();
+            work_and_ingest(&db, &disk, &mut random, &mut history, 5).unwrap();
             let expected = history.state_after(history.commits.len());
             assert_eq!(contents(&db), expected, "seed {seed}");
             let keyspace = db.default_keyspace();
@@ -154,10 +154,10 @@ fn an_ingest_cut_at_any_call_leaves_a_prefix_of_the_commits() {
     for seed in 0..4 {
         let run = |cut: Option<u64>| {
             let (disk, db) = started(seed);
-            let (mut chance, mut history) = (Chance(seed), History::default());
-            work_and_ingest(&db, &disk, &mut chance, &mut history, 3).unwrap();
-            work(&db, &mut chance, &mut history, 9).unwrap();
-            let prepared = prepare(&disk, &mut chance, history.commits.len());
+            let (mut random, mut history) = (Random::new(seed), History::default());
+            work_and_ingest(&db, &disk, &mut random, &mut history, 3).unwrap();
+            work(&db, &mut random, &mut history, 9).unwrap();
+            let prepared = prepare(&disk, &mut random, history.commits.len());
             let before = disk.io_count();
             cut.iter().for_each(|at| disk.cut_power_at(*at));
             let result = prepared.ingest(&db, &mut history);
@@ -211,10 +211,10 @@ fn an_ingest_that_fails_at_any_call_changes_nothing() {
     for code in [libc::ENOSPC, libc::EIO] {
         let run = |fault: Option<u64>| {
             let (disk, db) = started(1);
-            let (mut chance, mut history) = (Chance(1), History::default());
-            work_and_ingest(&db, &disk, &mut chance, &mut history, 2).unwrap();
-            work(&db, &mut chance, &mut history, 9).unwrap();
-            let prepared = prepare(&disk, &mut chance, history.commits.len());
+            let (mut random, mut history) = (Random::new(1), History::default());
+            work_and_ingest(&db, &disk, &mut random, &mut history, 2).unwrap();
+            work(&db, &mut random, &mut history, 9).unwrap();
+            let prepared = prepare(&disk, &mut random, history.commits.len());
             let before = disk.io_count();
             fault.iter().for_each(|at| disk.fail_at(*at, code, true));
             let result = prepared.ingest(&db, &mut history);
@@ -297,12 +297,12 @@ fn an_export_holds_what_a_reader_sees_and_nothing_else() {
     let mut most = 0;
     for seed in 0..12 {
         let (disk, db) = started(seed);
-        let (mut chance, mut history) = (Chance(seed), History::default());
-        work(&db, &mut chance, &mut history, 400).unwrap();
+        let (mut random, mut history) = (Random::new(seed), History::default());
+        work(&db, &mut random, &mut history, 400).unwrap();
         let snapshot = db.snapshot();
         let then = contents(&db);
         db.delete_range(&b"key100"[..]..b"key200").unwrap();
-        work(&db, &mut chance, &mut history, 40).unwrap();
+        work(&db, &mut random, &mut history, 40).unwrap();
         let keyspace = db.keyspace("other").unwrap();
         let options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
         let files = keyspace.export(&b"key050"[..]..b"key250", FILES, &options).unwrap();
@@ -607,9 +607,9 @@ fn a_writer_of_sorted_files_may_move_between_threads() {
     let mut writer = SortedFileWriter::create(&path, &KeyspaceOptions::default()).unwrap();
     // Enough to have writes in flight.
     let put = |writer: &mut SortedFileWriter, numbers: std::ops::Range<u32>| {
-        let mut chance = Chance(u64::from(numbers.start));
+        let mut random = Random::new(u64::from(numbers.start));
         for n in numbers {
-            let value: Vec<u8> = (0..1024).map(|_| chance.below(256) as u8).collect();
+            let value: Vec<u8> = (0..1024).map(|_| random.below(256) as u8).collect();
             writer.put(&n.to_be_bytes(), &value).unwrap();
         }
     };

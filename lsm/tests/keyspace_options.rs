@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Chance, DENSE, open, other_options, tiny_options};
+use common::{Random, DENSE, open, other_options, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,32 +22,32 @@ fn contents(keyspace: &Keyspace) -> Map {
 }
 
 /// Any that are possible, with the merge operator of `old`.
-fn any_options(chance: &mut Chance, old: &KeyspaceOptions) -> KeyspaceOptions {
+fn any_options(random: &mut Random, old: &KeyspaceOptions) -> KeyspaceOptions {
     let mut options = old.clone();
-    options.block_bytes = 1 << (10 + chance.below(4));
+    options.block_bytes = 1 << (10 + random.below(4));
     let kinds = [Compression::None, Compression::Lz4, DENSE];
-    options.compression = std::array::from_fn(|_| kinds[chance.below(3) as usize]);
+    options.compression = std::array::from_fn(|_| kinds[random.below(3) as usize]);
     let filters =
         [FilterPolicy::None, FilterPolicy::Blocked { bits: 8 }, FilterPolicy::Standard { bits: 9 }];
-    options.filter = filters[chance.below(3) as usize];
-    let has_prefixes = options.filter != FilterPolicy::None && chance.one_in(2);
-    options.prefix_bytes = has_prefixes.then(|| 1 + chance.below(6) as u16);
-    options.table_bytes = (16 << 10) << chance.below(3);
-    options.level_base_bytes = (16 << 10) << chance.below(3);
-    options.level_fanout = 2 + chance.below(6) as u32;
-    options.level0_tables = 1 + chance.below(5) as u32;
+    options.filter = filters[random.below(3) as usize];
+    let has_prefixes = options.filter != FilterPolicy::None && random.one_in(2);
+    options.prefix_bytes = has_prefixes.then(|| 1 + random.below(6) as u16);
+    options.table_bytes = (16 << 10) << random.below(3);
+    options.level_base_bytes = (16 << 10) << random.below(3);
+    options.level_fanout = 2 + random.below(6) as u32;
+    options.level0_tables = 1 + random.below(5) as u32;
     // Longer than the test takes.
-    options.ttl = chance.one_in(2).then(|| Duration::from_secs(1000 + chance.below(1000)));
+    options.ttl = random.one_in(2).then(|| Duration::from_secs(1000 + random.below(1000)));
     options
 }
 
-fn assert_shown(keyspace: &Keyspace, model: &Map, chance: &mut Chance, place: &str) {
+fn assert_shown(keyspace: &Keyspace, model: &Map, random: &mut Random, place: &str) {
     assert!(contents(keyspace) == *model, "{place}");
     for _ in 0..20 {
-        let key = format!("key{:03}", chance.below(500)).into_bytes();
+        let key = format!("key{:03}", random.below(500)).into_bytes();
         let found = keyspace.get(&key).unwrap();
         assert_eq!(found.as_deref(), model.get(&key).map(|value| &value[..]), "{place}");
-        let prefix = &key[..1 + chance.below(5) as usize];
+        let prefix = &key[..1 + random.below(5) as usize];
         let found = keyspace.prefix(prefix, &ReadOptions::default()).unwrap().count();
         let expected = model.keys().filter(|key| key.starts_with(prefix)).count();
         assert_eq!(found, expected, "{place}: prefix {}", prefix.escape_ascii());
@@ -58,49 +58,49 @@ fn assert_shown(keyspace: &Keyspace, model: &Map, chance: &mut Chance, place: &s
 fn whatever_options_tables_were_made_under_all_of_them_are_read() {
     // Guards: no reader and no compaction takes the options of now for those that a table was made with.
     for seed in 0..8 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let mut db = open(&disk, &tiny_options()).unwrap();
         let mut keyspace = db.create_keyspace("changing", other_options()).unwrap();
         let (mut model, mut options) = (Map::new(), other_options());
         for round in 0..25 {
             let place = format!("seed {seed} round {round}");
-            for _ in 0..chance.below(300) {
-                let key = format!("key{:03}", chance.below(500)).into_bytes();
-                if chance.one_in(5) {
+            for _ in 0..random.below(300) {
+                let key = format!("key{:03}", random.below(500)).into_bytes();
+                if random.one_in(5) {
                     keyspace.delete(&key).unwrap();
                     model.remove(&key);
                 } else {
-                    let value = vec![b'v'; chance.below(300) as usize];
+                    let value = vec![b'v'; random.below(300) as usize];
                     keyspace.put(&key, &value).unwrap();
                     model.insert(key, value);
                 }
             }
-            for _ in 0..chance.below(6) {
+            for _ in 0..random.below(6) {
                 db.step().unwrap();
             }
-            options = any_options(&mut chance, &options);
+            options = any_options(&mut random, &options);
             keyspace.set_options(options.clone()).unwrap();
-            if chance.one_in(4) {
+            if random.one_in(4) {
                 drop((keyspace, db));
-                let image = if chance.one_in(2) { disk.after_kill() } else { disk.clone() };
+                let image = if random.one_in(2) { disk.after_kill() } else { disk.clone() };
                 db = open(&image, &tiny_options()).unwrap();
                 keyspace = db.keyspace("changing").unwrap();
                 assert_eq!(keyspace.options().unwrap(), options, "{place}");
                 // The images go their own ways; this one is left.
                 keyspace.flush().unwrap();
-                assert_shown(&keyspace, &model, &mut chance, &place);
+                assert_shown(&keyspace, &model, &mut random, &place);
                 drop((keyspace, db));
                 db = open(&disk, &tiny_options()).unwrap();
                 keyspace = db.keyspace("changing").unwrap();
             }
             assert_eq!(keyspace.options().unwrap(), options, "{place}");
-            assert_shown(&keyspace, &model, &mut chance, &place);
+            assert_shown(&keyspace, &model, &mut random, &place);
         }
         assert_eq!(db.default_keyspace().options().unwrap(), tiny_options().default_keyspace);
         db.compact().unwrap();
         while db.step().unwrap() {}
         db.verify().unwrap();
-        assert_shown(&keyspace, &model, &mut chance, "in the end");
+        assert_shown(&keyspace, &model, &mut random, "in the end");
     }
 }
 
@@ -172,17 +172,17 @@ fn a_change_cut_at_any_call_is_whole_or_did_not_happen() {
     let (mut old, mut new) = (0, 0);
     for seed in 0..6 {
         let run = |cut: Option<u64>| {
-            let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+            let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
             let mut settings = tiny_options();
             settings.change_log_bytes = [0, 1 << 20][seed as usize % 2];
             let db = open(&disk, &settings).unwrap();
             let keyspace = db.create_keyspace("changing", other_options()).unwrap();
             let mut model = Map::new();
             for number in 0..200u32 {
-                let key = format!("key{:03}", chance.below(100)).into_bytes();
+                let key = format!("key{:03}", random.below(100)).into_bytes();
                 keyspace.put(&key, &number.to_le_bytes().repeat(20)).unwrap();
                 model.insert(key, number.to_le_bytes().repeat(20));
-                if chance.one_in(20) {
+                if random.one_in(20) {
                     db.step().unwrap();
                 }
             }
@@ -193,7 +193,7 @@ fn a_change_cut_at_any_call_is_whole_or_did_not_happen() {
             // Those in force after each change, and how many changes were acknowledged.
             let (mut options, mut acknowledged) = (vec![other_options()], 0);
             let result = (0..4).try_for_each(|_| {
-                let mut next = any_options(&mut chance, &options[acknowledged]);
+                let mut next = any_options(&mut random, &options[acknowledged]);
                 // Each is another one.
                 next.level_base_bytes += acknowledged as u64 + 1;
                 options.push(next.clone());
@@ -307,9 +307,9 @@ fn options_change_among_writers_and_background_work() {
             }
             number
         });
-        let mut chance = Chance(1);
+        let mut random = Random::new(1);
         for _ in 0..150 {
-            let options = any_options(&mut chance, &keyspace.options().unwrap());
+            let options = any_options(&mut random, &keyspace.options().unwrap());
             keyspace.set_options(options.clone()).unwrap();
             assert_eq!(keyspace.options().unwrap(), options);
         }

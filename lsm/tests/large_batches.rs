@@ -4,7 +4,7 @@
 mod common;
 
 use common::world::{COUNTER, Commit, History, Map, check_prefix, contents, work};
-use common::{Chance, open, other_options, tiny_options};
+use common::{Random, open, other_options, tiny_options};
 use std::path::Path;
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::{LossModel, SimDisk};
@@ -20,21 +20,21 @@ fn started(seed: u64) -> (SimDisk, Db) {
 }
 
 /// Random bytes, so that tables are as large as what is in them.
-fn value(chance: &mut Chance) -> Vec<u8> {
-    (0..chance.below(400)).map(|_| chance.below(256) as u8).collect()
+fn value(random: &mut Random) -> Vec<u8> {
+    (0..random.below(400)).map(|_| random.below(256) as u8).collect()
 }
 
 /// One batch far above the memtable's 16 KiB, of puts, deletes and range deletes that meet each other.
-fn large_batch(db: &Db, chance: &mut Chance, model: &mut Map) -> WriteBatch {
+fn large_batch(db: &Db, random: &mut Random, model: &mut Map) -> WriteBatch {
     let keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
     let mut batch = WriteBatch::new();
     for _ in 0..200 {
-        let at = chance.below(2) as u8;
+        let at = random.below(2) as u8;
         let keyspace = &keyspaces[usize::from(at)];
-        let key = format!("key{:03}", chance.below(500)).into_bytes();
-        match chance.below(20) {
+        let key = format!("key{:03}", random.below(500)).into_bytes();
+        match random.below(20) {
             0 => {
-                let end = format!("key{:03}", chance.below(500)).into_bytes();
+                let end = format!("key{:03}", random.below(500)).into_bytes();
                 if key < end {
                     batch.delete_range(keyspace, &key[..]..&end[..]).unwrap();
                     model.retain(|(of, held), _| *of != at || *held < key || *held >= end);
@@ -45,7 +45,7 @@ fn large_batch(db: &Db, chance: &mut Chance, model: &mut Map) -> WriteBatch {
                 model.remove(&(at, key));
             }
             _ => {
-                let value = value(chance);
+                let value = value(random);
                 batch.put(keyspace, &key, &value).unwrap();
                 model.insert((at, key), value);
             }
@@ -59,19 +59,19 @@ fn large_batch(db: &Db, chance: &mut Chance, model: &mut Map) -> WriteBatch {
 fn a_large_batch_does_what_its_operations_say_in_their_order() {
     for seed in 0..20 {
         let (disk, mut db) = started(seed);
-        let (mut chance, mut model) = (Chance(seed), Map::new());
+        let (mut random, mut model) = (Random::new(seed), Map::new());
         for round in 0..12 {
             let (snapshot, then) = (db.snapshot(), model.clone());
-            let batch = large_batch(&db, &mut chance, &mut model);
+            let batch = large_batch(&db, &mut random, &mut model);
             let flushes = db.stats().flush_count;
             let durability = [Durability::None, Durability::Buffered, Durability::Sync];
-            let durability = Some(durability[chance.below(3) as usize]);
+            let durability = Some(durability[random.below(3) as usize]);
             db.write(&batch, &WriteOptions { durability }).unwrap();
             assert!(db.stats().flush_count <= flushes + 2, "it went through memtables");
-            for _ in 0..chance.below(60) {
-                let at = chance.below(2) as u8;
+            for _ in 0..random.below(60) {
+                let at = random.below(2) as u8;
                 let keyspace = db.keyspace(["default", "other"][usize::from(at)]).unwrap();
-                let key = format!("key{:03}", chance.below(500)).into_bytes();
+                let key = format!("key{:03}", random.below(500)).into_bytes();
                 keyspace.put(&key, b"small").unwrap();
                 model.insert((at, key), b"small".to_vec());
             }
@@ -101,11 +101,11 @@ fn a_large_batch_does_what_its_operations_say_in_their_order() {
 
 #[test]
 fn a_large_batch_cut_or_failed_at_any_call_is_whole_or_not_there() {
-    let large = |chance: &mut Chance, number: usize| -> Commit {
+    let large = |random: &mut Random, number: usize| -> Commit {
         let mut commit = Commit::new();
         for key in 0..150 {
             let key = format!("key{:03}", key * 2).into_bytes();
-            commit.push((chance.below(2) as u8, key, Some(value(chance))));
+            commit.push((random.below(2) as u8, key, Some(value(random))));
         }
         for keyspace in 0..2 {
             commit.push((keyspace, COUNTER.to_vec(), Some(number.to_string().into_bytes())));
@@ -114,9 +114,9 @@ fn a_large_batch_cut_or_failed_at_any_call_is_whole_or_not_there() {
     };
     let run = |prepare: &dyn Fn(&SimDisk)| -> (SimDisk, Db, History, u64, Result<()>) {
         let (disk, db) = started(3);
-        let (mut chance, mut history) = (Chance(3), History::default());
-        work(&db, &mut chance, &mut history, 60).unwrap();
-        let commit = large(&mut chance, history.commits.len());
+        let (mut random, mut history) = (Random::new(3), History::default());
+        work(&db, &mut random, &mut history, 60).unwrap();
+        let commit = large(&mut random, history.commits.len());
         let keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
         let mut batch = WriteBatch::new();
         for (keyspace, key, value) in &commit {

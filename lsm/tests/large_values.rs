@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::task::{Context, Poll, Wake, Waker};
-use treering_lsm::base::random::Random;
+use treering_random::Random;
 use treering_lsm::{
     Counter, Db, Error, Keyspace, KeyspaceOptions, Options, ReadOptions, WriteBatch, WriteOptions,
 };

@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Chance, tiny_options};
+use common::{Random, tiny_options};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ struct World {
     disk: SimDisk,
     clock: Arc<ManualClock>,
     db: Db,
-    chance: Chance,
+    random: Random,
 }
 
 impl World {
@@ -30,7 +30,7 @@ impl World {
         options.default_keyspace.level_fanout = 10;
         options.default_keyspace.level_base_bytes = 64 << 10;
         let db = Db::open_in(environment, "/db", options).unwrap();
-        let mut world = World { disk, clock, db, chance: Chance(seed) };
+        let mut world = World { disk, clock, db, random: Random::new(seed) };
         world.write(20 * KEYS);
         world.db.flush().unwrap();
         while world.db.step().unwrap() {}
@@ -39,8 +39,8 @@ impl World {
 
     fn write(&mut self, count: u64) {
         for number in 0..count {
-            let key = self.chance.below(KEYS).to_be_bytes();
-            let value: Vec<u8> = (0..12).flat_map(|_| self.chance.next().to_le_bytes()).collect();
+            let key = self.random.below(KEYS).to_be_bytes();
+            let value: Vec<u8> = (0..12).flat_map(|_| self.random.next_u64().to_le_bytes()).collect();
             self.db.put(&key, &value).unwrap();
             if number % 100 == 0 {
                 while self.db.step().unwrap() {}

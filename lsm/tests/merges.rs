@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Chance, open, tiny_options};
+use common::{Random, open, tiny_options};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -74,11 +74,11 @@ fn add(model: &mut Map, kind: usize, key: Vec<u8>, operand: &[u8]) {
     model.insert(key, new);
 }
 
-fn operand(chance: &mut Chance, kind: usize) -> Vec<u8> {
+fn operand(random: &mut Random, kind: usize) -> Vec<u8> {
     match kind {
-        1 => Counter::add(chance.below(1000) as i64 - 500).to_vec(),
-        3 => SetUnion::encode([&[chance.below(5) as u8][..], &[chance.below(9) as u8, 1]]),
-        _ => vec![b'a' + chance.below(26) as u8; chance.below(6) as usize],
+        1 => Counter::add(random.below(1000) as i64 - 500).to_vec(),
+        3 => SetUnion::encode([&[random.below(5) as u8][..], &[random.below(9) as u8, 1]]),
+        _ => vec![b'a' + random.below(26) as u8; random.below(6) as usize],
     }
 }
 
@@ -138,27 +138,27 @@ fn make(db: &Db) {
 fn merges_do_what_the_model_does() {
     let mut merged_away = 0;
     for seed in 0..16u64 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let listing = Arc::new(Listing::default());
         let options = options(&listing);
         let mut db = open(&disk, &options).unwrap();
         make(&db);
         let mut models: [Map; 4] = Default::default();
         let mut held: Vec<(Snapshot, [Map; 4])> = Vec::new();
-        let keys = 1 + chance.below(40);
+        let keys = 1 + random.below(40);
         for step in 0..1800 {
-            let at = chance.below(4) as usize;
+            let at = random.below(4) as usize;
             let keyspace = db.keyspace(NAMES[at]).unwrap();
-            let key = format!("key{:02}", chance.below(keys)).into_bytes();
+            let key = format!("key{:02}", random.below(keys)).into_bytes();
             let place = format!("seed {seed} step {step}");
-            match chance.below(100) {
+            match random.below(100) {
                 0..55 => {
-                    let operand = operand(&mut chance, at);
+                    let operand = operand(&mut random, at);
                     keyspace.merge(&key, &operand).unwrap();
                     add(&mut models[at], at, key, &operand);
                 }
                 55..60 => {
-                    let value = operand(&mut chance, at);
+                    let value = operand(&mut random, at);
                     keyspace.put(&key, &value).unwrap();
                     models[at].insert(key, value);
                 }
@@ -167,18 +167,18 @@ fn merges_do_what_the_model_does() {
                     models[at].remove(&key);
                 }
                 65..70 => {
-                    let to = format!("key{:02}", chance.below(keys + 1)).into_bytes();
+                    let to = format!("key{:02}", random.below(keys + 1)).into_bytes();
                     let (from, to) = (key.clone().min(to.clone()), key.max(to));
                     keyspace.delete_range(&from[..]..&to[..]).unwrap();
                     models[at].retain(|key, _| *key < from || *key >= to);
                 }
                 70..74 => {
                     let mut batch = WriteBatch::new();
-                    for _ in 0..chance.below(6) {
-                        let operand = operand(&mut chance, at);
+                    for _ in 0..random.below(6) {
+                        let operand = operand(&mut random, at);
                         batch.merge(&keyspace, &key, &operand).unwrap();
                         add(&mut models[at], at, key.clone(), &operand);
-                        if chance.one_in(6) {
+                        if random.one_in(6) {
                             batch.delete(&keyspace, &key).unwrap();
                             models[at].remove(&key);
                         }
@@ -186,17 +186,17 @@ fn merges_do_what_the_model_does() {
                     db.write(&batch, &WriteOptions::default()).unwrap();
                 }
                 74..77 => db.flush().unwrap(),
-                77 if chance.one_in(3) => db.compact().unwrap(),
+                77 if random.one_in(3) => db.compact().unwrap(),
                 78..86 => drop(db.step().unwrap()),
                 86 if held.len() < 4 => held.push((db.snapshot(), models.clone())),
                 87 if !held.is_empty() => {
-                    let index = chance.below(held.len() as u64) as usize;
+                    let index = random.below(held.len() as u64) as usize;
                     held.remove(index);
                 }
-                88 if chance.one_in(3) => {
+                88 if random.one_in(3) => {
                     held.clear();
                     drop(keyspace);
-                    let clean = chance.one_in(2);
+                    let clean = random.one_in(2);
                     if clean {
                         db.close().unwrap()
                     } else {
@@ -238,28 +238,28 @@ fn merges_do_what_the_model_does() {
 #[test]
 fn operands_survive_what_their_class_says() {
     for seed in 0..30 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let mut options = tiny_options();
         options.default_keyspace = keyspace_options(Counter::NAME);
         let db = open(&disk, &options).unwrap();
         let (mut sum, mut synced) = (0i64, 0i64);
         for number in 1..400i64 {
-            let sync = chance.one_in(7);
+            let sync = random.one_in(7);
             let durability = Some(if sync { Durability::Sync } else { Durability::Buffered });
             db.default_keyspace()
                 .merge_with(b"sum", &Counter::add(1), &WriteOptions { durability })
                 .unwrap();
-            db.put(format!("k{}", chance.below(200)).as_bytes(), &[0; 100]).unwrap();
+            db.put(format!("k{}", random.below(200)).as_bytes(), &[0; 100]).unwrap();
             sum += 1;
             if sync {
                 synced = sum;
             }
-            match chance.below(14) {
+            match random.below(14) {
                 0 => db.flush().unwrap(),
                 1..3 => drop(db.step().unwrap()),
                 _ => {}
             }
-            if chance.one_in(40) {
+            if random.one_in(40) {
                 for model in [LossModel::DropAll, LossModel::Random, LossModel::KeepPrefix] {
                     let image = disk.after_power_cut(seed * 1000 + number as u64, model);
                     let copy = open(&image, &options).unwrap();

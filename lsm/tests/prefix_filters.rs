@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Chance, open, tiny_options};
+use common::{Random, open, tiny_options};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::PathBuf;
@@ -29,21 +29,21 @@ fn options(bytes: u16) -> Options {
 }
 
 /// One to six bytes, many of which share their first ones.
-fn key(chance: &mut Chance) -> Vec<u8> {
+fn key(random: &mut Random) -> Vec<u8> {
     let bytes = [0, b'a', b'b', 0xfe, 0xff];
-    (0..=chance.below(6)).map(|_| bytes[chance.below(5) as usize]).collect()
+    (0..=random.below(6)).map(|_| bytes[random.below(5) as usize]).collect()
 }
 
-fn check(keyspace: &Keyspace, map: &Map, chance: &mut Chance, place: &str) {
-    let (lower, upper) = (key(chance), key(chance));
+fn check(keyspace: &Keyspace, map: &Map, random: &mut Random, place: &str) {
+    let (lower, upper) = (key(random), key(random));
     let mut read = ReadOptions::default();
-    let (from, to) = match chance.below(3) {
+    let (from, to) = match random.below(3) {
         0 if lower < upper => (Bound::Included(&lower[..]), Bound::Excluded(&upper[..])),
         1 => (Bound::Included(&lower[..]), Bound::Unbounded),
         _ => {
             let range = keyspace.prefix(&lower, &read).unwrap();
             let expected: Vec<_> = map.iter().filter(|(k, _)| k.starts_with(&lower)).collect();
-            let is_back = chance.one_in(2);
+            let is_back = random.one_in(2);
             let mut found: Vec<_> = match is_back {
                 true => range.rev().map(|entry| entry.unwrap()).collect(),
                 false => range.map(|entry| entry.unwrap()).collect(),
@@ -80,7 +80,7 @@ fn check(keyspace: &Keyspace, map: &Map, chance: &mut Chance, place: &str) {
     assert_eq!(there, expected, "{place}: {read:?}");
     assert_eq!(back, expected, "{place}: {read:?}");
     // To anywhere, in and out of the bounds.
-    let target = key(chance);
+    let target = key(random);
     let found = cursor.seek(&target).unwrap().then(|| cursor.key().to_vec());
     let after = expected.iter().find(|key| **key >= target).cloned();
     assert_eq!(found, after, "{place}: {read:?} from {target:?}");
@@ -88,7 +88,7 @@ fn check(keyspace: &Keyspace, map: &Map, chance: &mut Chance, place: &str) {
     let before = expected.iter().rfind(|key| **key <= target).cloned();
     assert_eq!(found, before, "{place}: {read:?} back from {target:?}");
     if !expected.is_empty() {
-        let at = chance.below(expected.len() as u64) as usize;
+        let at = random.below(expected.len() as u64) as usize;
         assert!(cursor.seek(&expected[at]).unwrap());
         assert_eq!(cursor.prev().unwrap(), at > 0);
         assert!(at == 0 || cursor.next().unwrap() && cursor.key() == &expected[at][..]);
@@ -111,34 +111,34 @@ fn foreign(db: &Db, other: &Keyspace, map: &Map, number: u64) -> Vec<PathBuf> {
 fn scans_with_prefix_filters_agree_with_a_map() {
     // Guards: no key is missing from a scan, whatever its length, the prefix of its table and the bounds are.
     for seed in 0..16 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
-        let options = options(1 + chance.below(4) as u16);
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
+        let options = options(1 + random.below(4) as u16);
         let mut db = open(&disk, &options).unwrap();
-        let other = with_prefix([None, Some(1), Some(3), Some(5)][chance.below(4) as usize]);
+        let other = with_prefix([None, Some(1), Some(3), Some(5)][random.below(4) as usize]);
         db.create_keyspace("other", other).unwrap();
         let mut map = Map::new();
         for step in 0..1500u64 {
             let keyspace = db.default_keyspace().clone();
-            let key = key(&mut chance);
-            match chance.below(60) {
+            let key = key(&mut random);
+            match random.below(60) {
                 0 => db.flush().unwrap(),
                 1 => while db.step().unwrap() {},
-                2 if chance.one_in(4) => db.compact().unwrap(),
+                2 if random.one_in(4) => db.compact().unwrap(),
                 3 => {
-                    let end = self::key(&mut chance);
+                    let end = self::key(&mut random);
                     if key < end {
                         keyspace.delete_range(&key[..]..&end[..]).unwrap();
                         map.retain(|k, _| *k < key || *k >= end);
                     }
                 }
-                4 if chance.one_in(4) => {
+                4 if random.one_in(4) => {
                     let more: Map =
-                        (0..20).map(|_| (self::key(&mut chance), vec![7; 30])).collect();
+                        (0..20).map(|_| (self::key(&mut random), vec![7; 30])).collect();
                     let paths = foreign(&db, &db.keyspace("other").unwrap(), &more, step);
                     keyspace.ingest(&paths, &IngestOptions::default()).unwrap();
                     map.extend(more);
                 }
-                5 if chance.one_in(4) => {
+                5 if random.one_in(4) => {
                     db.close().unwrap();
                     db = open(&disk, &options).unwrap();
                 }
@@ -152,12 +152,12 @@ fn scans_with_prefix_filters_agree_with_a_map() {
                     map.insert(key, Counter::add(3).to_vec());
                 }
                 _ => {
-                    let value = vec![chance.next() as u8; 40];
+                    let value = vec![random.next_u64() as u8; 40];
                     keyspace.put(&key, &value).unwrap();
                     map.insert(key, value);
                 }
             }
-            check(db.default_keyspace(), &map, &mut chance, &format!("seed {seed} step {step}"));
+            check(db.default_keyspace(), &map, &mut random, &format!("seed {seed} step {step}"));
         }
         db.verify().unwrap();
     }

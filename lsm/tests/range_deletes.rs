@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Chance, open, other_options, tiny_options};
+use common::{Random, open, other_options, tiny_options};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Bound;
@@ -16,24 +16,24 @@ use treering_lsm::{
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-fn key(chance: &mut Chance, keys: u64) -> Vec<u8> {
-    format!("key{:04}", chance.below(keys)).into_bytes()
+fn key(random: &mut Random, keys: u64) -> Vec<u8> {
+    format!("key{:04}", random.below(keys)).into_bytes()
 }
 
 /// A range of any kind of bounds, and short ones more often than long ones.
-fn range(chance: &mut Chance, keys: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
-    let from = chance.below(keys);
-    let to = from + if chance.one_in(4) { chance.below(keys) } else { chance.below(12) };
-    let bound = |chance: &mut Chance, number: u64| {
+fn range(random: &mut Random, keys: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
+    let from = random.below(keys);
+    let to = from + if random.one_in(4) { random.below(keys) } else { random.below(12) };
+    let bound = |random: &mut Random, number: u64| {
         let key = format!("key{number:04}").into_bytes();
-        match chance.below(12) {
+        match random.below(12) {
             0 => Bound::Unbounded,
             1..4 => Bound::Excluded(key),
             _ => Bound::Included(key),
         }
     };
     // An excluded bound at either end of one key: an empty range, not an inverted one.
-    (bound(chance, from), bound(chance, to))
+    (bound(random, from), bound(random, to))
 }
 
 fn slices(range: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) -> (Bound<&[u8]>, Bound<&[u8]>) {
@@ -100,30 +100,30 @@ fn check(keyspace: &Keyspace, db: &Db, model: &Map, snapshot: Option<&Snapshot>,
 fn range_deletes_do_what_the_model_does() {
     let mut most_ranges = 0;
     for seed in 0..16u64 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let mut db = open(&disk, &tiny_options()).unwrap();
         db.create_keyspace("other", other_options()).unwrap();
         let mut models = [Map::new(), Map::new()];
         let mut held: Vec<(Snapshot, [Map; 2])> = Vec::new();
-        let keys = 1 + chance.below(400);
+        let keys = 1 + random.below(400);
         for step in 0..1500 {
             let mut keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
-            let at = chance.below(2) as usize;
+            let at = random.below(2) as usize;
             let place = format!("seed {seed} step {step}");
-            match chance.below(100) {
+            match random.below(100) {
                 0..60 => {
-                    let key = key(&mut chance, keys);
-                    let value = vec![b'v'; chance.below(120) as usize];
+                    let key = key(&mut random, keys);
+                    let value = vec![b'v'; random.below(120) as usize];
                     keyspaces[at].put(&key, &value).unwrap();
                     models[at].insert(key, value);
                 }
                 60..66 => {
-                    let key = key(&mut chance, keys);
+                    let key = key(&mut random, keys);
                     keyspaces[at].delete(&key).unwrap();
                     models[at].remove(&key);
                 }
                 66..76 => {
-                    let range = range(&mut chance, keys);
+                    let range = range(&mut random, keys);
                     match keyspaces[at].delete_range(slices(&range)) {
                         Ok(()) => remove(&mut models[at], &range),
                         Err(error) => panic!("{place}: {range:?}: {error}"),
@@ -131,8 +131,8 @@ fn range_deletes_do_what_the_model_does() {
                 }
                 76..80 => {
                     // Later operations of a batch win, also over ranges and for keys in them.
-                    let (a, b) = (key(&mut chance, keys), key(&mut chance, keys));
-                    let range = range(&mut chance, keys);
+                    let (a, b) = (key(&mut random, keys), key(&mut random, keys));
+                    let range = range(&mut random, keys);
                     let mut batch = WriteBatch::new();
                     batch.put(&keyspaces[at], &a, b"before").unwrap();
                     batch.delete_range(&keyspaces[at], slices(&range)).unwrap();
@@ -143,20 +143,20 @@ fn range_deletes_do_what_the_model_does() {
                     models[at].insert(b, b"after".to_vec());
                 }
                 80 => db.flush().unwrap(),
-                81 if chance.one_in(3) => db.compact().unwrap(),
+                81 if random.one_in(3) => db.compact().unwrap(),
                 82..90 => {
                     db.step().unwrap();
                 }
                 90 if held.len() < 4 => held.push((db.snapshot(), models.clone())),
                 91 if !held.is_empty() => {
-                    let index = chance.below(held.len() as u64) as usize;
+                    let index = random.below(held.len() as u64) as usize;
                     held.remove(index);
                 }
-                92 if chance.one_in(4) => {
+                92 if random.one_in(4) => {
                     held.clear();
                     keyspaces = [keyspaces[0].clone(), keyspaces[0].clone()];
                     drop(keyspaces);
-                    let clean = chance.one_in(2);
+                    let clean = random.one_in(2);
                     if clean {
                         db.close().unwrap()
                     } else {
@@ -190,26 +190,26 @@ fn range_deletes_do_what_the_model_does() {
 fn a_range_delete_survives_what_its_class_says() {
     let mut cut_short = 0;
     for seed in 0..40 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let db = open(&disk, &tiny_options()).unwrap();
         // States after each write; the number of those that are durable.
         let (mut states, mut synced) = (vec![Map::new()], 0);
         for number in 0..300u64 {
             let mut state = states.last().unwrap().clone();
-            let sync = chance.one_in(6);
+            let sync = random.one_in(6);
             let durability = Some(if sync { Durability::Sync } else { Durability::Buffered });
             let options = WriteOptions { durability };
             let keyspace = db.default_keyspace();
-            if chance.one_in(5) {
-                let range = range(&mut chance, 300);
+            if random.one_in(5) {
+                let range = range(&mut random, 300);
                 let mut batch = WriteBatch::new();
                 batch.delete_range(keyspace, slices(&range)).unwrap();
                 batch.put(keyspace, b"mark", &number.to_le_bytes()).unwrap();
                 db.write(&batch, &options).unwrap();
                 remove(&mut state, &range);
             } else {
-                let key = key(&mut chance, 300);
-                let value = vec![b'x'; chance.below(300) as usize];
+                let key = key(&mut random, 300);
+                let value = vec![b'x'; random.below(300) as usize];
                 let mut batch = WriteBatch::new();
                 batch.put(keyspace, &key, &value).unwrap();
                 batch.put(keyspace, b"mark", &number.to_le_bytes()).unwrap();
@@ -221,12 +221,12 @@ fn a_range_delete_survives_what_its_class_says() {
             if sync {
                 synced = states.len() - 1;
             }
-            match chance.below(12) {
+            match random.below(12) {
                 0 => db.flush().unwrap(),
                 1..3 => drop(db.step().unwrap()),
                 _ => {}
             }
-            if !chance.one_in(20) {
+            if !random.one_in(20) {
                 continue;
             }
             for model in [LossModel::DropAll, LossModel::Random, LossModel::KeepPrefix] {
@@ -258,8 +258,8 @@ fn filled(disk: &SimDisk, count: u64) -> Db {
     let db = open(disk, &tiny_options()).unwrap();
     for n in 0..count {
         // Values that do not compress.
-        let mut chance = Chance(n);
-        let value: Vec<u8> = (0..100).map(|_| chance.next() as u8).collect();
+        let mut random = Random::new(n);
+        let value: Vec<u8> = (0..100).map(|_| random.next_u64() as u8).collect();
         db.put(&numbered(n), &value).unwrap();
     }
     db.compact().unwrap();
@@ -298,26 +298,26 @@ fn tables_that_lie_in_a_range_are_forgotten_unread() {
 fn what_was_put_after_a_range_delete_stays_through_every_compaction_and_reopening() {
     // Guards: entries that lose their sequence number at the bottom stay newer than a range delete that the manifest still names.
     for seed in 0..30 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let mut db = filled(&disk, 300);
         let mut model = contents(&db);
         for round in 0..12 {
-            let from = chance.below(250);
-            let (from, to) = (numbered(from), numbered(from + chance.below(120)));
+            let from = random.below(250);
+            let (from, to) = (numbered(from), numbered(from + random.below(120)));
             db.delete_range(&from[..]..&to[..]).unwrap();
             model.retain(|key, _| *key < from || *key >= to);
-            for _ in 0..chance.below(40) {
-                let key = numbered(chance.below(300));
+            for _ in 0..random.below(40) {
+                let key = numbered(random.below(300));
                 db.put(&key, &[round; 40]).unwrap();
                 model.insert(key, vec![round; 40]);
             }
-            match chance.below(4) {
+            match random.below(4) {
                 0 => db.compact().unwrap(),
                 1 => db.flush().unwrap(),
                 2 => db.wait_for_compactions().unwrap(),
                 _ => {}
             }
-            if chance.one_in(2) {
+            if random.one_in(2) {
                 drop(db);
                 db = open(&disk, &tiny_options()).unwrap();
             }
@@ -465,9 +465,9 @@ fn a_forgotten_range_delete_does_not_come_back() {
     options.default_keyspace.level0_tables = 2;
     let db = open(&disk, &options).unwrap();
     let keyspace = db.default_keyspace().clone();
-    let mut chance = Chance(1);
+    let mut random = Random::new(1);
     for n in 0..600 {
-        let value: Vec<u8> = (0..120).map(|_| chance.next() as u8).collect();
+        let value: Vec<u8> = (0..120).map(|_| random.next_u64() as u8).collect();
         keyspace.put(format!("q{n:05}").as_bytes(), &value).unwrap();
     }
     keyspace.compact_range(None).unwrap();

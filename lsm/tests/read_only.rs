@@ -4,7 +4,7 @@
 mod common;
 
 use common::world::{History, contents, work};
-use common::{Chance, open, other_options, tiny_options};
+use common::{Random, open, other_options, tiny_options};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
@@ -31,11 +31,11 @@ fn bytes_of(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
 }
 
 fn filled(seed: u64) -> (SimDisk, Db, History) {
-    let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+    let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
     let db = open(&disk, &tiny_options()).unwrap();
     db.create_keyspace("other", other_options()).unwrap();
     let mut history = History::default();
-    work(&db, &mut chance, &mut history, 200).unwrap();
+    work(&db, &mut random, &mut history, 200).unwrap();
     db.delete_range(&b"key100"[..]..b"key120").unwrap();
     (disk, db, history)
 }

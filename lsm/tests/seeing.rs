@@ -3,20 +3,20 @@
 
 mod common;
 
-use common::{Chance, open, other_options, tiny_options};
+use common::{Random, open, other_options, tiny_options};
 use treering_lsm::io::sim::{Call, SimDisk};
 use treering_lsm::{Db, Degradation, Error, HealthState, WriteOptions};
 
 /// Some writes that make tables on several levels.
 fn fill(db: &Db, seed: u64, count: usize) {
-    let mut chance = Chance(seed);
+    let mut random = Random::new(seed);
     for number in 0..count {
-        let key = format!("key{:04}", chance.below(3000));
-        match chance.below(8) {
+        let key = format!("key{:04}", random.below(3000));
+        match random.below(8) {
             0 => db.delete(key.as_bytes()).unwrap(),
             _ => db.put(key.as_bytes(), &[number as u8; 100]).unwrap(),
         }
-        if chance.one_in(10) {
+        if random.one_in(10) {
             db.step().unwrap();
         }
     }

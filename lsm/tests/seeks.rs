@@ -4,7 +4,7 @@
 mod common;
 
 use common::watched::WatchedDisk;
-use common::{Chance, tiny_options};
+use common::{Random, tiny_options};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,10 +39,10 @@ fn open(disk: &WatchedDisk, direct_io: bool) -> Db {
 /// opened anew. Some keys are gone.
 fn filled(seed: u64, direct_io: bool) -> (WatchedDisk, Db, Model) {
     let disk = WatchedDisk::new(seed);
-    let (mut chance, mut model) = (Chance(seed), Model::new());
+    let (mut random, mut model) = (Random::new(seed), Model::new());
     let db = open(&disk, direct_io);
     let mut put = |db: &Db, number: u64, model: &mut Model| {
-        let value: Vec<u8> = (0..13).flat_map(|_| chance.next().to_le_bytes()).collect();
+        let value: Vec<u8> = (0..13).flat_map(|_| random.next_u64().to_le_bytes()).collect();
         db.put(&key(number), &value).unwrap();
         model.insert(key(number), value);
     };
@@ -182,10 +182,10 @@ fn owned(entry: Option<(&Vec<u8>, &Vec<u8>)>) -> Option<(Vec<u8>, Vec<u8>)> {
 fn cold_cursors_show_what_the_model_holds() {
     for seed in 10..16u64 {
         let (_disk, db, model) = filled(seed, seed % 2 == 0);
-        let mut chance = Chance(seed);
+        let mut random = Random::new(seed);
         for fill_cache in [false, true] {
             for read_ahead in [false, true] {
-                let mut bound = || chance.one_in(2).then(|| key(chance.below(3000)));
+                let mut bound = || random.one_in(2).then(|| key(random.below(3000)));
                 let (lower_bound, upper_bound) = (bound(), bound());
                 let inside = |key: &Vec<u8>| {
                     lower_bound.as_ref().is_none_or(|bound| key >= bound)
@@ -205,8 +205,8 @@ fn cold_cursors_show_what_the_model_holds() {
                 };
                 let mut cursor = db.default_keyspace().cursor(&options).unwrap();
                 for _ in 0..60 {
-                    let target = key(chance.below(3100));
-                    let expected = match chance.below(8) {
+                    let target = key(random.below(3100));
+                    let expected = match random.below(8) {
                         0 => (cursor.seek_to_first(), shown.iter().next()).1,
                         1 => (cursor.seek_to_last(), shown.iter().next_back()).1,
                         2 | 3 => {
@@ -219,9 +219,9 @@ fn cold_cursors_show_what_the_model_holds() {
                         }
                     };
                     assert_eq!(here(&cursor), owned(expected), "seed {seed}");
-                    for _ in 0..chance.below(60) {
+                    for _ in 0..random.below(60) {
                         let Some((at, _)) = here(&cursor) else { break };
-                        let expected = if chance.one_in(12) {
+                        let expected = if random.one_in(12) {
                             cursor.prev().unwrap();
                             shown.range(..at).next_back()
                         } else {

@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::{Chance, other_options, threaded, tiny_options};
+use common::{Random, other_options, threaded, tiny_options};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use treering_lsm::io::sim::{Call, Fault, SimDisk};
 use treering_lsm::{Durability, Error, ReadOptions, WriteBatch, WriteOptions};
@@ -37,19 +37,19 @@ fn what_was_acknowledged_is_seen_by_everybody_from_then_on() {
             .map(|writer| {
                 let (db, other, acknowledged) = (&db, &other, &acknowledged);
                 scope.spawn(move || {
-                    let mut chance = Chance(writer);
+                    let mut random = Random::new(writer);
                     for round in 1..=ROUNDS {
                         for at in 0..KEYS {
                             let key = key(writer, at);
                             let mut value = round.to_be_bytes().to_vec();
-                            value.resize(8 + chance.below(200) as usize, b'x');
+                            value.resize(8 + random.below(200) as usize, b'x');
                             let mut batch = WriteBatch::new();
-                            if chance.one_in(4) {
+                            if random.one_in(4) {
                                 batch.delete(db.default_keyspace(), &key).unwrap();
                             }
                             batch.put(db.default_keyspace(), &key, &value).unwrap();
                             batch.put(other, &key, &value).unwrap();
-                            let durability = match chance.below(3) {
+                            let durability = match random.below(3) {
                                 0 => Durability::Sync,
                                 1 => Durability::Buffered,
                                 _ => Durability::None,
@@ -66,9 +66,9 @@ fn what_was_acknowledged_is_seen_by_everybody_from_then_on() {
         for reader in 0..2 {
             let (db, other, acknowledged, done) = (&db, &other, &acknowledged, &done);
             scope.spawn(move || {
-                let mut chance = Chance(100 + reader);
+                let mut random = Random::new(100 + reader);
                 while !done.load(Ordering::Relaxed) {
-                    let (writer, at) = (chance.below(WRITERS), chance.below(KEYS));
+                    let (writer, at) = (random.below(WRITERS), random.below(KEYS));
                     let slot = (writer * KEYS + at) as usize;
                     let before = acknowledged[slot].load(Ordering::Acquire);
                     let found = db.get(&key(writer, at)).unwrap().map_or(0, |value| number(&value));
@@ -107,15 +107,15 @@ fn what_was_acknowledged_is_seen_by_everybody_from_then_on() {
                     for (slot, round) in floor.iter().enumerate() {
                         assert!(seen_of(slot) >= *round, "slot {slot} is behind round {round}");
                     }
-                    assert_eq!(seen, all(chance.one_in(2)));
+                    assert_eq!(seen, all(random.one_in(2)));
                 }
             });
         }
         let (db, done) = (&db, &done);
         scope.spawn(move || {
-            let mut chance = Chance(7);
+            let mut random = Random::new(7);
             while !done.load(Ordering::Relaxed) {
-                match chance.below(3) {
+                match random.below(3) {
                     0 => db.flush().unwrap(),
                     1 => db.compact().unwrap(),
                     _ => db.wait_for_compactions().unwrap(),

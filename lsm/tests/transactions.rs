@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Chance, open, other_options, tiny_options};
+use common::{Random, open, other_options, tiny_options};
 use std::collections::BTreeMap;
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 use treering_lsm::{Db, Durability, Error, Isolation, ReadOptions, Transaction, WriteOptions};
@@ -219,7 +219,7 @@ fn conflicts(running: &Running, log: &[Vec<(u8, Vec<u8>)>]) -> bool {
 
 /// Interleaved transactions and plain writes against a model that keeps a log of what every commit changed.
 fn play(seed: u64, steps: usize) -> (usize, usize) {
-    let mut chance = Chance(seed);
+    let mut random = Random::new(seed);
     let db = open(&SimDisk::new(seed), &tiny_options()).unwrap();
     let keyspaces =
         [db.default_keyspace().clone(), db.create_keyspace("other", other_options()).unwrap()];
@@ -227,15 +227,15 @@ fn play(seed: u64, steps: usize) -> (usize, usize) {
     let mut log: Vec<Vec<(u8, Vec<u8>)>> = Vec::new();
     let mut running: Vec<Running> = Vec::new();
     let (mut committed, mut refused) = (0, 0);
-    let draw = |chance: &mut Chance| {
-        (chance.below(2) as u8, format!("key{:02}", chance.below(60)).into_bytes())
+    let draw = |random: &mut Random| {
+        (random.below(2) as u8, format!("key{:02}", random.below(60)).into_bytes())
     };
     for step in 0..steps {
         let value =
-            [format!("{step}:").into_bytes(), vec![b'v'; chance.below(300) as usize]].concat();
-        match chance.below(24) {
+            [format!("{step}:").into_bytes(), vec![b'v'; random.below(300) as usize]].concat();
+        match random.below(24) {
             0..=3 if running.len() < 6 => {
-                let isolation = ISOLATIONS[chance.below(2) as usize];
+                let isolation = ISOLATIONS[random.below(2) as usize];
                 running.push(Running {
                     real: db.transaction(isolation),
                     isolation,
@@ -246,9 +246,9 @@ fn play(seed: u64, steps: usize) -> (usize, usize) {
                 });
             }
             4..=5 => {
-                let (id, key) = draw(&mut chance);
+                let (id, key) = draw(&mut random);
                 let keyspace = &keyspaces[usize::from(id)];
-                match chance.one_in(3) {
+                match random.one_in(3) {
                     true => {
                         keyspace.delete(&key).unwrap();
                         state.remove(&(id, key.clone()));
@@ -261,14 +261,14 @@ fn play(seed: u64, steps: usize) -> (usize, usize) {
                 log.push(vec![(id, key)]);
             }
             6 => drop(db.step().unwrap()),
-            7 if chance.one_in(10) => db.flush().unwrap(),
-            8 if chance.one_in(20) => db.compact().unwrap(),
+            7 if random.one_in(10) => db.flush().unwrap(),
+            8 if random.one_in(20) => db.compact().unwrap(),
             9..=14 if !running.is_empty() => {
-                let at = chance.below(running.len() as u64) as usize;
+                let at = random.below(running.len() as u64) as usize;
                 let one = &mut running[at];
-                let (id, key) = draw(&mut chance);
+                let (id, key) = draw(&mut random);
                 let keyspace = &keyspaces[usize::from(id)];
-                match chance.one_in(4) {
+                match random.one_in(4) {
                     true => {
                         one.real.delete(keyspace, &key).unwrap();
                         one.writes.insert((id, key), None);
@@ -280,9 +280,9 @@ fn play(seed: u64, steps: usize) -> (usize, usize) {
                 }
             }
             15..=17 if !running.is_empty() => {
-                let at = chance.below(running.len() as u64) as usize;
+                let at = random.below(running.len() as u64) as usize;
                 let one = &mut running[at];
-                let (id, key) = draw(&mut chance);
+                let (id, key) = draw(&mut random);
                 let found = one.real.get(&keyspaces[usize::from(id)], &key).unwrap();
                 let place = (id, key);
                 let expected = match one.writes.get(&place) {
@@ -300,9 +300,9 @@ fn play(seed: u64, steps: usize) -> (usize, usize) {
                 }
             }
             18 if !running.is_empty() => {
-                let at = chance.below(running.len() as u64) as usize;
+                let at = random.below(running.len() as u64) as usize;
                 let one = &mut running[at];
-                let (id, from) = draw(&mut chance);
+                let (id, from) = draw(&mut random);
                 let to = [&from[..4], b"9"].concat();
                 let range =
                     one.real.range(&keyspaces[usize::from(id)], &from[..]..&to[..]).unwrap();
@@ -326,7 +326,7 @@ fn play(seed: u64, steps: usize) -> (usize, usize) {
                 one.read.push((id, from, to));
             }
             19..=20 if !running.is_empty() => {
-                let at = chance.below(running.len() as u64) as usize;
+                let at = random.below(running.len() as u64) as usize;
                 let one = running.swap_remove(at);
                 let expected = !one.writes.is_empty() && conflicts(&one, &log);
                 let writes = one.writes.clone();
@@ -344,7 +344,7 @@ fn play(seed: u64, steps: usize) -> (usize, usize) {
                 }
             }
             21 if !running.is_empty() => {
-                let at = chance.below(running.len() as u64) as usize;
+                let at = random.below(running.len() as u64) as usize;
                 running.swap_remove(at).real.rollback();
             }
             _ => {}

@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Chance, tiny_options};
+use common::{Random, tiny_options};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -57,30 +57,30 @@ fn pass(db: &Db, clock: &ManualClock, time: Duration) {
 fn entries_live_as_long_as_they_may_and_not_much_longer() {
     let mut expired = 0;
     for seed in 0..12 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let clock = Arc::new(ManualClock::default());
         let mut db = open(&disk, &clock);
         // When each key was last written, and what.
         let mut model: BTreeMap<Vec<u8>, (Duration, Vec<u8>)> = BTreeMap::new();
         for step in 0..400 {
             let place = format!("seed {seed} step {step}");
-            for _ in 0..chance.below(12) {
-                let key = format!("key{:03}", chance.below(200)).into_bytes();
-                if chance.one_in(8) {
+            for _ in 0..random.below(12) {
+                let key = format!("key{:03}", random.below(200)).into_bytes();
+                if random.one_in(8) {
                     db.delete(&key).unwrap();
                     model.remove(&key);
                 } else {
-                    let value = vec![b'v'; chance.below(300) as usize];
+                    let value = vec![b'v'; random.below(300) as usize];
                     db.put(&key, &value).unwrap();
                     model.insert(key, (clock.wall(), value));
                 }
             }
-            pass(&db, &clock, Duration::from_millis(chance.below(3000)));
-            match chance.below(30) {
+            pass(&db, &clock, Duration::from_millis(random.below(3000)));
+            match random.below(30) {
                 0 => db.compact().unwrap(),
                 1 => db.flush().unwrap(),
                 2 | 3 => {
-                    let clean = chance.one_in(2);
+                    let clean = random.one_in(2);
                     if clean {
                         db.close().unwrap()
                     } else {
@@ -89,9 +89,9 @@ fn entries_live_as_long_as_they_may_and_not_much_longer() {
                     db = open(&disk, &clock);
                 }
                 // The machine was off for a while.
-                4 if chance.one_in(3) => {
+                4 if random.one_in(3) => {
                     db.close().unwrap();
-                    clock.sleep(Duration::from_secs(chance.below(100)));
+                    clock.sleep(Duration::from_secs(random.below(100)));
                     db = open(&disk, &clock);
                     pass(&db, &clock, LATE);
                 }
@@ -133,12 +133,12 @@ fn entries_live_as_long_as_they_may_and_not_much_longer() {
 fn a_power_cut_makes_nothing_expire_that_is_written_after_it() {
     // Guards: numbers up to a time mark are not given out again, though the log that held them is lost.
     for seed in 0..40 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let clock = Arc::new(ManualClock::default());
         let db = open(&disk, &clock);
         for n in 0..200u64 {
             db.put(format!("old{n:03}").as_bytes(), &[0; 50]).unwrap();
-            if chance.one_in(10) {
+            if random.one_in(10) {
                 pass(&db, &clock, Duration::from_secs(3));
             }
         }
@@ -230,7 +230,7 @@ fn a_time_to_live_that_changes_takes_nothing_too_early_and_leaves_nothing() {
     type Written = (Duration, bool);
     let (mut expired, mut outlived) = (0, 0);
     for seed in 0..12 {
-        let (disk, mut chance) = (SimDisk::new(seed), Chance(seed));
+        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let clock = Arc::new(ManualClock::default());
         let mut db = open(&disk, &clock);
         let mut model: BTreeMap<Vec<u8>, Written> = BTreeMap::new();
@@ -239,13 +239,13 @@ fn a_time_to_live_that_changes_takes_nothing_too_early_and_leaves_nothing() {
         let (mut set_at, mut begun_at) = (Duration::ZERO, Duration::ZERO);
         for step in 0..500 {
             let place = format!("seed {seed} step {step}");
-            for _ in 0..chance.below(6) {
-                let key = format!("key{:03}", chance.below(100)).into_bytes();
+            for _ in 0..random.below(6) {
+                let key = format!("key{:03}", random.below(100)).into_bytes();
                 db.put(&key, &[1; 100]).unwrap();
                 model.insert(key, (clock.wall(), false));
             }
-            pass(&db, &clock, Duration::from_millis(chance.below(4000)));
-            match chance.below(30) {
+            pass(&db, &clock, Duration::from_millis(random.below(4000)));
+            match random.below(30) {
                 0 => db.compact().unwrap(),
                 1 => db.flush().unwrap(),
                 2 => {
@@ -267,9 +267,9 @@ fn a_time_to_live_that_changes_takes_nothing_too_early_and_leaves_nothing() {
             }
             assert!(found.keys().all(|key| model.contains_key(key)), "{place}: one came back");
             model.retain(|key, _| found.contains_key(key));
-            if chance.one_in(25) {
+            if random.one_in(25) {
                 let next = [None, Some(TTL / 2), Some(TTL), Some(3 * TTL)];
-                let next = next[chance.below(4) as usize];
+                let next = next[random.below(4) as usize];
                 if next != ttl {
                     let mut options = db.default_keyspace().options().unwrap();
                     options.ttl = next;

@@ -105,6 +105,7 @@ pub mod membership;
 pub mod node;
 pub mod placement;
 pub mod quorum;
+#[cfg(feature = "sim")]
 pub mod sim;
 pub mod store;
 pub mod version;

@@ -9,19 +9,7 @@ use treering_replication::version::{
     Conflict, Context, Dot, Floor, Glance, Incarnation, OperationId, Put, Record,
     SETTLED_COUNT_MAX, Seen, Sibling,
 };
-
-/// Splitmix64: the same seed gives the same numbers.
-struct Chance(u64);
-
-impl Chance {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
-    }
-}
+use treering_random::Random;
 
 type History = BTreeSet<Dot>;
 
@@ -57,14 +45,14 @@ fn what_remains_is_what_nobody_has_seen() {
     // Promises 1 and 2, against causality that is computed and not encoded.
     let mut siblings_max = 0;
     for seed in 0..3000 {
-        let mut chance = Chance(seed);
+        let mut random = Random::new(seed);
         let mut replicas = vec![Replica::default(); 3];
         let mut clients: Vec<(Seen, History)> = vec![Default::default(); 3];
         let mut writes: Vec<(Dot, History)> = Vec::new();
-        for time in 1..=chance.below(40) + 2 {
-            let at = chance.below(3) as usize;
-            let client = chance.below(3) as usize;
-            match chance.below(8) {
+        for time in 1..=random.below(40) + 2 {
+            let at = random.below(3) as usize;
+            let client = random.below(3) as usize;
+            match random.below(8) {
                 0..=1 => {
                     let replica = &replicas[at];
                     clients[client] = (replica.record.seen(), replica.history.clone());
@@ -73,7 +61,7 @@ fn what_remains_is_what_nobody_has_seen() {
                     let replica = &mut replicas[at];
                     replica.counter += 1;
                     let dot = dot(at as u64, replica.birth, replica.counter);
-                    let (seen, history) = match chance.below(2) {
+                    let (seen, history) = match random.below(2) {
                         0 => (None, replica.history.clone()),
                         _ => (Some(clients[client].0.clone()), clients[client].1.clone()),
                     };
@@ -239,32 +227,32 @@ fn what_was_tried_twice_is_remembered_longer_than_what_was_not() {
 fn however_writes_are_tried_again_replicas_agree_and_something_stays() {
     // Guards: writes that were tried twice and have replaced each other, each where the other's first try was, wiped each other out.
     for seed in 0..40_000 {
-        let mut chance = Chance(seed);
-        let conflict = [Conflict::Siblings, Conflict::LastWriterWins][chance.below(2) as usize];
+        let mut random = Random::new(seed);
+        let conflict = [Conflict::Siblings, Conflict::LastWriterWins][random.below(2) as usize];
         let join = |record: &mut Record, other: &Record| {
             record.join(other, conflict, &Floor::NONE, &Floor::NONE);
         };
         let mut records = vec![Record::default(); 3];
         let mut sent: Vec<Record> = Vec::new();
-        for counter in 1..=3 + chance.below(8) {
-            let at = chance.below(3) as usize;
-            let operation = 1 + chance.below(4);
+        for counter in 1..=3 + random.below(8) {
+            let at = random.below(3) as usize;
+            let operation = 1 + random.below(4);
             if records[at].knows(OperationId(operation)).is_none() {
                 let latest = records[at].latest().map_or(0, |it| it.time.0);
-                let time = (counter * 10 + chance.below(30)).max(latest + 1);
+                let time = (counter * 10 + random.below(30)).max(latest + 1);
                 let sibling = Sibling {
-                    is_again: chance.below(2) == 0,
+                    is_again: random.below(2) == 0,
                     ..write(dot(at as u64 + 1, 1, counter), time, operation, Some(b"a"))
                 };
-                let blind = chance.below(3) > 0;
+                let blind = random.below(3) > 0;
                 let seen = (!blind).then_some(Seen::NOTHING);
                 records[at].put(Put { sibling, seen }, conflict);
                 sent.push(records[at].clone());
             }
             // Messages come in any order, some late and some never.
-            if chance.below(2) == 0 && !sent.is_empty() {
-                let message = sent[chance.below(sent.len() as u64) as usize].clone();
-                join(&mut records[chance.below(3) as usize], &message);
+            if random.below(2) == 0 && !sent.is_empty() {
+                let message = sent[random.below(sent.len() as u64) as usize].clone();
+                join(&mut records[random.below(3) as usize], &message);
             }
         }
         for _ in 0..3 {
@@ -370,12 +358,12 @@ fn damaged_bytes_are_an_error_and_never_a_panic() {
     for length in 0..bytes.len() {
         assert!(Record::decode(&Bytes::copy_from_slice(&bytes[..length])).is_err(), "{length}");
     }
-    let mut chance = Chance(1);
+    let mut random = Random::new(1);
     for _ in 0..100_000 {
         let mut damaged = bytes.clone();
-        for _ in 0..=chance.below(3) {
-            let at = chance.below(damaged.len() as u64) as usize;
-            damaged[at] = chance.below(256) as u8;
+        for _ in 0..=random.below(3) {
+            let at = random.below(damaged.len() as u64) as usize;
+            damaged[at] = random.below(256) as u8;
         }
         if let Ok(decoded) = Record::decode(&Bytes::from(damaged)) {
             let again = Bytes::from(decoded.encode());

@@ -1,29 +1,25 @@
-//! Treering as a server: one binary that is a node of a cluster, its client, and its operator's tool.
+//! The Treering server: a cluster node, a command-line client and an administration tool in one
+//! binary, `treering`.
 //!
-//! Rust programs want [`client`]. Floors, bottom first; a file uses only floors below its own (`tests/layers.rs`):
+//! Applications should use the [`treering_client`] crate. To run a node inside your own program,
+//! pass [`settings::Settings`] to [`serve::serve`].
 //!
-//! | floor | what stands there |
-//! | --- | --- |
-//! | [`base`] | messages, clocks, errors |
-//! | `admission` | limits on the work and memory that clients and peers can cause |
-//! | [`net`] | connections, both ways; certificates and tokens |
-//! | [`client`] | the client for Rust programs |
-//! | [`settings`] | what a node is started with |
-//! | [`driver`] | runs the state machine of the replication for real |
-//! | [`meta`] | what all nodes agree on, by a Raft log |
-//! | [`node`] | what a node has besides: an identity, names, numbers |
-//! | [`service`] | what is answered to clients, operators and other nodes |
-//! | [`serve`] | a whole node |
-//! | [`command`] | the program |
+//! The other modules are internal, and hidden here. `docs/internals/architecture.md` lists them.
 
 mod admission;
 pub mod base;
 pub mod client;
+#[doc(hidden)]
 pub mod command;
+#[doc(hidden)]
 pub mod driver;
+#[doc(hidden)]
 pub mod meta;
+#[doc(hidden)]
 pub mod net;
+#[doc(hidden)]
 pub mod node;
 pub mod serve;
+#[doc(hidden)]
 pub mod service;
 pub mod settings;

@@ -119,7 +119,7 @@ fn a_clean_database_checks_and_every_flipped_bit_is_found_in_its_file() {
         let name = file.file_name().unwrap().to_str().unwrap();
         for _ in 0..2 {
             // The last mark of a manifest is promised to nobody; a table has four bytes that nobody reads.
-            let at = world.chance.below(intact.len() as u64 * 3 / 4);
+            let at = world.random.below(intact.len() as u64 * 3 / 4);
             flip(&file, at);
             let shown = run(1, &["check", text(&path)]);
             assert!(shown.contains(name), "{name} at {at}: {shown}");

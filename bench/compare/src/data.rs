@@ -1,5 +1,7 @@
 //! Keys and values: the same for every engine, from the same seeds.
 
+pub(crate) use treering_random::Random;
+
 /// Bytes of a key: the number, big-endian, and eight zeros, as db_bench writes them.
 pub(crate) const KEY_BYTES: usize = 16;
 
@@ -19,36 +21,6 @@ pub(crate) fn missing_key_of(number: u64) -> [u8; KEY_BYTES] {
     key
 }
 
-/// splitmix64 (Steele, Lea and Flood, 2014).
-#[derive(Clone, Debug)]
-pub(crate) struct Random(u64);
-
-/// The output function of splitmix64.
-#[inline]
-fn mix(mut z: u64) -> u64 {
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
-
-impl Random {
-    /// Begins far from where any other seed does: neighbouring states would draw each other's numbers.
-    pub(crate) fn new(seed: u64) -> Random {
-        Random(mix(seed.wrapping_add(0x1234_5678_9abc_def1)))
-    }
-
-    #[inline]
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.0)
-    }
-
-    #[inline]
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
-    }
-}
-
 /// Values: slices of one text, half of which repeats.
 #[derive(Debug)]
 pub(crate) struct Values {
@@ -59,7 +31,7 @@ pub(crate) struct Values {
 
 impl Values {
     pub(crate) fn new(bytes: usize) -> Values {
-        let mut random = Random::new(301);
+        let mut random = Random::scrambled(301);
         let mut text = Vec::with_capacity(1 << 20);
         while text.len() < 1 << 20 {
             let half: Vec<u8> = (0..50).map(|_| b' ' + random.below(95) as u8).collect();
@@ -104,8 +76,8 @@ mod tests {
     #[test]
     fn seeds_do_not_share_their_numbers() {
         let draw = |seed| {
-            let mut random = Random::new(seed);
-            (0..1000).map(|_| random.next()).collect::<std::collections::HashSet<_>>()
+            let mut random = Random::scrambled(seed);
+            (0..1000).map(|_| random.next_u64()).collect::<std::collections::HashSet<_>>()
         };
         assert!((1..20).all(|seed| draw(0).is_disjoint(&draw(seed))));
     }

@@ -40,11 +40,11 @@ fn data_file(directory: &Path, name: &str, bytes: u64) -> Outcome<std::path::Pat
         return Ok(path);
     }
     let mut file = File::create(&path).map_err(say)?;
-    let mut random = Random::new(7);
+    let mut random = Random::scrambled(7);
     let mut piece = vec![0; 1 << 20];
     for _ in 0..bytes >> 20 {
         piece.chunks_exact_mut(8).for_each(|word| {
-            word.copy_from_slice(&random.next().to_le_bytes());
+            word.copy_from_slice(&random.next_u64().to_le_bytes());
         });
         file.write_all(&piece).map_err(say)?;
     }
@@ -82,7 +82,7 @@ pub(crate) fn reads(directory: &Path, depth: usize, secs: f64) -> Outcome<Measur
         IoUring::builder().build((depth as u32).next_power_of_two()).map_err(say)?;
     let mut blocks = vec![Block([0; BLOCK_BYTES]); depth];
     let mut begun = vec![Instant::now(); depth];
-    let mut random = Random::new(11);
+    let mut random = Random::scrambled(11);
     let mut latency = histogram();
     let started = Instant::now();
     let until = started + Duration::from_secs_f64(secs);
@@ -181,9 +181,9 @@ fn step_back() {
 
 fn compute(stop: &AtomicBool) {
     step_back();
-    let mut random = Random::new(13);
+    let mut random = Random::scrambled(13);
     while !stop.load(Ordering::Relaxed) {
-        std::hint::black_box(random.next());
+        std::hint::black_box(random.next_u64());
     }
 }
 

@@ -215,7 +215,7 @@ fn prepare(engine: &dyn Engine, order: &Order) -> Outcome<()> {
         _ if !order.work.needs_data() => {}
         _ if order.setting == Setting::Cold => {
             // Opens the tables.
-            let mut random = Random::new(order.seed ^ 0xc01d);
+            let mut random = Random::scrambled(order.seed ^ 0xc01d);
             let until = Instant::now() + Duration::from_secs(1);
             while Instant::now() < until {
                 engine.get(&key_of(random.below(order.keys)), &mut sink)?;
@@ -224,7 +224,7 @@ fn prepare(engine: &dyn Engine, order: &Order) -> Outcome<()> {
         _ => {
             // Everything into the cache, as far as it goes.
             engine.scan(false, &mut sink, &mut || true)?;
-            let mut random = Random::new(order.seed ^ 0xaa);
+            let mut random = Random::scrambled(order.seed ^ 0xaa);
             for _ in 0..order.keys / 5 {
                 engine.get(&key_of(random.below(order.keys)), &mut sink)?;
             }
@@ -261,7 +261,7 @@ fn write_beside(
     stop: &AtomicBool,
     count: &AtomicU64,
 ) -> Outcome<()> {
-    let mut random = Random::new(order.seed ^ 0x77);
+    let mut random = Random::scrambled(order.seed ^ 0x77);
     let mut values = Values::new(order.setting.value_bytes());
     while !stop.load(Ordering::Relaxed) {
         engine.put(&key_of(random.below(order.keys)), values.next(), false)?;
@@ -281,7 +281,7 @@ fn run(engine: &dyn Engine, order: &Order, thread: usize) -> Outcome<Part> {
                 | Work::MultiRead { .. }
         );
     let mut part = Part::new(if each { 1 } else { STRIDE });
-    let mut random = Random::new(order.seed + 1 + thread as u64);
+    let mut random = Random::scrambled(order.seed + 1 + thread as u64);
     let mut values = Values::new(order.setting.value_bytes());
     let started = Instant::now();
     let time = Duration::from_secs_f64(order.secs);

@@ -1,18 +1,18 @@
 //! Random number helpers and the Zipfian distribution that selects records.
 
-use treering_replication::sim::Chance;
+use treering_random::Random;
 
 /// The Zipfian skew parameter. This is YCSB's default.
 const THETA: f64 = 0.99;
 
 /// Returns a uniform random number in `[0, 1)`.
-pub(crate) fn share(chance: &mut Chance) -> f64 {
+pub(crate) fn share(chance: &mut Random) -> f64 {
     (chance.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
 }
 
 /// Hashes `number` to a pseudo-random value. Distinct inputs give distinct outputs.
 pub(crate) fn scramble(number: u64) -> u64 {
-    Chance::new(number).next_u64()
+    Random::new(number).next_u64()
 }
 
 /// A Zipfian generator that needs no lookup table (Gray et al., "Quickly Generating Billion-Record
@@ -35,7 +35,7 @@ impl Zipf {
     }
 
     /// Returns a random popularity rank. Rank 0 is the most frequent.
-    pub(crate) fn rank(&self, chance: &mut Chance) -> u64 {
+    pub(crate) fn rank(&self, chance: &mut Random) -> u64 {
         let share = share(chance);
         let scaled = share * self.zeta;
         if scaled < 1.0 {
@@ -49,7 +49,7 @@ impl Zipf {
     }
 
     /// Returns a random record number. Popular records are scattered across the key range.
-    pub(crate) fn record(&self, chance: &mut Chance) -> u64 {
+    pub(crate) fn record(&self, chance: &mut Random) -> u64 {
         scramble(self.rank(chance).wrapping_add(1)) % self.count
     }
 }
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn the_popular_are_as_popular_as_the_law_says() {
-        let (zipf, mut chance) = (Zipf::new(1000), Chance::new(7));
+        let (zipf, mut chance) = (Zipf::new(1000), Random::new(7));
         let mut counts = vec![0_u32; 1000];
         (0..200_000).for_each(|_| counts[zipf.rank(&mut chance) as usize] += 1);
         let wanted = 200_000.0 / zipf.zeta;

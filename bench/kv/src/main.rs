@@ -23,8 +23,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use target::{Failure, Kind, Target};
-use treering_replication::sim::Chance;
-use treering_server::client::Level;
+use treering_random::Random;
+use treering_client::Level;
 use workload::{Operation, Workload};
 
 #[global_allocator]
@@ -195,7 +195,7 @@ fn key(workload: Option<Workload>, record: u64) -> Bytes {
     }
 }
 
-fn value(settings: &Settings, chance: &mut Chance) -> Bytes {
+fn value(settings: &Settings, chance: &mut Random) -> Bytes {
     // Values are random so that server-side compression has no effect.
     let words = (0..settings.value_bytes.div_ceil(8)).map(|_| chance.next_u64().to_le_bytes());
     let mut value = words.collect::<Vec<_>>().into_flattened();
@@ -217,7 +217,7 @@ async fn load(settings: &Settings, targets: &[Target]) -> Result<(), Failure> {
                 (settings.clone(), Arc::clone(&next), progress.clone());
             let target = targets[client as usize % targets.len()].clone();
             tokio::spawn(async move {
-                let mut chance = Chance::new(settings.seed ^ client << 32);
+                let mut chance = Random::new(settings.seed ^ client << 32);
                 loop {
                     let record = next.fetch_add(1, Ordering::Relaxed);
                     if record >= settings.records {
@@ -255,7 +255,7 @@ impl Run {
     /// operation and waits for its start time.
     async fn work(self: Arc<Run>, client: u64) -> Result<(), Failure> {
         let target = &self.targets[client as usize % self.targets.len()];
-        let mut chance = Chance::new(self.settings.seed.wrapping_mul(31).wrapping_add(client));
+        let mut chance = Random::new(self.settings.seed.wrapping_mul(31).wrapping_add(client));
         loop {
             let due = match self.settings.rate {
                 None => Instant::now(),
@@ -289,7 +289,7 @@ impl Run {
         &self,
         target: &Target,
         operation: Operation,
-        chance: &mut Chance,
+        chance: &mut Random,
     ) -> Result<(), Failure> {
         let key = |record| key(Some(self.workload), record);
         let must_be_there = |is_there: bool, record: u64| match is_there {

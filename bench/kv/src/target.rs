@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use clap::ValueEnum;
 use tonic::transport::{Channel, Endpoint};
-use treering_server::base::wire::v1::{self, kv_client::KvClient as TreeringClient};
-use treering_server::client::{Client, Keyspace, Level, Mutation};
+use treering_client::proto::{self as v1, kv_client::KvClient as TreeringClient};
+use treering_client::{Client, Keyspace, Level, Mutation};
 
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from etcd.proto")]
 mod etcd {

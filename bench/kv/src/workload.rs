@@ -2,7 +2,7 @@
 
 use crate::keys::{Zipf, share};
 use clap::ValueEnum;
-use treering_replication::sim::Chance;
+use treering_random::Random;
 
 /// Maximum number of records per scan. This is YCSB's default.
 const SCAN_COUNT_MAX: u64 = 100;
@@ -57,9 +57,9 @@ impl Operation {
 impl Workload {
     /// Returns the next operation over `count` existing records. Records are selected uniformly if
     /// `zipf` is `None`.
-    pub(crate) fn next(self, zipf: Option<&Zipf>, count: u64, chance: &mut Chance) -> Operation {
+    pub(crate) fn next(self, zipf: Option<&Zipf>, count: u64, chance: &mut Random) -> Operation {
         let roll = share(chance);
-        let popular = |chance: &mut Chance| match zipf {
+        let popular = |chance: &mut Random| match zipf {
             Some(zipf) => zipf.record(chance).min(count - 1),
             None => chance.below(count),
         };
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn each_workload_has_its_mix() {
-        let (zipf, mut chance) = (Zipf::new(100), Chance::new(3));
+        let (zipf, mut chance) = (Zipf::new(100), Random::new(3));
         let mut named_share = |workload: Workload, name: &str| {
             let named =
                 (0..20_000).filter(|_| workload.next(Some(&zipf), 100, &mut chance).name() == name);

@@ -1,7 +1,7 @@
 //! Changes inputs as storage, mistakes and fuzzers do, from a seed: for runs without libFuzzer. No coverage guides it, so what it
 //! finds it finds near the corpus.
 
-use treering_lsm::base::random::Random;
+use treering_random::Random;
 
 /// Mutations of one input at most.
 const STEPS_MAX: u64 = 8;

@@ -4,7 +4,7 @@ use crate::archive::{DIRECTORY, Files, files_of};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::base::key::{KeyspaceId, Kind, Tag};
-use treering_lsm::base::random::Random;
+use treering_random::Random;
 use treering_lsm::file::table_writer::{TableSpec, TableWriter};
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, read_whole};

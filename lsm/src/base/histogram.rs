@@ -190,7 +190,7 @@ pub struct Latency {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::random::Random;
+    use treering_random::Random;
 
     #[test]
     fn every_duration_has_one_bucket_and_buckets_are_in_order() {

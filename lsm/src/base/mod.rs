@@ -18,7 +18,6 @@ pub mod perf;
 pub mod planted;
 pub(crate) mod prefetch;
 pub(crate) mod process;
-pub mod random;
 pub mod range_deletes;
 pub mod slice;
 pub mod sync;

@@ -327,7 +327,7 @@ impl RangeDeletes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::random::Random;
+    use treering_random::Random;
 
     fn key(random: &mut Random) -> Vec<u8> {
         (0..1 + random.below(3)).map(|_| b'a' + random.below(4) as u8).collect()

@@ -338,7 +338,7 @@ impl<'a> Iterator for BatchReader<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::random::Random;
+    use treering_random::Random;
 
     type Owned = (Kind, u32, Vec<u8>, Vec<u8>);
 

@@ -198,7 +198,7 @@ pub fn decompress(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::random::Random;
+    use treering_random::Random;
 
     /// Returns the codecs in this build.
     fn codecs() -> impl Iterator<Item = Compression> {

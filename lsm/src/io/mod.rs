@@ -26,9 +26,12 @@
 
 pub mod buffer;
 pub(crate) mod doorbell;
+pub(crate) mod empty;
+#[cfg(any(test, feature = "sim"))]
 pub mod fault;
 pub(crate) mod file_cache;
 pub mod posix;
+#[cfg(any(test, feature = "sim"))]
 pub mod sim;
 pub mod uring;
 

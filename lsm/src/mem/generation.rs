@@ -225,7 +225,7 @@ impl Generation {
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::*;
-    use crate::base::random::Random;
+    use treering_random::Random;
     use crate::mem::arena::ArenaPool;
 
     #[test]

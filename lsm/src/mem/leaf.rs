@@ -259,7 +259,7 @@ fn matches_of_8(heads: &[u64; 8], head: u64) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::random::Random;
+    use treering_random::Random;
 
     #[test]
     fn the_scan_finds_every_equal_head_and_reads_no_slot_past_the_count() {

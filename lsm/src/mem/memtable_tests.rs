@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::base::cursor::EntryCursor;
 use crate::base::key::{Kind, SEQUENCE_MAX, Tag};
-use crate::base::random::Random;
+use treering_random::Random;
 use crate::mem::arena::ArenaPool;
 use crate::mem::memtable::Memtable;
 

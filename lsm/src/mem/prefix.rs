@@ -102,7 +102,7 @@ impl Prefix {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::random::Random;
+    use treering_random::Random;
 
     #[test]
     fn a_wrong_prefix_never_reverses_two_keys() {

@@ -7,7 +7,7 @@
 //! heap-allocated leaves of 64 entries. The old index is left intact for concurrent readers.
 
 use crate::base::key;
-use crate::base::random::Random;
+use treering_random::Random;
 use crate::base::sync::fine::AtomicUsize;
 use crate::mem::arena::Applier;
 use crate::mem::entry::EntryUnit;

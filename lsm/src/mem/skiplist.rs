@@ -55,7 +55,7 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 
 use crate::base::key::{self, Tag};
-use crate::base::random::Random;
+use treering_random::Random;
 use crate::base::sync::fine::{AtomicBool, AtomicPtr, AtomicU64, AtomicUsize, Ordering};
 use crate::mem::arena::{Applier, Arena};
 use crate::mem::entry::{Entry, EntryUnit};

@@ -415,7 +415,7 @@ pub(super) mod tests {
     use super::*;
     use crate::base::error::Error;
     use crate::base::key::Kind;
-    use crate::base::random::Random;
+    use treering_random::Random;
     use std::cmp::Reverse;
 
     pub(in crate::version) type Entries = Vec<(Vec<u8>, Reverse<Tag>, Vec<u8>)>;

@@ -459,7 +459,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
 mod tests {
     use super::*;
     use crate::base::merge::Append;
-    use crate::base::random::Random;
+    use treering_random::Random;
     use crate::base::range_deletes::RangeDeletes;
     use crate::version::merge::MergeCursor;
     use crate::version::merge::tests::{Entries, VecCursor, random_key};

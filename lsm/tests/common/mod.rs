@@ -10,6 +10,8 @@
 pub mod watched;
 pub mod world;
 
+pub use treering_random::Random;
+
 use std::sync::Arc;
 use treering_lsm::base::clock::SystemClock;
 use treering_lsm::io::sim::SimDisk;
@@ -17,27 +19,6 @@ use treering_lsm::{
     Background, Cached, Compression, Db, Environment, FilterPolicy, Keyspace, KeyspaceOptions,
     Options, ReadOptions,
 };
-
-/// SplitMix64: the same seed gives the same test.
-pub struct Chance(pub u64);
-
-impl Chance {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-}
 
 /// Limits so small that a few thousand writes fill four levels and more.
 pub fn tiny_options() -> Options {

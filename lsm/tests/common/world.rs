@@ -2,7 +2,7 @@
 //!
 //! Every commit writes its own number under one key in both keyspaces beside its random operations.
 
-use super::Chance;
+use super::Random;
 use std::collections::BTreeMap;
 use treering_lsm::{Db, Durability, ReadOptions, WriteBatch, WriteOptions};
 
@@ -33,19 +33,19 @@ impl History {
     }
 }
 
-pub fn make_commit(chance: &mut Chance, number: usize) -> Commit {
+pub fn make_commit(random: &mut Random, number: usize) -> Commit {
     let mut commit = Commit::new();
-    for _ in 0..1 + chance.below(4) {
-        let key = format!("key{:03}", chance.below(300)).into_bytes();
-        let length = if chance.one_in(100) { chance.below(60_000) } else { chance.below(200) };
-        let value = (!chance.one_in(5)).then(|| {
+    for _ in 0..1 + random.below(4) {
+        let key = format!("key{:03}", random.below(300)).into_bytes();
+        let length = if random.one_in(100) { random.below(60_000) } else { random.below(200) };
+        let value = (!random.one_in(5)).then(|| {
             format!("{number}:")
                 .into_bytes()
                 .into_iter()
                 .chain(std::iter::repeat_n(b'x', length as usize))
                 .collect()
         });
-        commit.push((chance.below(2) as u8, key, value));
+        commit.push((random.below(2) as u8, key, value));
     }
     for keyspace in 0..2 {
         commit.push((keyspace, COUNTER.to_vec(), Some(number.to_string().into_bytes())));
@@ -56,20 +56,20 @@ pub fn make_commit(chance: &mut Chance, number: usize) -> Commit {
 /// Writes until the power goes or `count` commits are done.
 pub fn work(
     db: &Db,
-    chance: &mut Chance,
+    random: &mut Random,
     history: &mut History,
     count: usize,
 ) -> Result<(), treering_lsm::Error> {
     let keyspaces = [db.default_keyspace().clone(), db.keyspace("other")?];
     for _ in 0..count {
-        match chance.below(40) {
+        match random.below(40) {
             0 => db.flush()?,
             1 => db.compact()?,
             2..=8 => {
                 db.step()?;
             }
             _ => {
-                let commit = make_commit(chance, history.commits.len());
+                let commit = make_commit(random, history.commits.len());
                 let mut batch = WriteBatch::new();
                 for (keyspace, key, value) in &commit {
                     let keyspace = &keyspaces[usize::from(*keyspace)];
@@ -79,7 +79,7 @@ pub fn work(
                     }
                 }
                 history.commits.push(commit);
-                let sync = chance.one_in(5);
+                let sync = random.one_in(5);
                 let durability = Some(if sync { Durability::Sync } else { Durability::Buffered });
                 db.write(&batch, &WriteOptions { durability })?;
                 history.acknowledged = history.commits.len();

@@ -23,7 +23,7 @@ mod manifest;
 mod table;
 
 use changes::Changes;
-use common::{Chance, other_options, tiny_options};
+use common::{Random, other_options, tiny_options};
 use log::Log;
 use manifest::{KeyspaceInfo, Manifest};
 use std::cell::Cell;
@@ -383,13 +383,13 @@ fn brief_ttl() -> Option<Duration> {
 }
 
 /// Takes in a file of a few puts and deletes.
-fn ingest(db: &Db, disk: &SimDisk, chance: &mut Chance, model: &mut Contents) {
+fn ingest(db: &Db, disk: &SimDisk, random: &mut Random, model: &mut Contents) {
     let (handle, path) = (Arc::new(disk.clone()) as Arc<dyn Disk>, Path::new("/file"));
     let mut writer = SortedFileWriter::create_on(&handle, path, &other_options()).unwrap();
-    for number in (chance.below(300)..).step_by(7).take(9) {
+    for number in (random.below(300)..).step_by(7).take(9) {
         let key = format!("key{number:03}").into_bytes();
         let place = ("default".to_owned(), key.clone());
-        if chance.one_in(3) {
+        if random.one_in(3) {
             writer.delete(&key).unwrap();
             model.remove(&place);
         } else {
@@ -410,12 +410,12 @@ fn a_reader_made_from_the_document_reads_random_databases() {
     let mut ranges = Ranges::default();
     let mut more = More::default();
     for seed in 0..20 {
-        let mut chance = Chance(seed);
+        let mut random = Random::new(seed);
         let disk = SimDisk::new(seed);
         let clock = Arc::new(ManualClock::default());
         let mut model = Contents::new();
         let mut options = tiny_options();
-        options.change_log_bytes = [0, 64 << 10][chance.below(2) as usize];
+        options.change_log_bytes = [0, 64 << 10][random.below(2) as usize];
         for life in 0..3 {
             let environment = Environment::manual(Arc::new(disk.clone()));
             let environment =
@@ -430,64 +430,64 @@ fn a_reader_made_from_the_document_reads_random_databases() {
             let brief = db.keyspace("brief").unwrap();
             let keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
             let mut snapshot = None;
-            for _ in 0..chance.below(700) {
-                match chance.below(60) {
+            for _ in 0..random.below(700) {
+                match random.below(60) {
                     0 => db.flush().unwrap(),
                     1 => snapshot = Some(db.snapshot()),
                     2..=5 => drop(db.step().unwrap()),
                     8 => {
-                        clock.sleep(Duration::from_millis(chance.below(900)));
+                        clock.sleep(Duration::from_millis(random.below(900)));
                         db.step().unwrap();
                     }
                     9 => {
-                        let number = [chance.below(400), chance.below(400)];
+                        let number = [random.below(400), random.below(400)];
                         brief.put(&number[0].to_le_bytes(), &[b'b'; 30]).unwrap();
                         passing.put(&number[1].to_le_bytes(), &[b'p'; 30]).unwrap();
                     }
                     10 => {
-                        let key = format!("key{:03}", chance.below(400));
-                        let operand = format!("+{}", chance.below(50)).into_bytes();
+                        let key = format!("key{:03}", random.below(400));
+                        let operand = format!("+{}", random.below(50)).into_bytes();
                         keyspaces[1].merge(key.as_bytes(), &operand).unwrap();
                         let place = ("other".to_owned(), key.into_bytes());
                         model.entry(place).or_default().extend_from_slice(&operand);
                     }
                     12 => {
-                        let keyspace = [&brief, &passing, &keyspaces[1]][chance.below(3) as usize];
+                        let keyspace = [&brief, &passing, &keyspaces[1]][random.below(3) as usize];
                         let mut options = keyspace.options().unwrap();
-                        options.block_bytes = 1 << (10 + chance.below(3));
-                        options.prefix_bytes = [None, Some(3)][chance.below(2) as usize];
+                        options.block_bytes = 1 << (10 + random.below(3));
+                        options.prefix_bytes = [None, Some(3)][random.below(2) as usize];
                         if keyspace.id() == brief.id() {
-                            options.ttl = [None, brief_ttl()][chance.below(2) as usize];
+                            options.ttl = [None, brief_ttl()][random.below(2) as usize];
                         }
                         keyspace.set_options(options).unwrap();
                     }
-                    11 if chance.one_in(4) => ingest(&db, &disk, &mut chance, &mut model),
+                    11 if random.one_in(4) => ingest(&db, &disk, &mut random, &mut model),
                     7 => {
-                        let guards = [chance.below(400), chance.below(400)];
+                        let guards = [random.below(400), random.below(400)];
                         let guards = guards.map(|number| format!("key{number:03}"));
-                        keyspaces[0].set_guard_keys(&guards[..chance.below(3) as usize]).unwrap();
+                        keyspaces[0].set_guard_keys(&guards[..random.below(3) as usize]).unwrap();
                     }
                     6 => {
                         // Alone a value of any size goes to the log; a large batch does not.
-                        let key = format!("key{:03}", chance.below(400)).into_bytes();
-                        let value = vec![b'v'; chance.below(90_000) as usize];
-                        let place = &keyspaces[chance.below(2) as usize];
+                        let key = format!("key{:03}", random.below(400)).into_bytes();
+                        let value = vec![b'v'; random.below(90_000) as usize];
+                        let place = &keyspaces[random.below(2) as usize];
                         place.put(&key, &value).unwrap();
                         model.insert((place.name(), key), value);
                     }
                     _ => {
                         let mut batch = WriteBatch::new();
-                        for _ in 0..1 + chance.below(4) {
-                            let keyspace = &keyspaces[chance.below(2) as usize];
-                            let key = format!("key{:03}", chance.below(400));
-                            let large = chance.one_in(80);
-                            let length = chance.below(if large { 90_000 } else { 150 }) as usize;
+                        for _ in 0..1 + random.below(4) {
+                            let keyspace = &keyspaces[random.below(2) as usize];
+                            let key = format!("key{:03}", random.below(400));
+                            let large = random.one_in(80);
+                            let length = random.below(if large { 90_000 } else { 150 }) as usize;
                             let value: Vec<u8> = (0..length).map(|i| (i / 9) as u8).collect();
                             let place = (keyspace.name(), key.clone().into_bytes());
-                            match chance.below(40) {
+                            match random.below(40) {
                                 0 => {
                                     // Up to ten keys, now and then all behind.
-                                    let digits = if chance.one_in(20) { 0 } else { 5 };
+                                    let digits = if random.one_in(20) { 0 } else { 5 };
                                     let last = format!("{}~", &key[..digits]);
                                     let range = key.as_bytes()..last.as_bytes();
                                     batch.delete_range(keyspace, range.clone()).unwrap();
@@ -505,13 +505,13 @@ fn a_reader_made_from_the_document_reads_random_databases() {
                                 }
                             }
                         }
-                        let sync = chance.one_in(20);
+                        let sync = random.one_in(20);
                         let class = if sync { Durability::Sync } else { Durability::Buffered };
                         db.write(&batch, &WriteOptions { durability: Some(class) }).unwrap();
                     }
                 }
             }
-            if chance.one_in(2) {
+            if random.one_in(2) {
                 db.drop_keyspace(&passing.name()).unwrap();
             }
             let found = walk(&files_of(&disk.after_kill()), true);

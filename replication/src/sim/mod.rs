@@ -31,6 +31,7 @@ pub use run::{Plan, Report, run};
 
 use crate::base::ids::NodeId;
 use crate::store::Store;
+use treering_random::Random;
 
 /// The disks of a simulated cluster.
 pub trait Stores {
@@ -41,23 +42,22 @@ pub trait Stores {
     fn crash(&mut self, node: NodeId, loses_power: bool, chance: u64);
 }
 
-/// Chance from a seed: splitmix64.
+/// The simulator's random number generator.
+///
+/// It reduces [`Random`]'s output to a range by modulo, unlike [`Random::below`]. The recorded
+/// seeds of past failures depend on that.
 #[derive(Clone, Debug)]
-pub struct Chance(u64);
+pub struct Chance(Random);
 
 impl Chance {
-    /// The same seed gives the same numbers.
+    /// Creates a generator. Equal seeds give equal output.
     pub fn new(seed: u64) -> Chance {
-        Chance(seed)
+        Chance(Random::new(seed))
     }
 
-    /// Any number.
+    /// Returns the next 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
     /// A number below `bound`; 0 if that is 0.

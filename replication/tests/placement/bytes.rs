@@ -1,6 +1,7 @@
 //! A placement as bytes: what was written comes back, and nothing else does.
 
-use crate::cluster::{Cluster, Draw};
+use crate::cluster::Cluster;
+use treering_random::Random;
 use treering_replication::Error;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
@@ -40,9 +41,9 @@ fn the_bytes_of_version_1_never_change() {
 
 #[test]
 fn a_placement_survives_the_wire() {
-    let mut draw = Draw(11);
+    let mut random = Random::new(11);
     for _ in 0..50 {
-        let placement = Cluster::draw(&mut draw).place(None).unwrap();
+        let placement = Cluster::draw(&mut random).place(None).unwrap();
         let bytes = placement.encode().unwrap();
         assert_eq!(Placement::decode(&bytes).unwrap(), placement);
     }
@@ -50,13 +51,13 @@ fn a_placement_survives_the_wire() {
 
 #[test]
 fn a_damaged_byte_is_never_read_as_a_placement() {
-    let mut draw = Draw(12);
-    let mut cluster = Cluster::draw(&mut draw);
+    let mut random = Random::new(12);
+    let mut cluster = Cluster::draw(&mut random);
     cluster.tablets = Tablets::new(64).unwrap();
     let bytes = cluster.place(None).unwrap().encode().unwrap();
     for at in 0..bytes.len() {
         let mut damaged = bytes.clone();
-        damaged[at] ^= 1 << draw.below(8);
+        damaged[at] ^= 1 << random.below(8);
         malformed(&damaged);
         malformed(&bytes[..at]);
     }
@@ -68,25 +69,25 @@ fn hostile_bytes_with_a_right_checksum_never_panic_or_lie() {
     // Promise: what decodes is a placement, and its encoding is these very bytes.
     let seed = 13;
     println!("seed {seed}");
-    let mut draw = Draw(seed);
+    let mut random = Random::new(seed);
     let (mut read, mut refused) = (0, 0);
     for _ in 0..200 {
-        let mut cluster = Cluster::draw(&mut draw);
-        cluster.tablets = Tablets::new(1 << draw.below(7)).unwrap();
+        let mut cluster = Cluster::draw(&mut random);
+        cluster.tablets = Tablets::new(1 << random.below(7)).unwrap();
         let bytes = cluster.place(None).unwrap().encode().unwrap();
         for _ in 0..100 {
             let mut hostile = bytes.clone();
-            for _ in 0..1 + draw.below(3) {
+            for _ in 0..1 + random.below(3) {
                 // Mostly the header and the indices, where a lie is most likely to pass.
-                let at = match draw.below(3) {
-                    0 => draw.below(16.min(hostile.len() as u64)),
-                    _ => draw.below(hostile.len() as u64),
+                let at = match random.below(3) {
+                    0 => random.below(16.min(hostile.len() as u64)),
+                    _ => random.below(hostile.len() as u64),
                 } as usize;
-                match draw.below(4) {
-                    0 => hostile[at] = draw.next() as u8,
-                    1 => hostile[at] = [0, 1, 2, 0xff][draw.below(4) as usize],
+                match random.below(4) {
+                    0 => hostile[at] = random.next_u64() as u8,
+                    1 => hostile[at] = [0, 1, 2, 0xff][random.below(4) as usize],
                     2 => hostile.truncate(at.max(1)),
-                    _ => hostile.insert(at, draw.next() as u8),
+                    _ => hostile.insert(at, random.next_u64() as u8),
                 }
             }
             seal(&mut hostile);
@@ -99,7 +100,7 @@ fn hostile_bytes_with_a_right_checksum_never_panic_or_lie() {
                 Err(error) => panic!("{error}"),
             }
         }
-        let mut noise: Vec<u8> = (0..draw.below(200)).map(|_| draw.next() as u8).collect();
+        let mut noise: Vec<u8> = (0..random.below(200)).map(|_| random.next_u64() as u8).collect();
         seal(&mut noise);
         malformed(&noise);
     }

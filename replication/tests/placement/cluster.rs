@@ -5,23 +5,7 @@ use treering_replication::Error;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
 use treering_replication::placement::{Factor, Node, Placement, Request, Share, Shares, place};
-
-/// SplitMix64 (Steele, Lea and Flood, 2014): every cluster here follows from its seed.
-pub(crate) struct Draw(pub(crate) u64);
-
-impl Draw {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-}
+use treering_random::Random;
 
 /// A cluster that can change.
 #[derive(Clone, Debug)]
@@ -36,10 +20,10 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// 3 to 64 nodes in 1 to 3 datacenters of 1 to 5 racks, factor 1 to 5, 64 to 4096 tablets; small ones are drawn more often.
-    pub(crate) fn draw(draw: &mut Draw) -> Cluster {
-        let (datacenters, racks) = (1 + draw.below(3), 1 + draw.below(5));
-        let exponent = [6, 6, 6, 7, 7, 7, 8, 8, 8, 9, 9, 10, 11, 12][draw.below(14) as usize];
-        let most = [3, 6, 14, 30, 62][draw.below(5) as usize];
+    pub(crate) fn draw(random: &mut Random) -> Cluster {
+        let (datacenters, racks) = (1 + random.below(3), 1 + random.below(5));
+        let exponent = [6, 6, 6, 7, 7, 7, 8, 8, 8, 9, 9, 10, 11, 12][random.below(14) as usize];
+        let most = [3, 6, 14, 30, 62][random.below(5) as usize];
         let mut cluster = Cluster {
             nodes: Vec::new(),
             factor: Factor::Total(1),
@@ -48,25 +32,25 @@ impl Cluster {
             datacenters,
             next_id: 1,
         };
-        for _ in 0..3 + draw.below(most) {
-            cluster.join(draw);
+        for _ in 0..3 + random.below(most) {
+            cluster.join(random);
         }
-        cluster.factor = cluster.draw_factor(draw);
+        cluster.factor = cluster.draw_factor(random);
         cluster
     }
 
-    pub(crate) fn draw_factor(&self, draw: &mut Draw) -> Factor {
+    pub(crate) fn draw_factor(&self, random: &mut Random) -> Factor {
         let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
         for node in &self.nodes {
             *sizes.entry(node.datacenter.clone()).or_default() += 1;
         }
-        if draw.below(2) == 0 {
-            return Factor::Total(1 + draw.below(5.min(self.nodes.len() as u64)) as u16);
+        if random.below(2) == 0 {
+            return Factor::Total(1 + random.below(5.min(self.nodes.len() as u64)) as u16);
         }
         let mut counts = BTreeMap::new();
         let mut left = 5;
         for (name, size) in sizes {
-            let count = draw.below(1 + left.min(size)) as u16;
+            let count = random.below(1 + left.min(size)) as u16;
             left -= u64::from(count);
             if count > 0 {
                 counts.insert(name, count);
@@ -75,22 +59,22 @@ impl Cluster {
         if counts.is_empty() { Factor::Total(1) } else { Factor::PerDatacenter(counts) }
     }
 
-    pub(crate) fn draw_weight(draw: &mut Draw) -> u32 {
-        match draw.below(4) {
-            0 => 1 + draw.below(1000) as u32,
-            1 => [50, 200, 300][draw.below(3) as usize],
+    pub(crate) fn draw_weight(random: &mut Random) -> u32 {
+        match random.below(4) {
+            0 => 1 + random.below(1000) as u32,
+            1 => [50, 200, 300][random.below(3) as usize],
             _ => 100,
         }
     }
 
-    pub(crate) fn join(&mut self, draw: &mut Draw) {
+    pub(crate) fn join(&mut self, random: &mut Random) {
         let node = Node::new(
             NodeId(self.next_id),
-            Self::draw_weight(draw),
-            &format!("dc{}", draw.below(self.datacenters)),
-            &format!("r{}", draw.below(self.racks)),
+            Self::draw_weight(random),
+            &format!("dc{}", random.below(self.datacenters)),
+            &format!("r{}", random.below(self.racks)),
         );
-        self.next_id += 1 + draw.below(3);
+        self.next_id += 1 + random.below(3);
         self.nodes.push(node);
     }
 
@@ -105,19 +89,19 @@ impl Cluster {
     }
 
     /// One of join, leave, drain, replace, re-weigh, re-zone, another factor.
-    pub(crate) fn change(&mut self, event: u64, draw: &mut Draw) {
-        let at = draw.below(self.nodes.len() as u64) as usize;
+    pub(crate) fn change(&mut self, event: u64, random: &mut Random) {
+        let at = random.below(self.nodes.len() as u64) as usize;
         match event {
-            0 => self.join(draw),
+            0 => self.join(random),
             1 => drop(self.nodes.remove(at)),
             2 => self.nodes[at].weight = 0,
             3 => {
                 self.nodes[at].id = NodeId(self.next_id);
                 self.next_id += 1;
             }
-            4 => self.nodes[at].weight = Self::draw_weight(draw),
-            5 => self.nodes[at].rack = format!("r{}", draw.below(self.racks + 1)),
-            _ => self.factor = self.draw_factor(draw),
+            4 => self.nodes[at].weight = Self::draw_weight(random),
+            5 => self.nodes[at].rack = format!("r{}", random.below(self.racks + 1)),
+            _ => self.factor = self.draw_factor(random),
         }
     }
 }

@@ -6,7 +6,8 @@ mod cluster;
 mod oracle;
 mod refusals;
 
-use cluster::{Cluster, Draw};
+use cluster::Cluster;
+use treering_random::Random;
 use oracle::{Zones, check_fair, check_placement, copies, could_copy_fewer};
 use std::collections::HashMap;
 use treering_replication::Error;
@@ -19,16 +20,16 @@ fn a_random_cluster_never_copies_more_than_it_must() {
     // Promise: the rule, the shares, the order and the least number of copies, through join, leave, drain, replace, re-weigh, re-zone and another factor.
     let seed = 1;
     println!("seed {seed}");
-    let mut draw = Draw(seed);
+    let mut random = Random::new(seed);
     let (mut changes, mut refused, mut copied, mut forced) = (0, 0, 0u64, 0u64);
     for number in 0..2000 {
-        let mut cluster = Cluster::draw(&mut draw);
+        let mut cluster = Cluster::draw(&mut random);
         let mut placement = cluster.place(None).unwrap();
         check_placement(&cluster, &placement);
         for step in 0..2 {
             let before = cluster.clone();
             let event = (number + step * 3) % 7;
-            cluster.change(event, &mut draw);
+            cluster.change(event, &mut random);
             let next = match cluster.place(Some(&placement)) {
                 Ok(next) => next,
                 Err(Error::TooFewNodes { .. } | Error::InvalidSetting { .. }) => {
@@ -65,7 +66,7 @@ fn copies_at_least(cluster: &Cluster, before: &Placement) -> u32 {
 #[test]
 fn a_long_life_never_makes_joins_and_leaves_dearer() {
     // Promise: placements that came out of many changes give replicas away as readily as a first one.
-    let mut draw = Draw(7);
+    let mut random = Random::new(7);
     let nodes = (0..24).map(|id| {
         Node::new(NodeId(id), 100, &format!("dc{}", id % 2), &format!("r{}", id / 2 % 4))
     });
@@ -80,8 +81,8 @@ fn a_long_life_never_makes_joins_and_leaves_dearer() {
     let mut placement = cluster.place(None).unwrap();
     let (mut copied, mut least) = (0, 0);
     for _ in 0..60 {
-        let event = if cluster.nodes.len() < 20 { 0 } else { draw.below(2) };
-        cluster.change(event, &mut draw);
+        let event = if cluster.nodes.len() < 20 { 0 } else { random.below(2) };
+        cluster.change(event, &mut random);
         let next = cluster.place(Some(&placement)).unwrap();
         check_placement(&cluster, &next);
         copied += copies(&placement, &next);
@@ -97,16 +98,16 @@ fn no_placement_at_all_copies_fewer_where_all_can_be_tried() {
     // Promise: the least number of copies, against every placement of a tiny cluster.
     let seed = 2;
     println!("seed {seed}");
-    let mut draw = Draw(seed);
+    let mut random = Random::new(seed);
     let mut copied = 0;
     for _ in 0..150 {
-        let mut cluster = Cluster::draw(&mut draw);
+        let mut cluster = Cluster::draw(&mut random);
         cluster.nodes.truncate(5);
         cluster.tablets = Tablets::new(4).unwrap();
-        cluster.factor = Factor::Total(1 + draw.below(2) as u16);
+        cluster.factor = Factor::Total(1 + random.below(2) as u16);
         let before = cluster.place(None).unwrap();
-        let event = draw.below(6);
-        cluster.change(event, &mut draw);
+        let event = random.below(6);
+        cluster.change(event, &mut random);
         if cluster.nodes.len() > 5 {
             cluster.nodes.remove(0);
         }
@@ -160,10 +161,10 @@ fn a_share_is_never_bent_further_than_the_zones_force() {
     // Promise: the ideal of every node is the one nearest to the weights; it equals them where no zone is in the way.
     let seed = 3;
     println!("seed {seed}");
-    let mut draw = Draw(seed);
+    let mut random = Random::new(seed);
     let (mut blocked, mut free) = (0, 0);
     for _ in 0..400 {
-        let cluster = Cluster::draw(&mut draw);
+        let cluster = Cluster::draw(&mut random);
         let placement = cluster.place(None).unwrap();
         let shares = cluster.shares(&placement);
         let pairs = check_fair(&cluster, &shares);
@@ -180,15 +181,15 @@ fn a_share_is_never_bent_further_than_the_zones_force() {
 #[test]
 fn the_order_of_the_node_list_never_matters() {
     // Promise: same input, same placement.
-    let mut draw = Draw(4);
+    let mut random = Random::new(4);
     for _ in 0..100 {
-        let mut cluster = Cluster::draw(&mut draw);
+        let mut cluster = Cluster::draw(&mut random);
         let first = cluster.place(None).unwrap();
-        cluster.change(4, &mut draw);
+        cluster.change(4, &mut random);
         let second = cluster.place(Some(&first)).unwrap();
         let mut shuffled = cluster.clone();
         for at in (1..shuffled.nodes.len()).rev() {
-            shuffled.nodes.swap(at, draw.below(at as u64 + 1) as usize);
+            shuffled.nodes.swap(at, random.below(at as u64 + 1) as usize);
         }
         assert_eq!(shuffled.place(Some(&first)).unwrap(), second);
     }
@@ -197,9 +198,9 @@ fn the_order_of_the_node_list_never_matters() {
 #[test]
 fn nothing_moves_where_nothing_changed() {
     // Promise: not a replica, not a place in a list.
-    let mut draw = Draw(5);
+    let mut random = Random::new(5);
     for _ in 0..100 {
-        let cluster = Cluster::draw(&mut draw);
+        let cluster = Cluster::draw(&mut random);
         let placement = cluster.place(None).unwrap();
         assert_eq!(cluster.place(Some(&placement)).unwrap(), placement);
     }

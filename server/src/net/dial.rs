@@ -1,57 +1,46 @@
-//! Connections to other processes of Treering, plain or under TLS.
+//! Outgoing connections, in plaintext or over TLS.
 
 use crate::base::error::{Error, Result};
-use crate::base::wire::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::{Channel, Endpoint};
+use treering_client::DialError;
 
-/// How a process shows who it is, and whom it believes.
+/// The TLS configuration of outgoing connections. It is [`treering_client::Dialer`] with this
+/// crate's error type.
 #[derive(Clone, Debug, Default)]
 pub struct Dialer {
-    /// Certificates that are believed, in PEM; without them connections are plain.
+    /// A PEM file with the trusted CA certificates. Setting it enables TLS.
     pub authorities: Option<PathBuf>,
-    /// Its own certificate and key, in PEM, where it is asked for them.
+    /// The PEM files with this process's certificate and private key, for mutual TLS.
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
+impl From<Dialer> for treering_client::Dialer {
+    fn from(Dialer { authorities, identity }: Dialer) -> treering_client::Dialer {
+        treering_client::Dialer { authorities, identity }
+    }
+}
+
 impl Dialer {
-    /// A connection to `HOST:PORT`, which is made when it is needed and made again when it breaks. Files are read now, so that new certificates count from the next dialling on.
+    /// Returns a channel to `HOST:PORT` that connects on first use and reconnects after a failure.
     pub fn dial(&self, address: &str) -> Result<Channel> {
         Ok(self.endpoint(address)?.connect_lazy())
     }
 
-    /// What a connection to `HOST:PORT` is made with.
+    /// Returns the configured endpoint for `HOST:PORT`. Each call reads the certificate files.
     pub fn endpoint(&self, address: &str) -> Result<Endpoint> {
-        let refuse = |detail: String| Error::setting(format!("address {address:?}"), detail);
-        if self.identity.is_some() && self.authorities.is_none() {
-            let detail =
-                "a certificate is only shown under TLS: say, too, whose certificates are believed";
-            return Err(refuse(detail.to_owned()));
-        }
-        let scheme = if self.authorities.is_some() { "https" } else { "http" };
-        let endpoint = Endpoint::from_shared(format!("{scheme}://{address}"));
-        let endpoint = endpoint.map_err(|error| refuse(format!("{error}; HOST:PORT is wanted")))?;
-        let endpoint = endpoint
-            .tcp_nodelay(true)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .max_frame_size(FRAME_BYTES_MAX)
-            .connect_timeout(Duration::from_secs(2))
-            .http2_keep_alive_interval(Duration::from_secs(2))
-            .keep_alive_timeout(Duration::from_secs(3))
-            .keep_alive_while_idle(true);
-        let Some(authorities) = &self.authorities else { return Ok(endpoint) };
-        let mut tls =
-            ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(authorities)?));
-        if let Some((certificate, key)) = &self.identity {
-            tls = tls.identity(Identity::from_pem(read(certificate)?, read(key)?));
-        }
-        endpoint.tls_config(tls).map_err(|error| refuse(error.to_string()))
+        let dialer = treering_client::Dialer::from(self.clone());
+        dialer.endpoint(address).map_err(|error| match error {
+            DialError::File { path, source } => Error::File { path, source },
+            DialError::Invalid { address, detail } => {
+                Error::setting(format!("address {address:?}"), detail)
+            }
+        })
     }
 }
 
-/// The bytes of a file.
-#[allow(clippy::disallowed_methods, reason = "small files of the operator, not the engine's")]
+/// Reads a whole configuration, certificate or token file.
+#[allow(clippy::disallowed_methods, reason = "small configuration files, not database files")]
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
     std::fs::read(path).map_err(Error::file(path))
 }

@@ -56,7 +56,7 @@ pub const NODE_HEADER: &str = "treering-node";
 /// address.
 pub const TARGET_HEADER: &str = "treering-target";
 /// The header that holds the cluster id.
-pub const CLUSTER_HEADER: &str = "treering-cluster";
+pub const CLUSTER_HEADER: &str = treering_client::wire::CLUSTER_HEADER;
 /// The path of the `Link` call.
 pub(crate) const LINK_PATH: &str = "/treering.peer.v1.Peer/Link";
 

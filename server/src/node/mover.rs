@@ -162,7 +162,7 @@ impl Source {
 mod tests {
     use super::*;
     use treering_lsm::{IoChoice, Options};
-    use treering_replication::sim::Chance;
+    use treering_random::Random;
 
     #[tokio::test]
     async fn a_backup_leaves_nothing_behind_whether_it_is_taken_or_not() {
@@ -172,7 +172,7 @@ mod tests {
             options.io = io;
             let db = Db::open(directory.path(), options).unwrap();
             // An incompressible value that is larger than the read-ahead.
-            let mut chance = Chance::new(1);
+            let mut chance = Random::new(1);
             let value: Vec<_> = (0..PIECE_BYTES).map(|_| chance.next_u64().to_le_bytes()).collect();
             db.put(b"oak", value.as_flattened()).unwrap();
             let mover = Mover::new(&directory.path().join("checkpoints"));

@@ -4,7 +4,7 @@ use super::many::three;
 use super::node::Node;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use treering_replication::sim::Chance;
+use treering_random::Random;
 use treering_server::client::Client;
 
 /// Each has keys of its own, so that it knows what they must hold.
@@ -24,7 +24,7 @@ fn a_fourth_node_takes_its_share_and_no_client_notices() {
     let work = |number: u64| {
         let (keys, is_over) = (client.keyspace("default").unsynced(), Arc::clone(&is_over));
         async move {
-            let (mut chance, mut written) = (Chance::new(number), vec![0; KEY_COUNT as usize]);
+            let (mut chance, mut written) = (Random::new(number), vec![0; KEY_COUNT as usize]);
             while !is_over.load(Ordering::Relaxed) || written.contains(&0) {
                 let at = chance.below(KEY_COUNT) as usize;
                 let key = format!("{number}/{at}");

@@ -349,7 +349,7 @@ fn backup_stream_ends_when_its_token_loses_the_right() {
     let node = tokens.start_node();
     block_on(async {
         // More incompressible data than the server buffers for a stream.
-        let mut random = treering_replication::sim::Chance::new(1);
+        let mut random = treering_random::Random::new(1);
         for key in 0..8_u8 {
             let value = (0..1 << 17).flat_map(|_| random.next_u64().to_le_bytes());
             let (key, value) = (vec![key].into(), value.collect());

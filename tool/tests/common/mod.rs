@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+pub use treering_random::Random;
 use treering_lsm::{Db, KeyspaceOptions, Options, ReadOptions, WriteOptions};
 
 /// What each keyspace holds.
@@ -18,19 +19,6 @@ pub type Model = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 /// Keys that the tests use.
 pub const KEYS: u64 = 6000;
-
-/// SplitMix64: the same seed gives the same test.
-pub struct Chance(pub u64);
-
-impl Chance {
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
-    }
-}
 
 pub fn keyspace_options() -> KeyspaceOptions {
     let mut keyspace = KeyspaceOptions::default();
@@ -55,14 +43,14 @@ pub fn options() -> Options {
 pub struct World {
     pub directory: tempfile::TempDir,
     pub model: Model,
-    pub chance: Chance,
+    pub random: Random,
 }
 
 impl World {
     pub fn new(seed: u64) -> World {
         println!("seed {seed}");
         let model = Model::from([("default".to_owned(), BTreeMap::new())]);
-        World { directory: tempfile::tempdir().unwrap(), model, chance: Chance(seed) }
+        World { directory: tempfile::tempdir().unwrap(), model, random: Random::new(seed) }
     }
 
     pub fn path(&self) -> PathBuf {
@@ -77,18 +65,18 @@ impl World {
     pub fn write(&mut self, db: &Db, count: u64, keys: u64) {
         let names: Vec<String> = self.model.keys().cloned().collect();
         for number in 0..count {
-            let name = &names[self.chance.below(names.len() as u64) as usize];
+            let name = &names[self.random.below(names.len() as u64) as usize];
             let keyspace = match db.keyspace(name) {
                 Ok(keyspace) => keyspace,
                 Err(_) => db.create_keyspace(name, keyspace_options()).unwrap(),
             };
-            let key = format!("key{:06}", self.chance.below(keys)).into_bytes();
+            let key = format!("key{:06}", self.random.below(keys)).into_bytes();
             let map = self.model.get_mut(name).unwrap();
-            if self.chance.below(4) == 0 {
+            if self.random.below(4) == 0 {
                 keyspace.delete_with(&key, &WriteOptions::default()).unwrap();
                 map.remove(&key);
             } else {
-                let value = format!("{number} {:x}", self.chance.below(u64::MAX)).repeat(3);
+                let value = format!("{number} {:x}", self.random.below(u64::MAX)).repeat(3);
                 keyspace.put(&key, value.as_bytes()).unwrap();
                 map.insert(key, value.into_bytes());
             }

@@ -1,7 +1,6 @@
 //! Floor 0 of the program: what a row is, and how its cases are run, counted, stopped and reported.
 
 mod allocations;
-mod chance;
 mod kept;
 mod line;
 mod panics;
@@ -10,7 +9,7 @@ mod run;
 mod tally;
 
 pub use allocations::take_largest_allocation;
-pub use chance::Chance;
+pub use treering_random::Random;
 pub use kept::{Kept, keep, kept};
 pub use line::{Line, Verdict};
 pub use panics::{caught, count as panic_count};

@@ -12,7 +12,7 @@
 //! the calls of a round: round, round + stride, round + 2 stride, ...     stride = calls / CALLS_A_CASE, rounded up
 //! ```
 
-use crate::drive::{Case, Chance, Failure, Row, Tally};
+use crate::drive::{Case, Random, Failure, Row, Tally};
 use crate::world::{
     Kind, Player, Prepared, Probe, Promise, Strike, VARIANTS, WORKLOADS, check_reopened, struck,
     variant,
@@ -97,8 +97,8 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     tally.note_max(&format!("max_ios_{}", prepared.name), prepared.trace.len() as u64);
     for index in indices(prepared, kind, round) {
         let strike = Strike { index: index as u64, kind, once };
-        let mut chance = Chance::new(seed ^ (index as u64) << 32);
-        strike_once(prepared, strike, &mut chance, tally).map_err(|failure| {
+        let mut random = Random::scrambled(seed ^ (index as u64) << 32);
+        strike_once(prepared, strike, &mut random, tally).map_err(|failure| {
             let (call, place) = prepared.trace[index];
             let when = if once { "once" } else { "from then on" };
             format!(
@@ -113,7 +113,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
 fn strike_once(
     prepared: &Prepared,
     strike: Strike,
-    chance: &mut Chance,
+    random: &mut Random,
     tally: &mut Tally,
 ) -> Result<(), Failure> {
     let (disk, account) = prepared.begin();
@@ -121,26 +121,26 @@ fn strike_once(
     prepared.limit(&disk);
     let mut player = Player::new(&disk, &probe, Some(strike), &prepared.options, account);
     // What comes later hides some losses: a flush, for one, hides those of the log.
-    let beyond = match chance.one_in(2) {
+    let beyond = match random.one_in(2) {
         true => STEPS_BEYOND,
         false => prepared.steps.len(),
     };
-    player.play_beyond(&prepared.steps, chance.below(beyond as u64 + 1) as usize)?;
+    player.play_beyond(&prepared.steps, random.below(beyond as u64 + 1) as usize)?;
     let fired = struck(&disk);
     disk.clear_faults();
     let killed = disk.after_kill();
-    let model = *chance.pick(&LossModel::ALL);
-    let cut = disk.after_power_cut(chance.draw(), model);
+    let model = *random.pick(&LossModel::ALL);
+    let cut = disk.after_power_cut(random.next_u64(), model);
     let before = player.account.clone();
     player.check_aftermath(prepared.next_number)?;
     let mut account = before;
     account.adopt_shown(&player.account);
-    check_reopened(&killed, &prepared.options, &account, Promise::Kill, chance.one_in(4))
+    check_reopened(&killed, &prepared.options, &account, Promise::Kill, random.one_in(4))
         .map_err(|failure| format!("killed: {failure}"))?;
-    check_reopened(&cut, &prepared.options, &account, Promise::Cut, chance.one_in(4))
+    check_reopened(&cut, &prepared.options, &account, Promise::Cut, random.one_in(4))
         .map_err(|failure| format!("cut, {model:?}: {failure}"))?;
-    if chance.one_in(4) {
-        let image = disk.after_power_cut(chance.draw(), LossModel::DropAll);
+    if random.one_in(4) {
+        let image = disk.after_power_cut(random.next_u64(), LossModel::DropAll);
         check_reopened(&image, &prepared.options, &player.account, Promise::Cut, false)
             .map_err(|failure| format!("cut after all: {failure}"))?;
     }

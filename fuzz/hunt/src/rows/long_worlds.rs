@@ -7,7 +7,7 @@
 //! read, transactions, ingested files. Between them come flushes, compactions, other options for a keyspace, and checkpoints. Some have an entry in a keyspace with a time to live, a compaction
 //! filter and guard keys, which now and then is dropped and made anew.
 
-use crate::drive::{Case, Chance, Failure, Row, Tally};
+use crate::drive::{Case, Random, Failure, Row, Tally};
 use crate::world::{
     Aside, Change, History, Map, NAMES, Passing, Way, What, contents, draw_keyspace_options,
     make_commit, open, other_options, sorted, tiny_options,
@@ -76,15 +76,15 @@ const WEIGHTS: [(Kind, u64); 12] = [
 ];
 
 fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
-    let mut chance = Chance::new(seed);
+    let mut random = Random::scrambled(seed);
     let mut disk = SimDisk::new(seed);
     let (mut history, mut passing) = (History::default(), Passing::default());
     let db = open(&disk, &tiny_options()).map_err(|error| format!("first open: {error}"))?;
     db.create_keyspace("other", other_options()).map_err(|error| error.to_string())?;
     drop(db);
-    let length = if chance.one_in(8) { 4_000 } else { 400 };
+    let length = if random.one_in(8) { 4_000 } else { 400 };
     for life in 0..LIVES {
-        disk = live(disk, &mut chance, &mut history, &mut passing, length, tally)
+        disk = live(disk, &mut random, &mut history, &mut passing, length, tally)
             .map_err(|failure| format!("life {life}: {failure}"))?;
     }
     let db = passing.open(&disk).map_err(|error| format!("last open: {error}"))?;
@@ -95,7 +95,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
 /// One life: work, die, recover each image, compare. Returns the disk of the next life.
 fn live(
     disk: SimDisk,
-    chance: &mut Chance,
+    random: &mut Random,
     history: &mut History,
     passing: &mut Passing,
     length: usize,
@@ -103,11 +103,11 @@ fn live(
 ) -> Result<SimDisk, Failure> {
     let db = passing.open(&disk).map_err(|error| format!("open: {error}"))?;
     passing.make(&db).map_err(|error| error.to_string())?;
-    let until_cut = chance.below(1 + chance.clone().below(length as u64 * 2));
+    let until_cut = random.below(1 + random.clone().below(length as u64 * 2));
     disk.cut_power_at(disk.io_count() + until_cut);
-    let mut life = Life { disk: &disk, db: &db, history, passing, chance };
+    let mut life = Life { disk: &disk, db: &db, history, passing, random };
     for _ in 0..length {
-        let kind = life.chance.weighted(&WEIGHTS);
+        let kind = life.random.weighted(&WEIGHTS);
         match life.operate(kind) {
             Ok(()) => tally.note(kind.counted_as(), 1),
             Err(_) if disk.power_is_cut() => break,
@@ -117,14 +117,14 @@ fn live(
     tally.fired("cut", u64::from(disk.power_is_cut()));
     let mut next = None;
     for _ in 0..IMAGES {
-        let power = !chance.one_in(4);
-        let model = *chance.pick(&LossModel::ALL);
-        let seed = chance.draw();
+        let power = !random.one_in(4);
+        let model = *random.pick(&LossModel::ALL);
+        let seed = random.next_u64();
         let image = if power { disk.after_power_cut(seed, model) } else { disk.after_kill() };
         let promised = if power { history.synced } else { history.acknowledged };
         let place = |failure| format!("power {power} model {model:?}: {failure}");
         let (disk, survived) =
-            recover(image, chance, (history, passing), promised, power, tally).map_err(place)?;
+            recover(image, random, (history, passing), promised, power, tally).map_err(place)?;
         next = Some((disk, survived));
     }
     drop(db);
@@ -159,7 +159,7 @@ struct Life<'a> {
     db: &'a Db,
     history: &'a mut History,
     passing: &'a mut Passing,
-    chance: &'a mut Chance,
+    random: &'a mut Random,
 }
 
 impl Life<'_> {
@@ -176,8 +176,8 @@ impl Life<'_> {
             Kind::Compact => self.db.compact().map_err(failed),
             Kind::SetOptions => {
                 let keyspace =
-                    self.db.keyspace(NAMES[self.chance.below(2) as usize]).map_err(failed)?;
-                keyspace.set_options(draw_keyspace_options(self.chance)).map_err(failed)
+                    self.db.keyspace(NAMES[self.random.below(2) as usize]).map_err(failed)?;
+                keyspace.set_options(draw_keyspace_options(self.random)).map_err(failed)
             }
             Kind::Checkpoint => self.checkpoint(),
             Kind::DropKeyspace => self.passing.drop_and_make(self.db).map_err(failed),
@@ -195,32 +195,32 @@ impl Life<'_> {
 
     fn write(&mut self, way: Way<'_>) -> Result<(), Error> {
         let number = self.history.commits.len();
-        let mut commit = make_commit(self.chance, number);
+        let mut commit = make_commit(self.random, number);
         match way {
             Way::Ingest(_) => {
-                for _ in 0..self.chance.below(INGESTED_MAX) {
-                    commit.extend(make_commit(self.chance, number));
+                for _ in 0..self.random.below(INGESTED_MAX) {
+                    commit.extend(make_commit(self.random, number));
                 }
                 commit.retain(|change| change.keyspace == 0);
                 commit = sorted(commit);
             }
             Way::LargeBatch => {
-                let (chance, value) = (&mut *self.chance, vec![b'x'; LARGE_VALUE_BYTES]);
+                let (random, value) = (&mut *self.random, vec![b'x'; LARGE_VALUE_BYTES]);
                 let large = (0..LARGE_VALUES).map(|_| {
-                    let key = format!("key{:03}", chance.below(LARGE_KEYS));
-                    Change::put(chance.below(2) as u8, key, &value[..])
+                    let key = format!("key{:03}", random.below(LARGE_KEYS));
+                    Change::put(random.below(2) as u8, key, &value[..])
                 });
                 commit.retain(|change| !matches!(change.what, What::Merge(_)));
                 // The counter stays the last.
                 commit.splice(0..0, large);
             }
             Way::Batch | Way::IndexedBatch | Way::Transaction => {
-                if self.chance.one_in(PASSING_ONE_IN) {
+                if self.random.one_in(PASSING_ONE_IN) {
                     commit.insert(0, self.passing.change(number));
                 }
             }
         }
-        let sync = self.chance.one_in(5);
+        let sync = self.random.one_in(5);
         let durability = if sync { Durability::Sync } else { Durability::Buffered };
         way.write(self.db, self.history, commit, durability)
     }
@@ -239,7 +239,7 @@ impl Life<'_> {
 /// Opens an image, dying a few more times on the way, and compares. Returns the disk, cleanly closed.
 fn recover(
     image: SimDisk,
-    chance: &mut Chance,
+    random: &mut Random,
     (history, passing): (&History, &Passing),
     promised: usize,
     power: bool,
@@ -251,8 +251,8 @@ fn recover(
         true => Some(state_of(&disk.after_kill(), passing)?),
         false => None,
     };
-    for _ in 0..chance.below(DEPTH_MAX + 1) {
-        disk.cut_power_at(disk.io_count() + chance.below(60));
+    for _ in 0..random.below(DEPTH_MAX + 1) {
+        disk.cut_power_at(disk.io_count() + random.below(60));
         let opened = passing.open(&disk);
         if let (Err(error), false) = (&opened, disk.power_is_cut()) {
             return Err(format!("open: {error}"));
@@ -260,9 +260,9 @@ fn recover(
         if disk.power_is_cut() {
             tally.fired("cut_in_recovery", 1);
         }
-        let model = *chance.pick(&LossModel::ALL);
+        let model = *random.pick(&LossModel::ALL);
         let next =
-            if power { disk.after_power_cut(chance.draw(), model) } else { disk.after_kill() };
+            if power { disk.after_power_cut(random.next_u64(), model) } else { disk.after_kill() };
         drop(opened);
         disk = next;
         tally.checked(1);

@@ -1,7 +1,7 @@
 //! One write of a commit: what it makes of a map, and how a batch says it.
 
 use super::history::Map;
-use crate::drive::Chance;
+use crate::drive::Random;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -79,15 +79,15 @@ impl Change {
     /// Draws a range delete over the keys that `name` gives to numbers below `count`: mostly a few of them. `last` stands behind
     /// all of them, and is the end of a range that has none; empty where nothing else is in the keyspace.
     pub fn draw_range(
-        chance: &mut Chance,
+        random: &mut Random,
         keyspace: u8,
         count: u64,
         name: impl Fn(u64) -> Vec<u8>,
         last: &[u8],
     ) -> Change {
-        let from = chance.below(count);
-        let to = from + 1 + chance.below(RANGE_KEYS_MAX);
-        match chance.below(UNBOUNDED_ONE_IN) {
+        let from = random.below(count);
+        let to = from + 1 + random.below(RANGE_KEYS_MAX);
+        match random.below(UNBOUNDED_ONE_IN) {
             0 => Change::delete_range(keyspace, name(from), last),
             1 => Change::delete_range(keyspace, Vec::new(), name(to)),
             _ => Change::delete_range(keyspace, name(from), name(to)),

@@ -6,7 +6,7 @@
 use super::change::{Batch, Change, Shown};
 use super::passing::PASSING;
 use super::sizes::NAMES;
-use crate::drive::{Chance, Failure};
+use crate::drive::{Random, Failure};
 use std::collections::BTreeMap;
 use treering_lsm::{Db, Error, ReadOptions};
 
@@ -96,10 +96,10 @@ fn commits_in(state: &Map) -> Result<usize, Failure> {
 }
 
 /// Draws a commit. The counter comes last: a range without end may hold it.
-pub fn make_commit(chance: &mut Chance, number: usize) -> Commit {
+pub fn make_commit(random: &mut Random, number: usize) -> Commit {
     let mut commit = Commit::new();
-    for _ in 0..1 + chance.below(4) {
-        commit.push(make_change(chance, number));
+    for _ in 0..1 + random.below(4) {
+        commit.push(make_change(random, number));
     }
     for keyspace in 0..2 {
         commit.push(Change::put(keyspace, COUNTER, number.to_string()));
@@ -107,18 +107,18 @@ pub fn make_commit(chance: &mut Chance, number: usize) -> Commit {
     commit
 }
 
-fn make_change(chance: &mut Chance, number: usize) -> Change {
+fn make_change(random: &mut Random, number: usize) -> Change {
     let name = |number: u64| format!("key{number:03}").into_bytes();
-    let keyspace = chance.below(2) as u8;
-    if chance.one_in(RANGE_ONE_IN) {
-        return Change::draw_range(chance, keyspace, KEYS, name, &[]);
+    let keyspace = random.below(2) as u8;
+    if random.one_in(RANGE_ONE_IN) {
+        return Change::draw_range(random, keyspace, KEYS, name, &[]);
     }
-    let key = name(chance.below(KEYS));
-    if chance.one_in(MERGE_ONE_IN) {
+    let key = name(random.below(KEYS));
+    if random.one_in(MERGE_ONE_IN) {
         return Change::merge(keyspace, key, format!("+{number}"));
     }
-    let length = if chance.one_in(100) { chance.below(60_000) } else { chance.below(200) };
-    if chance.one_in(5) {
+    let length = if random.one_in(100) { random.below(60_000) } else { random.below(200) };
+    if random.one_in(5) {
         return Change::delete(keyspace, key);
     }
     let mut value = format!("{number}:").into_bytes();

@@ -1,6 +1,6 @@
 //! Keys and values: some of every shape that an ordering, a prefix or a length could go wrong with.
 
-use crate::drive::Chance;
+use crate::drive::Random;
 use std::io::Write as _;
 use treering_lsm::limits::KEY_BYTES_MAX;
 
@@ -25,10 +25,10 @@ impl Keys {
     }
 
     /// Puts a key into `key`.
-    pub fn draw(&self, chance: &mut Chance, key: &mut Vec<u8>) {
+    pub fn draw(&self, random: &mut Random, key: &mut Vec<u8>) {
         key.clear();
-        let number = if chance.one_in(4) { chance.below(HOT) } else { chance.below(self.count) };
-        let draw = chance.draw();
+        let number = if random.one_in(4) { random.below(HOT) } else { random.below(self.count) };
+        let draw = random.next_u64();
         match number % 8 {
             _ if draw.is_multiple_of(8192) => longest(number % 4, key),
             _ if draw % 512 == 1 => long(number % 64, key),
@@ -45,30 +45,30 @@ impl Keys {
     }
 
     /// A prefix of some keys, but rarely of all of them.
-    pub fn prefix(&self, chance: &mut Chance, prefix: &mut Vec<u8>) {
-        self.draw(chance, prefix);
-        let cut = 1 + chance.below(3) as usize;
+    pub fn prefix(&self, random: &mut Random, prefix: &mut Vec<u8>) {
+        self.draw(random, prefix);
+        let cut = 1 + random.below(3) as usize;
         prefix.truncate(prefix.len().saturating_sub(cut));
     }
 
     /// A range, from a first key to before an end, which is empty where there is none: mostly over a few neighbours.
-    pub fn range(&self, chance: &mut Chance) -> (Vec<u8>, Vec<u8>) {
+    pub fn range(&self, random: &mut Random) -> (Vec<u8>, Vec<u8>) {
         let (mut start, mut end) = (Vec::new(), Vec::new());
-        self.draw(chance, &mut start);
-        match chance.below(64) {
+        self.draw(random, &mut start);
+        match random.below(64) {
             0 => {}
             1 => std::mem::swap(&mut start, &mut end),
             2 | 3 => {
-                self.draw(chance, &mut end);
+                self.draw(random, &mut end);
                 if end < start {
                     std::mem::swap(&mut start, &mut end);
                 }
             }
             _ => {
                 end.clone_from(&start);
-                end.truncate(start.len().saturating_sub(chance.below(2) as usize).max(1));
+                end.truncate(start.len().saturating_sub(random.below(2) as usize).max(1));
                 let last = end.last_mut().expect("a key has a byte");
-                *last = last.saturating_add(1 + chance.below(6) as u8);
+                *last = last.saturating_add(1 + random.below(6) as u8);
             }
         }
         // The first key alone: a range must not end before it begins.
@@ -80,11 +80,11 @@ impl Keys {
     }
 
     /// A value; no two long ones are equal.
-    pub fn value(&mut self, chance: &mut Chance) -> Vec<u8> {
+    pub fn value(&mut self, random: &mut Random) -> Vec<u8> {
         self.serial += 1;
-        let draw = chance.draw();
+        let draw = random.next_u64();
         let length = match draw % 4096 {
-            0 => 1 + chance.below(40_000),
+            0 => 1 + random.below(40_000),
             1..=60 => 0,
             _ => 1 + (draw >> 32) % self.value_bytes,
         };

@@ -3,7 +3,7 @@
 
 use super::ledger::{Ledger, Place, Plan};
 use super::sizes::NAMES;
-use crate::drive::{Chance, Failure};
+use crate::drive::{Random, Failure};
 use treering_lsm::{Db, Durability, Error, Keyspace, ReadOptions, WriteBatch, WriteOptions};
 
 /// Operations of one batch.
@@ -46,7 +46,7 @@ pub struct Load<'a> {
     keyspaces: Vec<Keyspace>,
     db: &'a Db,
     thread: usize,
-    chance: Chance,
+    random: Random,
     refused: Option<Operation>,
 }
 
@@ -59,10 +59,10 @@ impl<'a> Load<'a> {
         db: &'a Db,
         ledger: &'a Ledger,
         thread: usize,
-        chance: Chance,
+        random: Random,
     ) -> Result<Load<'a>, Error> {
         let keyspaces = NAMES.iter().map(|name| db.keyspace(name)).collect::<Result<_, _>>()?;
-        Ok(Load { ledger, keyspaces, db, thread, chance, refused: None })
+        Ok(Load { ledger, keyspaces, db, thread, random, refused: None })
     }
 
     /// True if an operation was refused and waits to be tried again.
@@ -92,7 +92,7 @@ impl<'a> Load<'a> {
         if let Some(operation) = self.refused.take() {
             return self.write(operation);
         }
-        match self.chance.below(40) {
+        match self.random.below(40) {
             0..=23 => {
                 let operation = self.draw(1);
                 self.write(operation)
@@ -102,7 +102,7 @@ impl<'a> Load<'a> {
                 self.write(operation)
             }
             25..=31 => {
-                let count = 2 + self.chance.below(BATCH_MAX - 1);
+                let count = 2 + self.random.below(BATCH_MAX - 1);
                 let operation = self.draw(count);
                 self.write(operation)
             }
@@ -115,7 +115,7 @@ impl<'a> Load<'a> {
     /// # Errors
     /// [`Trouble::Found`].
     pub fn read(&mut self) -> Result<(), Trouble> {
-        match self.chance.below(8) {
+        match self.random.below(8) {
             0 => self.scan(),
             1 => self.snapshot(),
             _ => self.get(),
@@ -130,7 +130,7 @@ impl<'a> Load<'a> {
                 continue;
             }
             let put = self.put_version(place);
-            let version = if self.chance.one_in(5) { put + 1 } else { put };
+            let version = if self.random.one_in(5) { put + 1 } else { put };
             parts.push((place, version));
         }
         Operation { parts, is_range: false, durability: self.durability() }
@@ -138,7 +138,7 @@ impl<'a> Load<'a> {
 
     fn draw_range(&mut self) -> Operation {
         let first = self.place();
-        let end = first.key + 1 + self.chance.below(RANGE_KEYS_MAX) as usize;
+        let end = first.key + 1 + self.random.below(RANGE_KEYS_MAX) as usize;
         let places =
             (first.key..end.min(self.ledger.plan().keys)).map(|key| Place { key, ..first });
         let parts = places.map(|place| (place, self.put_version(place) + 1)).collect();
@@ -146,12 +146,12 @@ impl<'a> Load<'a> {
     }
 
     fn durability(&mut self) -> Durability {
-        if self.chance.one_in(SYNC_ONE_IN) { Durability::Sync } else { Durability::Buffered }
+        if self.random.one_in(SYNC_ONE_IN) { Durability::Sync } else { Durability::Buffered }
     }
 
     fn place(&mut self) -> Place {
-        let keyspace = self.chance.below(NAMES.len() as u64) as usize;
-        let key = self.chance.below(self.ledger.plan().keys as u64) as usize;
+        let keyspace = self.random.below(NAMES.len() as u64) as usize;
+        let key = self.random.below(self.ledger.plan().keys as u64) as usize;
         Place { thread: self.thread, keyspace, key }
     }
 
@@ -215,7 +215,7 @@ impl<'a> Load<'a> {
         let range =
             self.keyspaces[first.keyspace].range(&lower[..]..&upper[..], &ReadOptions::default());
         let range = range.map_err(Trouble::reading)?;
-        let backwards = self.chance.one_in(2);
+        let backwards = self.random.one_in(2);
         let entries: Result<Vec<_>, Error> =
             if backwards { range.rev().collect() } else { range.collect() };
         let mut entries = entries.map_err(Trouble::reading)?;

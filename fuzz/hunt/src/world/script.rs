@@ -4,7 +4,7 @@ use super::account::{MARKS, mark};
 use super::change::Change;
 use super::history::Commit;
 use super::sizes::NAMES;
-use crate::drive::Chance;
+use crate::drive::Random;
 use std::sync::Arc;
 use treering_lsm::Durability;
 
@@ -71,7 +71,7 @@ const RANGE_ONE_IN: u64 = 16;
 #[derive(Debug)]
 pub struct Scribe {
     /// Decides what is written.
-    pub chance: Chance,
+    pub random: Random,
     /// Keyspaces that commits go to.
     pub keyspaces: u8,
     /// Different keys.
@@ -84,14 +84,14 @@ pub struct Scribe {
 
 impl Scribe {
     /// An empty script.
-    pub fn new(chance: Chance) -> Scribe {
-        Scribe::after(chance, 0)
+    pub fn new(random: Random) -> Scribe {
+        Scribe::after(random, 0)
     }
 
     /// An empty script whose marks are numbered from `number` on.
-    pub fn after(chance: Chance, number: usize) -> Scribe {
+    pub fn after(random: Random, number: usize) -> Scribe {
         let (keyspaces, key_count) = (2, 200);
-        Scribe { chance, keyspaces, key_count, key_prefix: vec![], number, steps: vec![] }
+        Scribe { random, keyspaces, key_count, key_prefix: vec![], number, steps: vec![] }
     }
 
     /// The number of the next mark.
@@ -111,7 +111,7 @@ impl Scribe {
 
     /// A drawn key.
     pub fn key(&mut self) -> Vec<u8> {
-        let number = self.chance.below(self.key_count);
+        let number = self.random.below(self.key_count);
         named(&self.key_prefix, number)
     }
 
@@ -130,17 +130,17 @@ impl Scribe {
     }
 
     fn change(&mut self, number: usize, deletes: u64, value_bytes: u64) -> Change {
-        let keyspace = self.chance.below(u64::from(self.keyspaces)) as u8;
-        if self.chance.one_in(RANGE_ONE_IN) {
+        let keyspace = self.random.below(u64::from(self.keyspaces)) as u8;
+        if self.random.one_in(RANGE_ONE_IN) {
             // The marks of all commits stand behind the keys of the default keyspace.
             let last = if keyspace == 0 { MARKS } else { &[] };
             let (prefix, count) = (&self.key_prefix, self.key_count);
             let name = |number| named(prefix, number);
-            return Change::draw_range(&mut self.chance, keyspace, count, name, last);
+            return Change::draw_range(&mut self.random, keyspace, count, name, last);
         }
         let key = self.key();
-        let length = self.chance.below(value_bytes);
-        if self.chance.one_in(deletes) {
+        let length = self.random.below(value_bytes);
+        if self.random.one_in(deletes) {
             return Change::delete(keyspace, key);
         }
         let mut value = format!("{number}:").into_bytes();
@@ -151,39 +151,39 @@ impl Scribe {
     /// A usual commit: a few small operations, one in `sync` durable.
     pub fn write_some(&mut self, sync: u64) {
         let durability =
-            if self.chance.one_in(sync) { Durability::Sync } else { Durability::Buffered };
-        let count = 1 + self.chance.below(4);
+            if self.random.one_in(sync) { Durability::Sync } else { Durability::Buffered };
+        let count = 1 + self.random.below(4);
         self.write(durability, count, 5, 200);
     }
 
     /// Point reads.
     pub fn get(&mut self, count: u64) {
         let keyspaces = u64::from(self.keyspaces);
-        let keys = (0..count).map(|_| (self.chance.below(keyspaces) as u8, self.key())).collect();
+        let keys = (0..count).map(|_| (self.random.below(keyspaces) as u8, self.key())).collect();
         self.add(Step::Get(keys));
     }
 
     /// Point reads together.
     pub fn multi_get(&mut self, count: u64) {
-        let keyspace = self.chance.below(u64::from(self.keyspaces)) as u8;
+        let keyspace = self.random.below(u64::from(self.keyspaces)) as u8;
         let keys = self.keys(count);
         self.add(Step::MultiGet(keyspace, keys));
     }
 
     /// A scan of everything or of a part.
     pub fn scan(&mut self, whole: bool) {
-        let keyspace = self.chance.below(u64::from(self.keyspaces)) as u8;
+        let keyspace = self.random.below(u64::from(self.keyspaces)) as u8;
         let mut bounds = self.keys(2);
         bounds.sort();
         let upper = bounds.pop().filter(|_| !whole);
         let lower = bounds.pop().filter(|_| !whole);
-        let reverse = self.chance.one_in(2);
+        let reverse = self.random.one_in(2);
         self.add(Step::Scan { keyspace, lower, upper, reverse });
     }
 
     /// Seeks.
     pub fn seek(&mut self, count: u64) {
-        let keyspace = self.chance.below(u64::from(self.keyspaces)) as u8;
+        let keyspace = self.random.below(u64::from(self.keyspaces)) as u8;
         let keys = self.keys(count);
         self.add(Step::Seek(keyspace, keys));
     }

@@ -1,6 +1,6 @@
 //! Options so small that a few thousand writes fill four levels, and databases on the simulated disk.
 
-use crate::drive::Chance;
+use crate::drive::Random;
 use std::sync::Arc;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{Append, Compression, Db, Environment, FilterPolicy, KeyspaceOptions, Options};
@@ -42,28 +42,28 @@ pub fn other_options() -> KeyspaceOptions {
 }
 
 /// Draws options of a keyspace whose values can be appended to; the limits are so small that levels fill fast.
-pub fn draw_keyspace_options(chance: &mut Chance) -> KeyspaceOptions {
+pub fn draw_keyspace_options(random: &mut Random) -> KeyspaceOptions {
     let mut options = KeyspaceOptions::default();
-    options.block_bytes = *chance.pick(&[1 << 10, 1 << 10, 4 << 10]);
-    options.table_bytes = *chance.pick(&[16 << 10, 16 << 10, 64 << 10]);
+    options.block_bytes = *random.pick(&[1 << 10, 1 << 10, 4 << 10]);
+    options.table_bytes = *random.pick(&[16 << 10, 16 << 10, 64 << 10]);
     options.level_base_bytes = 16 << 10;
-    options.level_fanout = *chance.pick(&[2, 2, 4]);
+    options.level_fanout = *random.pick(&[2, 2, 4]);
     options.merge_operator = Some(Append::NAME.to_owned());
-    options.level0_tables = *chance.pick(&[1, 2, 4]);
+    options.level0_tables = *random.pick(&[1, 2, 4]);
     let [none, lz4, zstd] = [Compression::None, Compression::Lz4, Compression::Zstd];
-    options.compression = *chance.pick(&[
+    options.compression = *random.pick(&[
         [none; 7],
         [none, lz4, lz4, lz4, lz4, lz4, lz4],
         [none, none, none, lz4, lz4, zstd, zstd],
     ]);
-    options.filter = *chance.pick(&[
+    options.filter = *random.pick(&[
         FilterPolicy::None,
         FilterPolicy::Blocked { bits: 10 },
         FilterPolicy::Blocked { bits: 3 },
         FilterPolicy::Standard { bits: 8 },
     ]);
     if options.filter != FilterPolicy::None {
-        options.prefix_bytes = *chance.pick(&[None, Some(1), Some(3), Some(4)]);
+        options.prefix_bytes = *random.pick(&[None, Some(1), Some(3), Some(4)]);
     }
     options
 }

@@ -5,7 +5,7 @@ use super::files::{Files, files_of};
 use super::history::{COUNTER, Commit, History, Map};
 use super::sizes::{NAMES, open};
 use super::way::Way;
-use crate::drive::{Chance, Failure};
+use crate::drive::{Random, Failure};
 use std::collections::BTreeSet;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{Db, Durability, KeyspaceOptions, Options};
@@ -72,7 +72,7 @@ impl Specimen {
     /// # Errors
     /// What the engine said on the way: nothing is damaged yet.
     pub fn make(recipe: &Recipe) -> Result<Specimen, Failure> {
-        let mut chance = Chance::new(recipe.seed);
+        let mut random = Random::scrambled(recipe.seed);
         let mut history = History::default();
         let mut disk = SimDisk::new(recipe.seed);
         let text = |error: treering_lsm::Error| format!("making a specimen: {error}");
@@ -89,7 +89,7 @@ impl Specimen {
             remember(&disk)?;
             for half in [1, 2] {
                 let upto = recipe.commits * (2 * run + half) / (2 * runs);
-                fill(&db, recipe, &mut chance, &mut history, upto).map_err(text)?;
+                fill(&db, recipe, &mut random, &mut history, upto).map_err(text)?;
                 remember(&disk)?;
             }
             if run + 1 < runs || recipe.rest != Rest::Killed {
@@ -143,14 +143,14 @@ impl Specimen {
 fn fill(
     db: &Db,
     recipe: &Recipe,
-    chance: &mut Chance,
+    random: &mut Random,
     history: &mut History,
     upto: usize,
 ) -> treering_lsm::Result<()> {
     while history.commits.len() < upto {
         let number = history.commits.len();
-        let commit = small_commit(recipe, chance, number);
-        let sync = recipe.sync_one_in > 0 && chance.one_in(recipe.sync_one_in);
+        let commit = small_commit(recipe, random, number);
+        let sync = recipe.sync_one_in > 0 && random.one_in(recipe.sync_one_in);
         let durability = if sync { Durability::Sync } else { Durability::Buffered };
         Way::Batch.write(db, history, commit, durability)?;
         if recipe.flush_every > 0 && (number + 1).is_multiple_of(recipe.flush_every) {
@@ -166,19 +166,19 @@ fn fill(
 }
 
 /// One operation and the counter in each keyspace.
-fn small_commit(recipe: &Recipe, chance: &mut Chance, number: usize) -> Commit {
+fn small_commit(recipe: &Recipe, random: &mut Random, number: usize) -> Commit {
     let mut commit = Commit::new();
     for keyspace in 0..NAMES.len() as u8 {
         commit.push(Change::put(keyspace, COUNTER, number.to_string()));
         let name = |number: u64| format!("key{number:03}").into_bytes();
-        if chance.one_in(RANGE_ONE_IN) {
-            commit.push(Change::draw_range(chance, keyspace, recipe.keys, name, COUNTER));
+        if random.one_in(RANGE_ONE_IN) {
+            commit.push(Change::draw_range(random, keyspace, recipe.keys, name, COUNTER));
             continue;
         }
-        let key = name(chance.below(recipe.keys));
+        let key = name(random.below(recipe.keys));
         let letter = b'a' + (number % 26) as u8;
-        let value = vec![letter; chance.below(recipe.value_bytes_end) as usize];
-        commit.push(match chance.one_in(4) {
+        let value = vec![letter; random.below(recipe.value_bytes_end) as usize];
+        commit.push(match random.one_in(4) {
             true => Change::delete(keyspace, key),
             false => Change::put(keyspace, key, value),
         });

@@ -9,7 +9,7 @@ use super::play::Player;
 use super::probe::{NO_MAPS, Probe};
 use super::script::{Scribe, Step};
 use super::sizes::tiny_options;
-use crate::drive::{Chance, Failure};
+use crate::drive::{Random, Failure};
 use std::fmt;
 use std::sync::OnceLock;
 use treering_lsm::io::sim::{Call, Fault, LossModel, SimDisk};
@@ -110,7 +110,7 @@ fn synced(scribe: &mut Scribe) -> Plan {
     let before = some_tables(scribe);
     for _ in 0..120 {
         scribe.write_some(2);
-        if scribe.chance.one_in(4) {
+        if scribe.random.one_in(4) {
             scribe.add(Step::Background(1));
         }
     }
@@ -121,9 +121,9 @@ fn synced(scribe: &mut Scribe) -> Plan {
 fn buffered(scribe: &mut Scribe) -> Plan {
     let before = some_tables(scribe);
     for _ in 0..110 {
-        let count = 1 + scribe.chance.below(8);
+        let count = 1 + scribe.random.below(8);
         scribe.write(Durability::Buffered, count, 5, 600);
-        if scribe.chance.one_in(3) {
+        if scribe.random.one_in(3) {
             scribe.add(Step::Background(1));
         }
     }
@@ -195,7 +195,7 @@ fn recovery(scribe: &mut Scribe) -> Plan {
     let mut before = some_tables(scribe);
     for _ in 0..150 {
         scribe.write(Durability::Buffered, 3, 5, 400);
-        if scribe.chance.one_in(20) {
+        if scribe.random.one_in(20) {
             scribe.write_some(1);
         }
     }
@@ -302,7 +302,7 @@ fn plain_ring(scribe: &mut Scribe) -> Plan {
     let before = some_tables(scribe);
     for _ in 0..80 {
         scribe.write_some(5);
-        if scribe.chance.one_in(6) {
+        if scribe.random.one_in(6) {
             scribe.add(Step::Background(1));
         }
     }
@@ -337,7 +337,7 @@ impl Prepared {
     /// Anything that fails without a fault, and a second run that differs from the first.
     pub fn new(workload: &Workload, variant: u64) -> Result<Prepared, Failure> {
         let named = |failure| format!("{} without faults: {failure}", workload.name);
-        let mut scribe = Scribe::new(Chance::new(variant));
+        let mut scribe = Scribe::new(Random::scrambled(variant));
         let plan = (workload.plan)(&mut scribe);
         let next_number = scribe.next_number();
         let disk = SimDisk::new(variant);

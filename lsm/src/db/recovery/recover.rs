@@ -19,7 +19,7 @@ use crate::file::wal::{self, LogStart, Recovered, Wal, WalOptions};
 use crate::format::edit::LogMark;
 use crate::format::log::LSN_MAX;
 use crate::io::Disk;
-use crate::io::sim::SimDisk;
+use crate::io::empty::EmptyDisk;
 use crate::job::output::{JobContext, remove_all};
 use crate::mem::arena::ArenaPool;
 use crate::mem::generation::Generation;
@@ -113,7 +113,7 @@ pub(crate) fn read_log(
     wal::recover(&jobs.disk, &jobs.directory, start, versions.promised(), apply)?;
     let (records, last) = (replay.records, replay.last_sequence);
     let frozen = replay.kept()?;
-    let scratch: Arc<dyn Disk> = Arc::new(SimDisk::new(0));
+    let scratch: Arc<dyn Disk> = Arc::new(EmptyDisk);
     let wal_options = WalOptions::for_write_buffer(WRITE_BUFFER_BYTES_MIN, Arc::clone(clock));
     let (ring_bytes, place) = (wal_options.ring_bytes, Path::new("/"));
     let wal = Wal::create(&scratch, place, wal_options, LogStart { epoch: 1, lsn: 0 }, &[])?;

@@ -207,7 +207,7 @@ mod tests {
     use super::*;
     use crate::base::key::{Kind, Tag};
     use crate::base::options::{Compression, FilterPolicy};
-    use crate::base::random::Random;
+    use treering_random::Random;
     use crate::file::table_reader::tests::{Fixture, random_model, spec};
     use crate::io::{Completion, OpenMode, carry_out};
 

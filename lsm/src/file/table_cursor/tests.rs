@@ -1,7 +1,7 @@
 use super::*;
 use crate::base::key::SEQUENCE_MAX;
 use crate::base::options::{Compression, FilterPolicy};
-use crate::base::random::Random;
+use treering_random::Random;
 use crate::file::table_reader::tests::{DENSE, Fixture, Model, random_model, spec};
 use std::cmp::Reverse;
 

@@ -3,7 +3,7 @@ use crate::base::cursor::EntryCursor;
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, Kind, SEQUENCE_MAX};
 use crate::base::options::FilterPolicy;
-use crate::base::random::Random;
+use treering_random::Random;
 use crate::file::table_cursor::ReadAhead;
 use crate::file::table_writer::{TableSpec, TableWriter};
 use crate::io::sim::{Call, LossModel, SimDisk};

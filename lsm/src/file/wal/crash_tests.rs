@@ -4,7 +4,7 @@
 use super::log::LOG_HEADER_BYTES;
 use super::*;
 use crate::base::clock::ManualClock;
-use crate::base::random::Random;
+use treering_random::Random;
 use crate::file::name;
 use crate::io::sim::{Call, Fault, LossModel, SimDisk};
 

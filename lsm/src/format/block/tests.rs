@@ -1,7 +1,7 @@
 use super::*;
 use crate::base::hash::key_hash;
 use crate::base::key::Kind;
-use crate::base::random::Random;
+use treering_random::Random;
 
 type Entries = Vec<(Vec<u8>, Tag, Vec<u8>)>;
 

@@ -195,7 +195,7 @@ unsafe fn probe_avx2(line: *const u8, mut mixed: u32, probes: u8) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::random::Random;
+    use treering_random::Random;
 
     #[test]
     fn vector_and_scalar_probes_read_the_same_bits() {

@@ -1,5 +1,5 @@
 use super::*;
-use crate::base::random::Random;
+use treering_random::Random;
 
 fn parse(bytes: &[u8], blocks_end: u64) -> Result<Index, String> {
     Index::parse(Arc::new(AlignedBuffer::copy_of(bytes)), 0..bytes.len(), 0..blocks_end)

@@ -43,7 +43,7 @@ pub(in crate::io) use rule::{Faults, Target, flip};
 
 use super::{Disk, File, Lock, OpenMode, Queue, SharedMap};
 use crate::base::clock::{Clock, SystemClock};
-use crate::base::random::Random;
+use treering_random::Random;
 use file::FaultFile;
 use parking_lot::Mutex;
 use queue::FaultQueue;

@@ -3,7 +3,7 @@
 use super::inode::{Change, DataFate, Edit, Fate, Inode, MapFate, SizeFate, Standing};
 use super::names::{FileId, NameChange};
 use super::state::State;
-use crate::base::random::Random;
+use treering_random::Random;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Determines which unsynced changes a power cut loses.

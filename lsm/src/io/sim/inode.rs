@@ -13,7 +13,7 @@
 //! - Abandoned: a sync failed while it was pending, and no later sync covers it.
 
 use super::map::MapMemory;
-use crate::base::random::Random;
+use treering_random::Random;
 use std::collections::VecDeque;
 use std::sync::Arc;
 

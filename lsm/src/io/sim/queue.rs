@@ -4,7 +4,7 @@
 //! A request takes effect when it is executed: in `submit`, in `wait`, in `push` when the queue is
 //! full, or on drop. A request that has not executed when the process is killed has no effect.
 
-use crate::base::random::Random;
+use treering_random::Random;
 use crate::io::{Completion, Queue, Request, carry_out};
 
 #[derive(Debug)]

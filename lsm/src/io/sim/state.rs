@@ -4,7 +4,7 @@
 use super::inode::{Inode, Standing};
 use super::map::MapMemory;
 use super::names::{FileId, NameChange, Names};
-use crate::base::random::Random;
+use treering_random::Random;
 use crate::io::fault::{Call, Fault, FaultKind, Faults, Target};
 use std::collections::BTreeMap;
 use std::io;

@@ -21,6 +21,7 @@
 //! - Registered files and buffers. Others report gains of 0 to 2% for most workloads (not measured
 //!   here), and the unregistered path would still be needed.
 
+#[cfg(any(test, feature = "sim"))]
 pub mod contract;
 mod queue;
 mod ring;

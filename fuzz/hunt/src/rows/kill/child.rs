@@ -1,7 +1,7 @@
 //! The child: opens the database, compares it with the ledger, and writes until it is killed.
 
 use super::{AT_WORK, OPEN, OPENING, io, ledger, options, plan};
-use crate::drive::Chance;
+use crate::drive::Random;
 use crate::world::{End, Ledger, Load, NAMES, Trouble, other_options};
 use std::convert::Infallible;
 use std::path::Path;
@@ -55,18 +55,18 @@ pub(in crate::rows) fn write_for_ever(db: &Db, ledger: &Ledger, seed: u64, patie
         for thread in 0..ledger.plan().threads {
             let sender = sender.clone();
             scope.spawn(move || {
-                let chance = Chance::new(seed.wrapping_add(thread as u64));
-                sender.send(write(db, ledger, thread, chance, patient))
+                let random = Random::scrambled(seed.wrapping_add(thread as u64));
+                sender.send(write(db, ledger, thread, random, patient))
             });
         }
-        scope.spawn(move || sender.send(look_after(db, Chance::new(!seed), patient)));
+        scope.spawn(move || sender.send(look_after(db, Random::scrambled(!seed), patient)));
         let end = ended.recv().expect("the threads end only by sending");
         std::process::exit(i32::from(end.say()))
     })
 }
 
-fn write(db: &Db, ledger: &Ledger, thread: usize, chance: Chance, patient: bool) -> End {
-    let mut load = match Load::new(db, ledger, thread, chance) {
+fn write(db: &Db, ledger: &Ledger, thread: usize, random: Random, patient: bool) -> End {
+    let mut load = match Load::new(db, ledger, thread, random) {
         Ok(load) => load,
         Err(error) => return End::of(error),
     };
@@ -83,13 +83,13 @@ fn write(db: &Db, ledger: &Ledger, thread: usize, chance: Chance, patient: bool)
 }
 
 /// Flushes, compacts and waits.
-fn look_after(db: &Db, mut chance: Chance, patient: bool) -> End {
+fn look_after(db: &Db, mut random: Random, patient: bool) -> End {
     loop {
-        let done = match chance.below(20) {
+        let done = match random.below(20) {
             0 => db.flush(),
             1 => db.compact(),
             _ => {
-                SystemClock::new().sleep(Duration::from_millis(chance.below(40)));
+                SystemClock::new().sleep(Duration::from_millis(random.below(40)));
                 Ok(())
             }
         };

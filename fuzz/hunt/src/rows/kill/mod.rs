@@ -10,7 +10,7 @@ mod child;
 
 pub(super) use child::{run as child, write_for_ever};
 
-use crate::drive::{Case, Chance, Failure, Row, Tally};
+use crate::drive::{Case, Random, Failure, Row, Tally};
 use crate::world::{Child, Ledger, Plan, check_directory};
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -47,11 +47,11 @@ pub(super) const AT_WORK: u64 = 3;
 
 /// How much a case writes; parent and child draw the same.
 fn plan(seed: u64) -> Plan {
-    let mut chance = Chance::new(seed);
+    let mut random = Random::scrambled(seed);
     Plan {
-        threads: 2 + chance.below(3) as usize,
-        keys: 50 << chance.below(5),
-        value_bytes: 20 << chance.below(5),
+        threads: 2 + random.below(3) as usize,
+        keys: 50 << random.below(5),
+        value_bytes: 20 << random.below(5),
     }
 }
 
@@ -61,7 +61,7 @@ fn options(seed: u64, io: IoChoice) -> Options {
     options.memory_limit = 32 << 20;
     // Small memtables, so that flushes and compactions run when the blow falls.
     let sizes = [16 << 10, 128 << 10, 1 << 20, 4 << 20];
-    options.write_buffer_bytes = Some(*Chance::new(!seed).pick(&sizes));
+    options.write_buffer_bytes = Some(*Random::scrambled(!seed).pick(&sizes));
     options
 }
 
@@ -73,9 +73,9 @@ fn io(life: u64) -> IoChoice {
 fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     let directory = tempfile::Builder::new().prefix("treering-hunt-").tempdir();
     let directory = directory.map_err(|error| format!("temporary directory: {error}"))?;
-    let mut chance = Chance::new(seed);
+    let mut random = Random::scrambled(seed);
     for life in 0..LIVES {
-        live(seed, life, directory.path(), &mut chance, tally)
+        live(seed, life, directory.path(), &mut random, tally)
             .map_err(|failure| format!("life {life}: {failure}"))?;
     }
     let ledger = ledger(directory.path(), plan(seed))?;
@@ -102,7 +102,7 @@ fn live(
     seed: u64,
     life: u64,
     directory: &Path,
-    chance: &mut Chance,
+    random: &mut Random,
     tally: &mut Tally,
 ) -> Result<(), Failure> {
     let ledger = ledger(directory, plan(seed))?;
@@ -111,16 +111,16 @@ fn live(
     let child = Child::start(TASK, [path, seed.to_string(), life.to_string()]);
     let mut child = child.map_err(|error| format!("child: {error}"))?;
     let clock = SystemClock::new();
-    if chance.one_in(10) {
+    if random.one_in(10) {
         while ledger.state().load(Ordering::Acquire) == STARTED && !child.has_ended() {
             if clock.now().as_secs() > CHILD_SECONDS_MAX {
                 return Err("the child does not begin".to_owned());
             }
             clock.sleep(Duration::from_micros(50));
         }
-        clock.sleep(Duration::from_micros(chance.below(4_000)));
+        clock.sleep(Duration::from_micros(random.below(4_000)));
     } else {
-        clock.sleep(Duration::from_millis(kill_time(chance)));
+        clock.sleep(Duration::from_millis(kill_time(random)));
     }
     let state = ledger.state().load(Ordering::Acquire);
     child.kill(false)?;
@@ -137,9 +137,9 @@ fn live(
 }
 
 /// A time such that each doubling is as likely as any other: short lives are cheap, long ones meet more.
-fn kill_time(chance: &mut Chance) -> u64 {
+fn kill_time(random: &mut Random) -> u64 {
     let (least, most) = KILL_MILLIS;
     let doublings = (most / least).ilog2();
-    let base = least << chance.below(u64::from(doublings) + 1);
-    (base + chance.below(base)).min(most)
+    let base = least << random.below(u64::from(doublings) + 1);
+    (base + random.below(base)).min(most)
 }

@@ -6,7 +6,7 @@
 //! ```
 
 use super::thin_disk::ThinDisk;
-use crate::drive::{Chance, Failure, Tally};
+use crate::drive::{Random, Failure, Tally};
 use crate::world::{
     Account, Change, Commit, KEYSPACES, Map, Outcome, Promise, in_private_mounts, mark, scan_named,
 };
@@ -55,7 +55,7 @@ fn everything(db: &Db) -> Result<Map, Failure> {
 
 /// Somebody who writes and keeps account.
 struct Writer {
-    chance: Chance,
+    random: Random,
     account: Account,
     number: usize,
     /// A write said that the database takes none any more.
@@ -66,11 +66,11 @@ struct Writer {
 impl Writer {
     /// One write of some kilobytes that do not compress.
     fn write(&mut self, db: &Db, sync_one_in: u64) -> Result<(), Failure> {
-        let key = format!("key{:05}", self.chance.below(4_000)).into_bytes();
-        let length = self.chance.below(6_000) as usize;
+        let key = format!("key{:05}", self.random.below(4_000)).into_bytes();
+        let length = self.random.below(6_000) as usize;
         let mut value = Vec::with_capacity(length + 8);
         while value.len() < length {
-            value.extend_from_slice(&self.chance.draw().to_le_bytes());
+            value.extend_from_slice(&self.random.next_u64().to_le_bytes());
         }
         let number = self.number;
         self.number += 1;
@@ -83,7 +83,7 @@ impl Writer {
             let added = change.add_to(&mut batch, db.default_keyspace());
             added.map_err(|error| error.to_string())?;
         }
-        let sync = self.chance.one_in(sync_one_in);
+        let sync = self.random.one_in(sync_one_in);
         let durability = if sync { Durability::Sync } else { Durability::Buffered };
         let outcome = match db.write(&batch, &WriteOptions { durability: Some(durability) }) {
             Ok(()) if self.refused => {
@@ -105,12 +105,12 @@ impl Writer {
 }
 
 fn case(disk: &mut ThinDisk, seed: u64, tally: &mut Tally) -> Result<(), Failure> {
-    let mut chance = Chance::new(seed);
-    let io = if chance.one_in(2) { IoChoice::Posix } else { IoChoice::Auto };
-    let (sync_one_in, cut_at_once) = (1 + chance.below(30), chance.one_in(2));
+    let mut random = Random::scrambled(seed);
+    let io = if random.one_in(2) { IoChoice::Posix } else { IoChoice::Auto };
+    let (sync_one_in, cut_at_once) = (1 + random.below(30), random.one_in(2));
     let db = open(disk, io).map_err(|error| format!("first open: {error}"))?;
     let (account, number) = (Account::default(), 0);
-    let mut writer = Writer { chance, account, number, refused: false, errors: 0 };
+    let mut writer = Writer { random, account, number, refused: false, errors: 0 };
     let mut refusals = 0;
     while refusals < REFUSALS_MAX && writer.number < WRITES_MAX {
         let before = writer.errors;

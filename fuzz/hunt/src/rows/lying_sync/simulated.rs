@@ -7,7 +7,7 @@
 //! ```
 //! After a kill or a close the second life reads what the first could not sync. What it shows once it is open must survive.
 
-use crate::drive::{Chance, Failure, Tally};
+use crate::drive::{Random, Failure, Tally};
 use crate::world::{
     Account, Kind, Player, Prepared, Probe, Promise, Scribe, Step, Strike, Touched, VARIANTS,
     WORKLOADS, check_reopened, variant,
@@ -21,7 +21,7 @@ const CALLS_MAX: usize = 100_000;
 const COMMITS: usize = 40;
 
 pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Failure> {
-    let mut chance = Chance::new(seed);
+    let mut random = Random::scrambled(seed);
     let workloads = WORKLOADS.len() as u64;
     let prepared = &variant(seed / workloads % VARIANTS)?[(seed % workloads) as usize];
     let syncs: Vec<usize> =
@@ -30,8 +30,8 @@ pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Failure> {
     let (call, place) = prepared.trace[index];
     let named =
         |failure| format!("{}, {call:?} of {place:?} at call {index}: {failure}", prepared.name);
-    let (disk, account) = first_life(prepared, index, &mut chance, tally).map_err(named)?;
-    second_life(prepared, &disk, account, &mut chance, tally).map_err(named)?;
+    let (disk, account) = first_life(prepared, index, &mut random, tally).map_err(named)?;
+    second_life(prepared, &disk, account, &mut random, tally).map_err(named)?;
     tally.checked(1);
     tally.note(&format!("failed_{}", word(place)), 1);
     tally.note_max(&format!("max_syncs_{}", prepared.name), syncs.len() as u64);
@@ -57,7 +57,7 @@ fn word(place: Touched) -> &'static str {
 fn first_life(
     prepared: &Prepared,
     index: usize,
-    chance: &mut Chance,
+    random: &mut Random,
     tally: &mut Tally,
 ) -> Result<(SimDisk, Account), Failure> {
     let (disk, account) = prepared.begin();
@@ -65,9 +65,9 @@ fn first_life(
     let probe = Probe::arm(&disk, Some(strike), CALLS_MAX);
     prepared.limit(&disk);
     let after = (prepared.trace.len() - index) as u64;
-    let cut = match chance.below(4) {
+    let cut = match random.below(4) {
         0 => Some(1),
-        1 => Some(1 + chance.below(after)),
+        1 => Some(1 + random.below(after)),
         _ => None,
     };
     cut.into_iter().for_each(|later| disk.cut_power_at(index as u64 + later));
@@ -77,8 +77,8 @@ fn first_life(
     tally.note("reported", player.reported);
     if disk.power_is_cut() {
         tally.fired("cut", 1);
-        let model = *chance.pick(&LossModel::ALL);
-        let image = disk.after_power_cut(chance.draw(), model);
+        let model = *random.pick(&LossModel::ALL);
+        let image = disk.after_power_cut(random.next_u64(), model);
         check_reopened(&image.after_kill(), &prepared.options, &player.account, Promise::Cut, true)
             .map_err(|failure| format!("cut, {model:?}: {failure}"))?;
         // The second life may lose what was acknowledged and not synced.
@@ -86,7 +86,7 @@ fn first_life(
     }
     disk.clear_faults();
     player.check_aftermath(prepared.next_number)?;
-    match chance.below(3) {
+    match random.below(3) {
         0 => {
             player.play_step(&Step::Close)?;
             Ok((disk.clone(), player.account.clone()))
@@ -100,25 +100,25 @@ fn second_life(
     prepared: &Prepared,
     disk: &SimDisk,
     account: Account,
-    chance: &mut Chance,
+    random: &mut Random,
     tally: &mut Tally,
 ) -> Result<(), Failure> {
-    let mut scribe = Scribe::after(chance.clone(), prepared.next_number + 1);
+    let mut scribe = Scribe::after(random.clone(), prepared.next_number + 1);
     for _ in 0..COMMITS {
         scribe.write_some(3);
-        if scribe.chance.one_in(5) {
+        if scribe.random.one_in(5) {
             scribe.add(Step::Background(1));
         }
     }
     scribe.add(Step::Flush);
     let probe = Probe::arm(disk, None, CALLS_MAX);
     prepared.limit(disk);
-    disk.cut_power_at(disk.io_count() + chance.below(200));
+    disk.cut_power_at(disk.io_count() + random.below(200));
     let mut player = Player::new(disk, &probe, None, &prepared.options, account);
     player.play(&scribe.take()).map_err(|failure| format!("second life: {failure}"))?;
     tally.fired("cut", u64::from(disk.power_is_cut()));
-    let model = *chance.pick(&LossModel::ALL);
-    let image = disk.after_power_cut(chance.draw(), model);
-    check_reopened(&image, &prepared.options, &player.account, Promise::Cut, chance.one_in(2))
+    let model = *random.pick(&LossModel::ALL);
+    let image = disk.after_power_cut(random.next_u64(), model);
+    check_reopened(&image, &prepared.options, &player.account, Promise::Cut, random.one_in(2))
         .map_err(|failure| format!("second life, cut, {model:?}: {failure}"))
 }

@@ -1,7 +1,7 @@
 //! What a setting does beside the list: background work, other guard keys, and copies that must be equal to the original.
 
 use super::play::Player;
-use crate::drive::Chance;
+use crate::drive::Random;
 use crate::world::Keys;
 use treering_lsm::{Db, Error, ReadOptions};
 
@@ -11,13 +11,13 @@ const GUARD_KEYS: u64 = 1_000;
 
 impl Player<'_> {
     /// What is done before the operation `id` is the same whatever else is in the list.
-    pub(super) fn chance(&self, id: u64) -> Chance {
-        Chance::new(self.setting.seed.wrapping_mul(1_000_003) ^ id)
+    pub(super) fn random(&self, id: u64) -> Random {
+        Random::scrambled(self.setting.seed.wrapping_mul(1_000_003) ^ id)
     }
 
     pub(super) fn interfere(&mut self, id: u64) -> Result<(), Error> {
-        let (setting, mut chance) = (self.setting, self.chance(id));
-        let mut due = |one_in: u64| one_in > 0 && chance.one_in(one_in);
+        let (setting, mut random) = (self.setting, self.random(id));
+        let mut due = |one_in: u64| one_in > 0 && random.one_in(one_in);
         let (step, flush) = (due(setting.step_one_in), due(setting.flush_one_in));
         let (compact, range) = (due(setting.compact_one_in), due(setting.compact_range_one_in));
         let (guards, copy) = (due(setting.guards_one_in), due(setting.checkpoint_one_in));
@@ -32,15 +32,15 @@ impl Player<'_> {
         if compact {
             self.db().compact()?;
         }
-        let at = chance.below(self.keyspaces.len() as u64) as usize;
+        let at = random.below(self.keyspaces.len() as u64) as usize;
         if range {
-            let (a, b) = ([chance.below(256) as u8], [chance.below(256) as u8]);
+            let (a, b) = ([random.below(256) as u8], [random.below(256) as u8]);
             self.keyspaces[at].compact_range(Some((&a.min(b), &a.max(b))))?;
         }
         if guards {
             let keys = Keys::new(GUARD_KEYS, 1);
-            let mut guards = vec![Vec::new(); chance.below(GUARDS_MAX + 1) as usize];
-            guards.iter_mut().for_each(|guard| keys.draw(&mut chance, guard));
+            let mut guards = vec![Vec::new(); random.below(GUARDS_MAX + 1) as usize];
+            guards.iter_mut().for_each(|guard| keys.draw(&mut random, guard));
             self.keyspaces[at].set_guard_keys(&guards)?;
         }
         if copy { self.copy() } else { Ok(()) }

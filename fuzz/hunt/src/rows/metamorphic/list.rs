@@ -2,7 +2,7 @@
 //!
 //! The list is cut into chapters. Between two of them nobody holds a snapshot: there a setting may end the process.
 
-use crate::drive::Chance;
+use crate::drive::Random;
 use crate::world::{Change, Keys, What, draw_keyspace_options, sorted};
 use std::ops::Bound;
 use treering_lsm::{Append, Counter, KeyspaceOptions};
@@ -99,12 +99,12 @@ fn has_counters(at: usize) -> bool {
 }
 
 /// Makes a list.
-pub(super) fn make_list(chance: &mut Chance) -> Vec<Step> {
-    let length = *chance.pick(&[300, 1_000, 3_000]);
-    let count = *chance.pick(&[20, 200, 1_000, 3_000]);
-    let bytes = *chance.pick(&[30, 200]);
-    let chapter = *chance.pick(&[50, 200, 1_000]);
-    let mut maker = Maker { chance, keys: Keys::new(count, bytes), keyspaces: 1, chapter };
+pub(super) fn make_list(random: &mut Random) -> Vec<Step> {
+    let length = *random.pick(&[300, 1_000, 3_000]);
+    let count = *random.pick(&[20, 200, 1_000, 3_000]);
+    let bytes = *random.pick(&[30, 200]);
+    let chapter = *random.pick(&[50, 200, 1_000]);
+    let mut maker = Maker { random, keys: Keys::new(count, bytes), keyspaces: 1, chapter };
     let mut operations: Vec<Operation> = (0..length).map(|_| maker.operation()).collect();
     operations.push(Operation::Rest);
     let all = (0..maker.keyspaces).map(|at| Operation::Whole(Look { at, slot: None }));
@@ -114,7 +114,7 @@ pub(super) fn make_list(chance: &mut Chance) -> Vec<Step> {
 }
 
 struct Maker<'a> {
-    chance: &'a mut Chance,
+    random: &'a mut Random,
     keys: Keys,
     keyspaces: usize,
     /// Operations of a chapter, about.
@@ -123,54 +123,54 @@ struct Maker<'a> {
 
 impl Maker<'_> {
     fn operation(&mut self) -> Operation {
-        if self.chance.one_in(self.chapter) {
+        if self.random.one_in(self.chapter) {
             return Operation::Rest;
         }
-        if self.chance.one_in(200) {
+        if self.random.one_in(200) {
             return Operation::Whole(self.look());
         }
-        if self.chance.one_in(400) && self.keyspaces < KEYSPACES_MAX {
+        if self.random.one_in(400) && self.keyspaces < KEYSPACES_MAX {
             self.keyspaces += 1;
             return Operation::CreateKeyspace;
         }
-        if self.chance.one_in(600) && self.keyspaces > 1 {
+        if self.random.one_in(600) && self.keyspaces > 1 {
             self.keyspaces -= 1;
             return Operation::DropKeyspace;
         }
-        if self.chance.one_in(200) {
+        if self.random.one_in(200) {
             return self.rare();
         }
-        match self.chance.below(100) {
+        match self.random.below(100) {
             0..=39 => Operation::Write(self.write()),
             40..=47 => {
-                let count = self.chance.below(10);
+                let count = self.random.below(10);
                 Operation::Batch((0..count).map(|_| self.write()).collect())
             }
             48..=67 => Operation::Get(self.look(), self.key()),
             68..=73 => {
-                let count = self.chance.below(20);
+                let count = self.random.below(20);
                 Operation::MultiGet(self.look(), (0..count).map(|_| self.key()).collect())
             }
             74..=79 => {
                 let (low, high) = self.two_keys();
-                let ends = (0..self.chance.below(50)).map(|_| self.chance.one_in(2)).collect();
+                let ends = (0..self.random.below(50)).map(|_| self.random.one_in(2)).collect();
                 Operation::Range(self.look(), (self.bound(low), self.bound(high)), ends)
             }
             80..=82 => {
                 let mut prefix = Vec::new();
-                self.keys.prefix(self.chance, &mut prefix);
+                self.keys.prefix(self.random, &mut prefix);
                 Operation::Prefix(self.look(), prefix)
             }
             83..=90 => {
                 let (low, high) = self.two_keys();
-                let low = self.chance.one_in(3).then_some(low);
-                let high = self.chance.one_in(3).then_some(high);
-                let count = self.chance.below(24);
+                let low = self.random.one_in(3).then_some(low);
+                let high = self.random.one_in(3).then_some(high);
+                let count = self.random.below(24);
                 let moves = (0..count).map(|_| self.a_move()).collect();
                 Operation::Walk(self.look(), (low, high), moves)
             }
-            91 | 92 => Operation::Snapshot(self.chance.below(SLOTS)),
-            93 => Operation::Release(self.chance.below(SLOTS)),
+            91 | 92 => Operation::Snapshot(self.random.below(SLOTS)),
+            93 => Operation::Release(self.random.below(SLOTS)),
             94 | 95 => Operation::Transaction(self.transaction(), self.acts()),
             96 => Operation::Commit(self.transaction()),
             97 => Operation::IndexedBatch(self.acts()),
@@ -180,11 +180,11 @@ impl Maker<'_> {
 
     /// What takes long.
     fn rare(&mut self) -> Operation {
-        match self.chance.below(8) {
+        match self.random.below(8) {
             0 | 1 => self.large_batch(),
             2..=4 => {
                 let at = self.keyspace();
-                let changes = (0..self.chance.below(INGESTED_MAX)).map(|_| self.write_to(at));
+                let changes = (0..self.random.below(INGESTED_MAX)).map(|_| self.write_to(at));
                 let is_possible = |change: &Change| !change.key.is_empty();
                 Operation::Ingest(at, sorted(changes.filter(is_possible)))
             }
@@ -192,11 +192,11 @@ impl Maker<'_> {
                 let (from, to) = (self.look(), self.keyspace());
                 // Counters go to counters.
                 let to = if has_counters(from.at) || has_counters(to) { from.at } else { to };
-                Operation::Carry(from, self.keys.range(self.chance), to)
+                Operation::Carry(from, self.keys.range(self.random), to)
             }
             _ => {
-                let drawn = Box::new(draw_keyspace_options(self.chance));
-                Operation::SetOptions(self.keyspace(), self.chance.one_in(2).then_some(drawn))
+                let drawn = Box::new(draw_keyspace_options(self.random));
+                Operation::SetOptions(self.keyspace(), self.random.one_in(2).then_some(drawn))
             }
         }
     }
@@ -218,22 +218,22 @@ impl Maker<'_> {
     }
 
     fn transaction(&mut self) -> usize {
-        self.chance.below(TRANSACTIONS as u64) as usize
+        self.random.below(TRANSACTIONS as u64) as usize
     }
 
     fn acts(&mut self) -> Vec<Act> {
-        let count = 1 + self.chance.below(ACTS_MAX);
-        let act = |_| match self.chance.below(6) {
+        let count = 1 + self.random.below(ACTS_MAX);
+        let act = |_| match self.random.below(6) {
             0..=2 => Act::Write(self.write()),
             3 | 4 => Act::Get(self.keyspace(), self.key()),
-            _ => Act::Range(self.keyspace(), self.keys.range(self.chance)),
+            _ => Act::Range(self.keyspace(), self.keys.range(self.random)),
         };
         (0..count).map(act).collect()
     }
 
     fn key(&mut self) -> Vec<u8> {
         let mut key = Vec::new();
-        self.keys.draw(self.chance, &mut key);
+        self.keys.draw(self.random, &mut key);
         key
     }
 
@@ -250,32 +250,32 @@ impl Maker<'_> {
 
     fn write_to(&mut self, at: usize) -> Change {
         let keyspace = at as u8;
-        if self.chance.one_in(30) {
-            let (start, end) = self.keys.range(self.chance);
+        if self.random.one_in(30) {
+            let (start, end) = self.keys.range(self.random);
             return Change::delete_range(keyspace, start, end);
         }
-        let key = if self.chance.one_in(500) { Vec::new() } else { self.key() };
-        let number = Counter::add(self.chance.draw() as i64);
-        match self.chance.below(10) {
+        let key = if self.random.one_in(500) { Vec::new() } else { self.key() };
+        let number = Counter::add(self.random.next_u64() as i64);
+        match self.random.below(10) {
             0 | 1 => Change::delete(keyspace, key),
             2 if has_counters(at) => Change::merge(keyspace, key, number),
             2 => Change::merge(keyspace, key, &number[..3]),
             _ if has_counters(at) => Change::put(keyspace, key, number),
-            _ => Change::put(keyspace, key, self.keys.value(self.chance)),
+            _ => Change::put(keyspace, key, self.keys.value(self.random)),
         }
     }
 
     fn keyspace(&mut self) -> usize {
-        self.chance.below(self.keyspaces as u64) as usize
+        self.random.below(self.keyspaces as u64) as usize
     }
 
     fn look(&mut self) -> Look {
-        let slot = self.chance.one_in(3).then(|| self.chance.below(SLOTS));
+        let slot = self.random.one_in(3).then(|| self.random.below(SLOTS));
         Look { at: self.keyspace(), slot }
     }
 
     fn bound(&mut self, key: Vec<u8>) -> Bound<Vec<u8>> {
-        match self.chance.below(3) {
+        match self.random.below(3) {
             0 => Bound::Included(key),
             1 => Bound::Excluded(key),
             _ => Bound::Unbounded,
@@ -283,7 +283,7 @@ impl Maker<'_> {
     }
 
     fn a_move(&mut self) -> Move {
-        match self.chance.below(16) {
+        match self.random.below(16) {
             0 => Move::First,
             1 => Move::Last,
             2 | 3 => Move::Seek(self.key()),

@@ -15,7 +15,7 @@ mod setting;
 mod told;
 mod twice;
 
-use crate::drive::{Case, Chance, Failure, Row, Tally};
+use crate::drive::{Case, Random, Failure, Row, Tally};
 use list::{Step, make_list};
 use play::{Outcome, Watch, play};
 use reduce::reduce;
@@ -41,10 +41,10 @@ const PRINTED_MAX: usize = 30;
 const ANSWER_MAX: usize = 300;
 
 fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
-    let mut chance = Chance::new(seed);
-    let list = make_list(&mut chance);
+    let mut random = Random::scrambled(seed);
+    let list = make_list(&mut random);
     let mut settings = setting::fixed();
-    settings.extend((0..DRAWN).map(|_| setting::draw(&mut chance)));
+    settings.extend((0..DRAWN).map(|_| setting::draw(&mut random)));
     let first = &settings[0];
     let expected = play(&list, first, Watch::default())
         .map_err(|failure| format!("under {first:?}: {failure}"))?;
@@ -67,7 +67,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
         tally.note("databases_on_files", u64::from(matches!(setting.body, Body::Files(_))));
         tally.note("databases_with_threads", u64::from(!setting.is_deterministic()));
     }
-    twice::check(&list, &settings, &mut chance, tally)?;
+    twice::check(&list, &settings, &mut random, tally)?;
     Ok(Case::Done)
 }
 
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_setting_that_loses_writes_is_told_and_the_list_reduced() {
-        let list = make_list(&mut Chance::new(3));
+        let list = make_list(&mut Random::scrambled(3));
         let honest = setting::fixed().swap_remove(0);
         let mut losing = honest.clone();
         losing.options.durability = Durability::None;

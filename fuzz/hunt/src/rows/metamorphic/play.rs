@@ -299,8 +299,8 @@ impl<'a> Player<'a> {
     }
 
     fn options(&self, look: Look, id: u64) -> ReadOptions {
-        let mut chance = self.chance(!id);
-        let mut due = |one_in: u64| one_in > 0 && chance.one_in(one_in);
+        let mut random = self.random(!id);
+        let mut due = |one_in: u64| one_in > 0 && random.one_in(one_in);
         ReadOptions {
             fill_cache: !due(self.setting.no_fill_one_in),
             read_ahead: !due(self.setting.no_ahead_one_in),
@@ -364,11 +364,11 @@ impl<'a> Player<'a> {
     /// The end of a chapter: perhaps the process ends.
     fn rest(&mut self, id: u64) -> Result<(), Error> {
         self.let_go();
-        let (ends, mut chance) = (&self.setting.ends, self.chance(id ^ 1 << 40));
-        if ends.is_empty() || !chance.one_in(self.setting.end_one_in) {
+        let (ends, mut random) = (&self.setting.ends, self.random(id ^ 1 << 40));
+        if ends.is_empty() || !random.one_in(self.setting.end_one_in) {
             return Ok(());
         }
-        let end = *chance.pick(ends);
+        let end = *random.pick(ends);
         self.look_back();
         self.outcome.behaviour.push(1 + end as u64);
         self.keyspaces.clear();

@@ -1,6 +1,6 @@
 //! A setting: options of a database, the files that it stands on, and what is done to it beside the list.
 
-use crate::drive::Chance;
+use crate::drive::Random;
 use crate::world::{draw_keyspace_options, keyspace_name, other_options, tiny_options};
 use std::sync::Arc;
 use treering_lsm::base::options::TTL_MAX;
@@ -196,50 +196,50 @@ pub(super) fn fixed() -> Vec<Setting> {
 }
 
 /// A setting with everything drawn.
-pub(super) fn draw(chance: &mut Chance) -> Setting {
-    let mut setting = Setting::tiny("drawn", chance.draw());
+pub(super) fn draw(random: &mut Random) -> Setting {
+    let mut setting = Setting::tiny("drawn", random.next_u64());
     let options = &mut setting.options;
-    options.write_buffer_bytes = Some(16 << 10 << chance.below(6));
-    options.memory_limit = 4 << 20 << chance.below(5);
-    options.direct_io = chance.one_in(3);
-    options.change_log_bytes = *chance.pick(&[0, 0, 64 << 10]);
-    options.default_keyspace = draw_keyspace_options(chance);
-    setting.others = draw_keyspace_options(chance);
+    options.write_buffer_bytes = Some(16 << 10 << random.below(6));
+    options.memory_limit = 4 << 20 << random.below(5);
+    options.direct_io = random.one_in(3);
+    options.change_log_bytes = *random.pick(&[0, 0, 64 << 10]);
+    options.default_keyspace = draw_keyspace_options(random);
+    setting.others = draw_keyspace_options(random);
     let none = Compression::None;
     let all = [none, Compression::Lz4, Compression::Zstd];
     let (compression, block, table) =
-        ([none; 7].map(|_| *chance.pick(&all)), chance.below(8), chance.below(5));
+        ([none; 7].map(|_| *random.pick(&all)), random.below(8), random.below(5));
     setting.options.default_keyspace.compression = compression;
     setting.options.default_keyspace.block_bytes = 1 << 10 << block;
     setting.others.table_bytes = 16 << 10 << table;
-    let rare = |chance: &mut Chance, most: u64| match chance.one_in(2) {
+    let rare = |random: &mut Random, most: u64| match random.one_in(2) {
         true => 0,
-        false => 2 + chance.below(most),
+        false => 2 + random.below(most),
     };
-    setting.steps = chance.below(4);
-    setting.step_one_in = 1 + chance.below(20);
-    setting.flush_one_in = rare(chance, 60);
-    setting.compact_one_in = rare(chance, 200);
-    setting.compact_range_one_in = rare(chance, 60);
-    setting.guards_one_in = rare(chance, 200);
-    setting.checkpoint_one_in = 20 * rare(chance, 50);
-    if chance.one_in(4) {
+    setting.steps = random.below(4);
+    setting.step_one_in = 1 + random.below(20);
+    setting.flush_one_in = rare(random, 60);
+    setting.compact_one_in = rare(random, 200);
+    setting.compact_range_one_in = rare(random, 60);
+    setting.guards_one_in = rare(random, 200);
+    setting.checkpoint_one_in = 20 * rare(random, 50);
+    if random.one_in(4) {
         setting.keyspaces(|options| options.ttl = Some(TTL_MAX));
     }
-    if chance.one_in(4) {
+    if random.one_in(4) {
         setting.filter_all();
     }
-    setting.no_fill_one_in = rare(chance, 3);
-    setting.no_ahead_one_in = rare(chance, 3);
+    setting.no_fill_one_in = rare(random, 3);
+    setting.no_ahead_one_in = rare(random, 3);
     let ends = [&[][..], &[End::Close], &[End::Kill], &[End::Close, End::Kill]];
-    setting.ends = chance.pick(&ends).to_vec();
+    setting.ends = random.pick(&ends).to_vec();
     // A class that loses writes with the process only where no process ends.
     let classes = [Durability::Buffered, Durability::Sync, Durability::None];
     let possible = if setting.ends.is_empty() { &classes[..] } else { &classes[..2] };
-    setting.options.durability = *chance.pick(possible);
-    if chance.one_in(10) {
+    setting.options.durability = *random.pick(possible);
+    if random.one_in(10) {
         setting.body = Body::SimThreads;
-        setting.options.background_jobs = Some(2 + chance.below(3) as usize);
+        setting.options.background_jobs = Some(2 + random.below(3) as usize);
     }
     setting
 }

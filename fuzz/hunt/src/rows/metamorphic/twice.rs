@@ -4,7 +4,7 @@ use super::beside::contents;
 use super::list::Step;
 use super::play::{Watch, play};
 use super::setting::Setting;
-use crate::drive::{Chance, Failure, Tally};
+use crate::drive::{Random, Failure, Tally};
 use crate::world::open;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 
@@ -17,18 +17,18 @@ const CUTS: usize = 2;
 pub(super) fn check(
     list: &[Step],
     settings: &[Setting],
-    chance: &mut Chance,
+    random: &mut Random,
     tally: &mut Tally,
 ) -> Result<(), Failure> {
     let possible: Vec<_> = settings.iter().filter(|setting| setting.is_deterministic()).collect();
     for _ in 0..SETTINGS {
-        let setting = *chance.pick(&possible);
+        let setting = *random.pick(&possible);
         let place = |failure: Failure| format!("under {setting:?}: {failure}");
         let lives = same(list, setting, None, tally).map_err(place)?;
         for _ in 0..CUTS {
-            let life = chance.below(lives.len() as u64) as usize;
-            let index = chance.below(lives[life].1);
-            let loss = (chance.draw(), *chance.pick(&LossModel::ALL));
+            let life = random.below(lives.len() as u64) as usize;
+            let index = random.below(lives[life].1);
+            let loss = (random.next_u64(), *random.pick(&LossModel::ALL));
             let cut = Some(((life, index), loss));
             same(list, setting, cut, tally)
                 .map_err(|failure| place(format!("cut in life {life} at {index}: {failure}")))?;

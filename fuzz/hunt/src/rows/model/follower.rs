@@ -87,8 +87,8 @@ impl Follower {
 impl World {
     /// Goes on with the follower; mostly up to where the feed has no more.
     pub(super) fn follow(&mut self) -> Result<(), Failure> {
-        let commits = match self.chance.one_in(3) {
-            true => self.chance.below(COMMITS_MAX),
+        let commits = match self.random.one_in(3) {
+            true => self.random.below(COMMITS_MAX),
             false => u64::MAX,
         };
         self.follow_for(commits)

@@ -6,7 +6,7 @@
 
 use super::oracle::Oracle;
 use super::world::World;
-use crate::drive::{Chance, Failure};
+use crate::drive::{Random, Failure};
 use std::sync::{Arc, Mutex, PoisonError};
 use treering_lsm::{CompactionFilter, FilterEntry, FilterVerdict};
 
@@ -60,9 +60,9 @@ impl CompactionFilter for Marks {
 }
 
 /// Filters for some of `count` keyspaces, in some databases.
-pub(super) fn draw(chance: &mut Chance, count: usize) -> Vec<Option<Arc<Marks>>> {
-    let has_any = chance.one_in(3);
-    (0..count).map(|_| (has_any && chance.one_in(2)).then(Arc::default)).collect()
+pub(super) fn draw(random: &mut Random, count: usize) -> Vec<Option<Arc<Marks>>> {
+    let has_any = random.one_in(3);
+    (0..count).map(|_| (has_any && random.one_in(2)).then(Arc::default)).collect()
 }
 
 impl World {

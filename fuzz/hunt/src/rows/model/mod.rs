@@ -17,7 +17,7 @@ mod walk;
 mod world;
 mod writes;
 
-use crate::drive::{Case, Chance, Failure, Row, Tally};
+use crate::drive::{Case, Random, Failure, Row, Tally};
 use world::World;
 
 pub(super) const ROW: Row = Row {
@@ -101,7 +101,7 @@ const WEIGHTS: [(Kind, u64); 29] = [
 ];
 
 fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
-    let mut world = World::new(Chance::new(seed))?;
+    let mut world = World::new(Random::scrambled(seed))?;
     let result = live(&mut world);
     tally.checked(world.operations);
     result.map_err(|(kind, failure)| {
@@ -113,7 +113,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
 
 fn live(world: &mut World) -> Result<(), (Kind, Failure)> {
     while world.operations < OPERATIONS {
-        let kind = world.chance.weighted(&WEIGHTS);
+        let kind = world.random.weighted(&WEIGHTS);
         world.operations += 1;
         world.operate(kind).map_err(|failure| (kind, failure))?;
     }

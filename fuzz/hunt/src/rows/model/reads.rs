@@ -26,13 +26,13 @@ struct Reading {
 impl World {
     fn reading(&mut self) -> Reading {
         let mut options = ReadOptions {
-            fill_cache: self.chance.one_in(2),
-            read_ahead: self.chance.one_in(2),
+            fill_cache: self.random.one_in(2),
+            read_ahead: self.random.one_in(2),
             ..ReadOptions::default()
         };
         let mut time = NOW;
-        if !self.snapshots.is_empty() && self.chance.one_in(3) {
-            let (snapshot, taken) = self.chance.pick(&self.snapshots);
+        if !self.snapshots.is_empty() && self.random.one_in(3) {
+            let (snapshot, taken) = self.random.pick(&self.snapshots);
             time = *taken;
             options.snapshot = Some(snapshot.clone());
         }
@@ -41,14 +41,14 @@ impl World {
 
     pub(super) fn get(&mut self) -> Result<(), Failure> {
         let Reading { at, time, options } = self.reading();
-        self.keys.draw(&mut self.chance, &mut self.key);
+        self.keys.draw(&mut self.random, &mut self.key);
         let keyspace = &self.keyspaces[at];
         let found = keyspace.get_with(&self.key, &options).map_err(failed)?;
         let expected = self.oracle.answer(at, &self.key, time, found.as_deref());
         if found.as_deref() != expected {
             return Err(wrong(at, &self.key, time, found.as_deref(), expected));
         }
-        if self.chance.one_in(LOCATE_ONE_IN) {
+        if self.random.one_in(LOCATE_ONE_IN) {
             let place = keyspace.locate(&self.key, &options).map_err(failed)?;
             if place.is_none() && expected.is_some() {
                 return Err(format!("{} is there and nowhere", show(&self.key)));
@@ -60,8 +60,8 @@ impl World {
 
     pub(super) fn multi_get(&mut self) -> Result<(), Failure> {
         let Reading { at, time, options } = self.reading();
-        let mut keys = vec![Vec::new(); self.chance.below(MULTI_GET_MAX + 1) as usize];
-        keys.iter_mut().for_each(|key| self.keys.draw(&mut self.chance, key));
+        let mut keys = vec![Vec::new(); self.random.below(MULTI_GET_MAX + 1) as usize];
+        keys.iter_mut().for_each(|key| self.keys.draw(&mut self.random, key));
         let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
         let found = self.keyspaces[at].multi_get(&slices, &options);
         if found.len() != keys.len() {
@@ -83,18 +83,18 @@ impl World {
         let Reading { at, time, mut options } = self.reading();
         let time = time.min(self.oracle.now());
         let (mut low, mut high) = (Vec::new(), Vec::new());
-        self.keys.draw(&mut self.chance, &mut low);
-        self.keys.draw(&mut self.chance, &mut high);
+        self.keys.draw(&mut self.random, &mut low);
+        self.keys.draw(&mut self.random, &mut high);
         if low > high {
             std::mem::swap(&mut low, &mut high);
         }
-        options.lower_bound = self.chance.one_in(3).then_some(low);
-        options.upper_bound = self.chance.one_in(3).then_some(high);
+        options.lower_bound = self.random.one_in(3).then_some(low);
+        options.upper_bound = self.random.one_in(3).then_some(high);
         let mut walk = Walk::new(&self.keyspaces[at], at, time, options).map_err(failed)?;
-        let moves = self.chance.below(MOVES_MAX);
-        walk.wander(moves, &mut self.chance, &self.keys, &self.oracle)?;
+        let moves = self.random.below(MOVES_MAX);
+        walk.wander(moves, &mut self.random, &self.keys, &self.oracle)?;
         self.operations += moves;
-        if self.walks.len() < WALKS_MAX && self.chance.one_in(8) {
+        if self.walks.len() < WALKS_MAX && self.random.one_in(8) {
             self.oracle.pin(time);
             self.walks.push(walk);
         }
@@ -106,12 +106,12 @@ impl World {
         if self.walks.is_empty() {
             return Ok(());
         }
-        let index = self.chance.below(self.walks.len() as u64) as usize;
-        let moves = self.chance.below(MOVES_MAX);
-        self.walks[index].wander(moves, &mut self.chance, &self.keys, &self.oracle)?;
+        let index = self.random.below(self.walks.len() as u64) as usize;
+        let moves = self.random.below(MOVES_MAX);
+        self.walks[index].wander(moves, &mut self.random, &self.keys, &self.oracle)?;
         self.operations += moves;
         self.coverage.note("cursors_held", 1);
-        if self.chance.one_in(8) {
+        if self.random.one_in(8) {
             let walk = self.walks.swap_remove(index);
             self.oracle.unpin(walk.time());
         }
@@ -122,17 +122,17 @@ impl World {
     pub(super) fn range(&mut self) -> Result<(), Failure> {
         let Reading { at, time, options } = self.reading();
         let (mut low, mut high) = (Vec::new(), Vec::new());
-        self.keys.draw(&mut self.chance, &mut low);
-        self.keys.draw(&mut self.chance, &mut high);
+        self.keys.draw(&mut self.random, &mut low);
+        self.keys.draw(&mut self.random, &mut high);
         if low > high {
             std::mem::swap(&mut low, &mut high);
         }
-        let by_prefix = self.chance.one_in(3);
+        let by_prefix = self.random.one_in(3);
         let (mut lower, mut upper) = (self.bound(low), self.bound(high));
         let keyspace = &self.keyspaces[at];
         let mut range = if by_prefix {
             let mut prefix = Vec::new();
-            self.keys.prefix(&mut self.chance, &mut prefix);
+            self.keys.prefix(&mut self.random, &mut prefix);
             let range = keyspace.prefix(&prefix, &options).map_err(failed)?;
             let end = (0..prefix.len()).rev().find(|&index| prefix[index] < 0xff);
             upper = end.map_or(Bound::Unbounded, |index| {
@@ -146,11 +146,11 @@ impl World {
             let bounds = (as_slice(&lower), as_slice(&upper));
             keyspace.range(bounds, &options).map_err(failed)?
         };
-        let only_front = self.chance.one_in(3);
-        for _ in 0..self.chance.below(RANGE_MAX) {
+        let only_front = self.random.one_in(3);
+        for _ in 0..self.random.below(RANGE_MAX) {
             self.operations += 1;
             let bounds = (as_slice(&lower), as_slice(&upper));
-            let at_front = only_front || self.chance.one_in(2);
+            let at_front = only_front || self.random.one_in(2);
             let found = if at_front { range.next() } else { range.next_back() };
             let found = found.transpose().map_err(failed)?;
             let entry = found.as_ref().map(|(key, value)| (&key[..], &value[..]));
@@ -177,7 +177,7 @@ impl World {
     }
 
     fn bound(&mut self, key: Vec<u8>) -> Bound<Vec<u8>> {
-        match self.chance.below(3) {
+        match self.random.below(3) {
             0 => Bound::Included(key),
             1 => Bound::Excluded(key),
             _ => Bound::Unbounded,

@@ -61,17 +61,17 @@ impl Session {
 impl World {
     /// Begins a transaction, goes on with one, or ends one.
     pub(super) fn transaction(&mut self) -> Result<(), Failure> {
-        if self.sessions.is_empty() || (self.sessions.len() < SESSIONS_MAX && self.chance.one_in(2))
+        if self.sessions.is_empty() || (self.sessions.len() < SESSIONS_MAX && self.random.one_in(2))
         {
             self.begin();
         }
-        let index = self.chance.below(self.sessions.len() as u64) as usize;
+        let index = self.random.below(self.sessions.len() as u64) as usize;
         let mut session = self.sessions.swap_remove(index);
-        for _ in 0..self.chance.below(OPERATIONS_MAX + 1) {
+        for _ in 0..self.random.below(OPERATIONS_MAX + 1) {
             self.operations += 1;
             self.go_on(&mut session)?;
         }
-        match self.chance.below(24) {
+        match self.random.below(24) {
             0..10 => self.commit(session)?,
             10 => session.transaction.rollback(),
             _ => self.sessions.push(session),
@@ -81,7 +81,7 @@ impl World {
     }
 
     fn begin(&mut self) {
-        let isolation = *self.chance.pick(&[Isolation::Snapshot, Isolation::Serializable]);
+        let isolation = *self.random.pick(&[Isolation::Snapshot, Isolation::Serializable]);
         let since = self.oracle.now();
         self.oracle.pin(since);
         self.sessions.push(Session {
@@ -99,13 +99,13 @@ impl World {
     fn go_on(&mut self, session: &mut Session) -> Result<(), Failure> {
         let at = self.which();
         let keyspace = self.keyspaces[at].clone();
-        self.keys.draw(&mut self.chance, &mut self.key);
+        self.keys.draw(&mut self.random, &mut self.key);
         let transaction = &mut session.transaction;
-        match self.chance.below(16) {
+        match self.random.below(16) {
             0..5 => return self.read_in(session, at),
             5 => return self.range_in(session, at),
             6..10 => {
-                let value = self.keys.value(&mut self.chance);
+                let value = self.keys.value(&mut self.random);
                 transaction.put(&keyspace, &self.key, &value).map_err(failed)?;
                 session.merged.retain(|(of, key)| *of != at || *key != self.key);
                 session.own.push(Change::put(at as u8, &self.key[..], value));
@@ -116,7 +116,7 @@ impl World {
                 session.own.push(Change::delete(at as u8, &self.key[..]));
             }
             13 => {
-                let (start, end) = self.keys.range(&mut self.chance);
+                let (start, end) = self.keys.range(&mut self.random);
                 let change = Change::delete_range(at as u8, start, end);
                 if !Span::of(&change).meets(&Span::range(at, b"", b"")) {
                     return Ok(());
@@ -129,7 +129,7 @@ impl World {
             // What a merge makes of a value that may expire at any moment nobody knows when it is written.
             _ if self.oracle.lifetimes.end(at) => {}
             _ => {
-                let operand = format!("~{}", self.chance.below(1000)).into_bytes();
+                let operand = format!("~{}", self.random.below(1000)).into_bytes();
                 let before = self.value_in(session, at, None).unwrap_or_default();
                 if before.len() + operand.len() > MERGED_BYTES_MAX {
                     return Ok(());
@@ -158,7 +158,7 @@ impl World {
 
     fn read_in(&mut self, session: &mut Session, at: usize) -> Result<(), Failure> {
         let (keyspace, key) = (&self.keyspaces[at], &self.key);
-        let is_guarded = self.chance.one_in(3);
+        let is_guarded = self.random.one_in(3);
         let found = match is_guarded {
             true => session.transaction.get_for_update(keyspace, key),
             false => session.transaction.get(keyspace, key),
@@ -181,10 +181,10 @@ impl World {
     }
 
     fn range_in(&mut self, session: &mut Session, at: usize) -> Result<(), Failure> {
-        let (start, end) = self.keys.range(&mut self.chance);
+        let (start, end) = self.keys.range(&mut self.random);
         let range = bounds(&start, &end);
         let found = session.transaction.range(&self.keyspaces[at], range).map_err(failed)?;
-        let backward = self.chance.one_in(2);
+        let backward = self.random.one_in(2);
         let found: Result<Vec<_>, _> = match backward {
             true => found.rev().take(RANGE_MAX).collect(),
             false => found.take(RANGE_MAX).collect(),

@@ -2,7 +2,7 @@
 
 use super::oracle::{Oracle, Time, show};
 use super::world::failed;
-use crate::drive::{Chance, Failure};
+use crate::drive::{Random, Failure};
 use crate::world::Keys;
 use std::ops::Bound;
 use treering_lsm::{Cursor, Error, Keyspace, ReadOptions};
@@ -57,15 +57,15 @@ impl Walk {
     pub(super) fn wander(
         &mut self,
         moves: u64,
-        chance: &mut Chance,
+        random: &mut Random,
         keys: &Keys,
         oracle: &Oracle,
     ) -> Result<(), Failure> {
         let mut target = Vec::new();
-        let ahead = if chance.one_in(2) { Move::Next } else { Move::Prev };
+        let ahead = if random.one_in(2) { Move::Next } else { Move::Prev };
         for index in 0..moves {
             let draw =
-                if index == 0 && self.here.is_none() { chance.below(6) } else { chance.below(24) };
+                if index == 0 && self.here.is_none() { random.below(6) } else { random.below(24) };
             let mut step = match draw {
                 0 => Move::First,
                 1 => Move::Last,
@@ -80,7 +80,7 @@ impl Walk {
                 step = Move::Seek;
             }
             if matches!(step, Move::Seek | Move::SeekForPrev) {
-                keys.draw(chance, &mut target);
+                keys.draw(random, &mut target);
             }
             self.go(step, &target, oracle)?;
         }

@@ -6,7 +6,7 @@ use super::marks::{self, Marks};
 use super::oracle::{Entries, NOW, Oracle, Time};
 use super::transactions::Session;
 use super::walk::Walk;
-use crate::drive::{Chance, Failure, Tally};
+use crate::drive::{Random, Failure, Tally};
 use crate::world::{Aside, DIRECTORY, Keys, draw_keyspace_options, files_of, keyspace_name};
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub(super) type Pin = (PinnedSlice, Vec<u8>);
 /// See the head of the file.
 #[derive(Debug)]
 pub(super) struct World {
-    pub(super) chance: Chance,
+    pub(super) random: Random,
     pub(super) keys: Keys,
     pub(super) oracle: Oracle,
     pub(super) coverage: Coverage,
@@ -71,23 +71,23 @@ pub(super) fn failed(error: Error) -> Failure {
 
 impl World {
     /// A new database.
-    pub(super) fn new(mut chance: Chance) -> Result<World, Failure> {
+    pub(super) fn new(mut random: Random) -> Result<World, Failure> {
         let mut options = Options::default();
-        let filters = marks::draw(&mut chance, KEYSPACES_MAX);
-        let has_ttls = chance.one_in(3);
+        let filters = marks::draw(&mut random, KEYSPACES_MAX);
+        let has_ttls = random.one_in(3);
         for (at, marks) in filters.iter().enumerate() {
             let Some(marks) = marks else { continue };
             options.compaction_filters.push((keyspace_name(at), Arc::<Marks>::clone(marks)));
         }
-        options.change_log_bytes = *chance.pick(&CHANGE_LOGS);
+        options.change_log_bytes = *random.pick(&CHANGE_LOGS);
         let mut world = World {
             keys: Keys::new(
-                *chance.pick(&[600, 3_000, 8_000, 16_000]),
-                *chance.pick(&[30, 80, 200]),
+                *random.pick(&[600, 3_000, 8_000, 16_000]),
+                *random.pick(&[30, 80, 200]),
             ),
-            idle: *chance.pick(&[1, 1, 4, 20]),
-            disk: SimDisk::new(chance.draw()),
-            chance,
+            idle: *random.pick(&[1, 1, 4, 20]),
+            disk: SimDisk::new(random.next_u64()),
+            random,
             oracle: Oracle::default(),
             coverage: Coverage::default(),
             operations: 0,
@@ -116,9 +116,9 @@ impl World {
 
     /// Options of a keyspace. One with a filter has no time to live: who has removed something would not be known.
     fn draw_options(&mut self, at: usize) -> KeyspaceOptions {
-        let mut options = draw_keyspace_options(&mut self.chance);
+        let mut options = draw_keyspace_options(&mut self.random);
         if self.has_ttls && self.filters.get(at).is_some_and(Option::is_none) {
-            let seconds = *self.chance.pick(&[None, Some(1), Some(4), Some(12)]);
+            let seconds = *self.random.pick(&[None, Some(1), Some(4), Some(12)]);
             options.ttl = seconds.map(Duration::from_secs);
         }
         options
@@ -136,10 +136,10 @@ impl World {
 
     /// Opens the database with what an opening may change drawn anew.
     fn open(&mut self) -> Result<(), Failure> {
-        let chance = &mut self.chance;
-        self.options.write_buffer_bytes = Some(*chance.pick(&[16 << 10, 32 << 10, 128 << 10]));
-        self.options.memory_limit = *chance.pick(&[4 << 20, 5 << 20, 16 << 20]);
-        self.options.direct_io = chance.one_in(4);
+        let random = &mut self.random;
+        self.options.write_buffer_bytes = Some(*random.pick(&[16 << 10, 32 << 10, 128 << 10]));
+        self.options.memory_limit = *random.pick(&[4 << 20, 5 << 20, 16 << 20]);
+        self.options.direct_io = random.one_in(4);
         let db = self.try_open().map_err(failed)?;
         self.keyspaces.clear();
         for name in db.keyspace_names() {
@@ -193,8 +193,8 @@ impl World {
     pub(super) fn guard_keys(&mut self) -> Result<(), Failure> {
         let at = self.which();
         let mut guards = Vec::new();
-        for _ in 0..self.chance.below(8) {
-            self.keys.draw(&mut self.chance, &mut self.key);
+        for _ in 0..self.random.below(8) {
+            self.keys.draw(&mut self.random, &mut self.key);
             guards.push(self.key.clone());
         }
         self.keyspaces[at].set_guard_keys(&guards).map_err(failed)?;
@@ -260,14 +260,14 @@ impl World {
 
     /// A keyspace: mostly the first, which is the deepest.
     pub(super) fn which(&mut self) -> usize {
-        match self.chance.one_in(4) {
-            true => self.chance.below(self.keyspaces.len() as u64) as usize,
+        match self.random.one_in(4) {
+            true => self.random.below(self.keyspaces.len() as u64) as usize,
             false => 0,
         }
     }
 
     pub(super) fn step(&mut self) -> Result<(), Failure> {
-        if self.chance.one_in(self.idle) {
+        if self.random.one_in(self.idle) {
             self.db().step().map_err(failed)?;
             self.note_filtered();
         }
@@ -285,7 +285,7 @@ impl World {
         if !self.oracle.lifetimes.end_anywhere() {
             return Ok(());
         }
-        for _ in 0..1 + self.chance.below(TICKS_MAX) {
+        for _ in 0..1 + self.random.below(TICKS_MAX) {
             self.settle()?;
             self.oracle.lifetimes.clock.sleep(TICK);
         }
@@ -300,7 +300,7 @@ impl World {
     }
 
     pub(super) fn compact(&mut self) -> Result<(), Failure> {
-        let is_alone = self.chance.one_in(2);
+        let is_alone = self.random.one_in(2);
         if is_alone {
             self.let_go();
         }
@@ -321,8 +321,8 @@ impl World {
     pub(super) fn compact_range(&mut self) -> Result<(), Failure> {
         let at = self.which();
         let mut other = Vec::new();
-        self.keys.draw(&mut self.chance, &mut self.key);
-        self.keys.draw(&mut self.chance, &mut other);
+        self.keys.draw(&mut self.random, &mut self.key);
+        self.keys.draw(&mut self.random, &mut other);
         let (low, high) = (self.key.clone().min(other.clone()), self.key.clone().max(other));
         self.keyspaces[at].compact_range(Some((&low, &high))).map_err(failed)?;
         self.oracle.flush();
@@ -337,7 +337,7 @@ impl World {
             self.oracle.pin(now);
             self.snapshots.push((self.db().snapshot(), now));
         } else {
-            let index = self.chance.below(SNAPSHOTS_MAX as u64) as usize;
+            let index = self.random.below(SNAPSHOTS_MAX as u64) as usize;
             let (_, time) = self.snapshots.swap_remove(index);
             self.oracle.unpin(time);
         }
@@ -347,13 +347,13 @@ impl World {
     /// Holds a value, and looks whether an older one has changed.
     pub(super) fn pin(&mut self) -> Result<(), Failure> {
         let at = self.which();
-        self.keys.draw(&mut self.chance, &mut self.key);
+        self.keys.draw(&mut self.random, &mut self.key);
         if let Some(value) = self.keyspaces[at].get(&self.key).map_err(failed)? {
             let copy = value.to_vec();
             self.pins.push((value, copy));
         }
         if self.pins.len() > PINS_MAX {
-            let index = self.chance.below(PINS_MAX as u64) as usize;
+            let index = self.random.below(PINS_MAX as u64) as usize;
             self.unpin(index)?;
         }
         Ok(())
@@ -370,11 +370,11 @@ impl World {
 
     /// Ends the process, by its will or not, and begins another.
     pub(super) fn reopen(&mut self) -> Result<(), Failure> {
-        if self.chance.one_in(4) && self.try_open().is_ok() {
+        if self.random.one_in(4) && self.try_open().is_ok() {
             return Err("a database was opened twice".to_owned());
         }
         self.coverage.add(&self.db().stats());
-        let is_closed = self.chance.one_in(2);
+        let is_closed = self.random.one_in(2);
         if is_closed {
             self.close()?;
             self.coverage.fired("close");
@@ -389,12 +389,12 @@ impl World {
             self.coverage.fired("kill");
         }
         self.batch.clear();
-        if self.has_ttls && self.chance.one_in(4) {
-            let seconds = self.chance.below(CLOSED_SECONDS_MAX);
+        if self.has_ttls && self.random.one_in(4) {
+            let seconds = self.random.below(CLOSED_SECONDS_MAX);
             self.oracle.lifetimes.clock.sleep(Duration::from_secs(seconds));
         }
         self.oracle.lifetimes.reopened(!is_closed);
-        let shown = self.chance.one_in(2).then(|| self.read_only()).transpose()?;
+        let shown = self.random.one_in(2).then(|| self.read_only()).transpose()?;
         self.open()?;
         self.follower_after_opening();
         let found = self.contents()?;
@@ -420,7 +420,7 @@ impl World {
         match (
             db.put(b"key", b"value"),
             db.flush(),
-            db.create_keyspace("new", draw_keyspace_options(&mut self.chance)),
+            db.create_keyspace("new", draw_keyspace_options(&mut self.random)),
         ) {
             (Err(Error::ReadOnly), Err(Error::ReadOnly), Err(Error::ReadOnly)) => {}
             other => return Err(format!("read-only it takes writes: {other:?}")),
@@ -452,7 +452,7 @@ impl World {
         self.snapshots.clear();
         self.keyspaces.clear();
         for mut walk in std::mem::take(&mut self.walks) {
-            walk.wander(8, &mut self.chance, &self.keys, &self.oracle)?;
+            walk.wander(8, &mut self.random, &self.keys, &self.oracle)?;
             self.coverage.note("cursors_after_close", 1);
         }
         Ok(())

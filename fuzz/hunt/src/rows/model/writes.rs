@@ -16,7 +16,7 @@ const MERGED_BYTES_MAX: usize = 2000;
 impl World {
     /// Options of a write, and whether it goes to the log.
     pub(super) fn durability(&mut self) -> (WriteOptions, bool) {
-        let durability = match self.chance.below(24) {
+        let durability = match self.random.below(24) {
             0 => Some(Durability::Sync),
             1 => Some(Durability::Buffered),
             2 => Some(Durability::None),
@@ -27,8 +27,8 @@ impl World {
 
     pub(super) fn put(&mut self) -> Result<(), Failure> {
         let (at, (options, logged)) = (self.which(), self.durability());
-        self.keys.draw(&mut self.chance, &mut self.key);
-        let value = self.keys.value(&mut self.chance);
+        self.keys.draw(&mut self.random, &mut self.key);
+        let value = self.keys.value(&mut self.random);
         self.keyspaces[at].put_with(&self.key, &value, &options).map_err(failed)?;
         self.oracle.write([Change::put(at as u8, &self.key[..], value)], logged);
         Ok(())
@@ -36,7 +36,7 @@ impl World {
 
     pub(super) fn delete(&mut self) -> Result<(), Failure> {
         let (at, (options, logged)) = (self.which(), self.durability());
-        self.keys.draw(&mut self.chance, &mut self.key);
+        self.keys.draw(&mut self.random, &mut self.key);
         self.keyspaces[at].delete_with(&self.key, &options).map_err(failed)?;
         self.oracle.write([Change::delete(at as u8, &self.key[..])], logged);
         Ok(())
@@ -44,7 +44,7 @@ impl World {
 
     pub(super) fn delete_range(&mut self) -> Result<(), Failure> {
         let (at, (options, logged)) = (self.which(), self.durability());
-        let (start, end) = self.keys.range(&mut self.chance);
+        let (start, end) = self.keys.range(&mut self.random);
         self.keyspaces[at].delete_range_with(bounds(&start, &end), &options).map_err(failed)?;
         self.oracle.write([Change::delete_range(at as u8, start, end)], logged);
         self.coverage.note("ranges_deleted", 1);
@@ -54,11 +54,11 @@ impl World {
     /// Appends to a value. What the value will be must not depend on what a death may take.
     pub(super) fn merge(&mut self) -> Result<(), Failure> {
         let at = self.which();
-        self.keys.draw(&mut self.chance, &mut self.key);
+        self.keys.draw(&mut self.random, &mut self.key);
         if self.oracle.is_unsure(at, &self.key) {
             self.flush()?;
         }
-        let operand = format!("+{}", self.chance.below(1000)).into_bytes();
+        let operand = format!("+{}", self.random.below(1000)).into_bytes();
         let before = self.oracle.value_at(at, &self.key, self.oracle.now()).unwrap_or_default();
         if before.len() > MERGED_BYTES_MAX {
             return self.delete();
@@ -72,14 +72,14 @@ impl World {
     /// Takes files in: a commit of sorted puts and deletes of one keyspace.
     pub(super) fn ingest(&mut self) -> Result<(), Failure> {
         let at = self.which();
-        let count = 1 + self.chance.below(INGESTED_MAX);
+        let count = 1 + self.random.below(INGESTED_MAX);
         let changes = sorted((0..count).map(|_| self.change(at as u8, None)));
-        let files = 1 + self.chance.below(3) as usize;
-        let like = draw_keyspace_options(&mut self.chance);
+        let files = 1 + self.random.below(3) as usize;
+        let like = draw_keyspace_options(&mut self.random);
         // What an ingest brought is read when it is told: nothing may have come between.
         self.follow_to_the_end()?;
         let mut options = IngestOptions::default();
-        (options.verify, options.copy) = (self.chance.one_in(2), self.chance.one_in(3));
+        (options.verify, options.copy) = (self.random.one_in(2), self.random.one_in(3));
         let taken =
             Aside::on(&self.disk).ingest(&self.keyspaces[at], &changes, files, &like, &options);
         taken.map_err(failed)?;
@@ -113,7 +113,7 @@ impl World {
         self.batch.clear();
         let (options, logged) = self.durability();
         let mut changes: Vec<Change> = Vec::new();
-        for _ in 0..self.chance.below(BATCH_MAX + 1) {
+        for _ in 0..self.random.below(BATCH_MAX + 1) {
             let at = self.which();
             let change = self.change(at as u8, changes.last());
             change.add_to(&mut self.batch, &self.keyspaces[at]).map_err(failed)?;
@@ -126,20 +126,20 @@ impl World {
 
     /// One change of a batch, after the one before it.
     fn change(&mut self, keyspace: u8, before: Option<&Change>) -> Change {
-        if self.chance.one_in(40) {
-            let (start, end) = self.keys.range(&mut self.chance);
+        if self.random.one_in(40) {
+            let (start, end) = self.keys.range(&mut self.random);
             return Change::delete_range(keyspace, start, end);
         }
         match before {
             // The same key again.
-            Some(before) if !before.key.is_empty() && self.chance.one_in(8) => {
+            Some(before) if !before.key.is_empty() && self.random.one_in(8) => {
                 self.key.clone_from(&before.key);
             }
-            _ => self.keys.draw(&mut self.chance, &mut self.key),
+            _ => self.keys.draw(&mut self.random, &mut self.key),
         }
-        match self.chance.one_in(3) {
+        match self.random.one_in(3) {
             true => Change::delete(keyspace, &self.key[..]),
-            false => Change::put(keyspace, &self.key[..], self.keys.value(&mut self.chance)),
+            false => Change::put(keyspace, &self.key[..], self.keys.value(&mut self.random)),
         }
     }
 
@@ -147,8 +147,8 @@ impl World {
     pub(super) fn refused(&mut self) -> Result<(), Failure> {
         let at = self.which();
         let keyspace = &self.keyspaces[at];
-        let key = if self.chance.one_in(2) { vec![b'm'; KEY_BYTES_MAX + 1] } else { Vec::new() };
-        let result = match self.chance.below(3) {
+        let key = if self.random.one_in(2) { vec![b'm'; KEY_BYTES_MAX + 1] } else { Vec::new() };
+        let result = match self.random.below(3) {
             0 => keyspace.put(&key, b"value"),
             1 => keyspace.delete(&key),
             _ => {

@@ -2,7 +2,7 @@
 
 use super::writers::{Pen, Script, words_of};
 use super::{OPEN, OPENING, WORDS_FIRST, io, options};
-use crate::drive::Chance;
+use crate::drive::Random;
 use crate::world::{End, NAMES, Words, contents, filled, other_options};
 use std::convert::Infallible;
 use std::path::Path;
@@ -48,7 +48,7 @@ fn work(arguments: &[String]) -> Result<Infallible, End> {
             scope.spawn(move || sender.send(write(db, script, pen)));
         }
         let db = &db;
-        scope.spawn(move || sender.send(look_after(db, &mut Chance::new(seed ^ life))));
+        scope.spawn(move || sender.send(look_after(db, &mut Random::scrambled(seed ^ life))));
         // The first thread that fails ends the process: nothing is closed in an orderly way when the power goes.
         let result = failed.recv().expect("the threads end only by sending");
         let end = End::of(result.err().unwrap_or(Error::Closed));
@@ -68,14 +68,14 @@ fn write(db: &Db, mut script: Script, mut pen: Pen<'_>) -> Result<(), Error> {
 }
 
 /// Flushes, compacts, reads and waits until something fails.
-fn look_after(db: &Db, chance: &mut Chance) -> Result<(), Error> {
+fn look_after(db: &Db, random: &mut Random) -> Result<(), Error> {
     loop {
-        match chance.below(8) {
+        match random.below(8) {
             0 => db.flush()?,
             1 => db.compact()?,
             2 => drop(contents(db)?),
             3 => drop(db.snapshot()),
-            _ => SystemClock::new().sleep(Duration::from_micros(chance.below(5_000))),
+            _ => SystemClock::new().sleep(Duration::from_micros(random.below(5_000))),
         }
     }
 }

@@ -15,7 +15,7 @@ mod writers;
 
 pub(super) use child::run as child;
 
-use crate::drive::{Case, Chance, Failure, Row, Tally};
+use crate::drive::{Case, Random, Failure, Row, Tally};
 use crate::world::{
     Child, Image, Map, Plug, Words, contents, in_private_mounts, outside_directory,
 };
@@ -69,7 +69,7 @@ fn options(seed: u64, io: IoChoice) -> Options {
     options.io = io;
     options.memory_limit = 16 << 20;
     let sizes = [16 << 10, 64 << 10, 256 << 10, 1 << 20];
-    options.write_buffer_bytes = Some(*Chance::new(seed).pick(&sizes));
+    options.write_buffer_bytes = Some(*Random::scrambled(seed).pick(&sizes));
     options
 }
 
@@ -97,7 +97,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
 
 struct Power<'a> {
     seed: u64,
-    chance: Chance,
+    random: Random,
     plugs: &'static [Plug],
     outside: &'a Path,
     image: Image,
@@ -108,12 +108,12 @@ struct Power<'a> {
 
 impl Power<'_> {
     fn new(seed: u64, outside: &Path, image: Image) -> Result<Power<'_>, Failure> {
-        let mut chance = Chance::new(seed);
-        let plugs = if chance.one_in(3) { FILE_SYSTEM } else { DEVICE };
-        let writers = Writers::new(1 + chance.below(3) as usize);
+        let mut random = Random::scrambled(seed);
+        let plugs = if random.one_in(3) { FILE_SYSTEM } else { DEVICE };
+        let writers = Writers::new(1 + random.below(3) as usize);
         let words = Words::open(&outside.join("words"), WORDS_FIRST + words_of(writers.count()))
             .map_err(|error| format!("words: {error}"))?;
-        Ok(Power { seed, chance, plugs, outside, image, words, writers, clock: SystemClock::new() })
+        Ok(Power { seed, random, plugs, outside, image, words, writers, clock: SystemClock::new() })
     }
 
     fn run(mut self, tally: &mut Tally) -> Result<Case, Failure> {
@@ -137,13 +137,13 @@ impl Power<'_> {
 
     fn live(&mut self, life: u64, tally: &mut Tally) -> Result<(), Failure> {
         self.writers.begin(&self.words[WORDS_FIRST..]);
-        let at_work = !self.chance.one_in(8);
-        let wait = self.chance.below(1 + self.chance.clone().below(WORK_MICROS_MAX));
+        let at_work = !self.random.one_in(8);
+        let wait = self.random.below(1 + self.random.clone().below(WORK_MICROS_MAX));
         self.cut(life, "work", at_work.then_some(wait), tally)?;
         self.writers.end(self.seed, life, &self.words[WORDS_FIRST..])?;
         let mut reference = None;
-        for round in 0..self.chance.below(6).saturating_sub(2) {
-            if round == 0 && self.chance.one_in(4) {
+        for round in 0..self.random.below(6).saturating_sub(2) {
+            if round == 0 && self.random.one_in(4) {
                 reference = Some(self.contents_of_a_copy()?);
             }
             self.cut(life, "open", None, tally)?;
@@ -170,16 +170,16 @@ impl Power<'_> {
         let words = [path, seed, life, writers, mode.to_owned()];
         let mut child = Child::start(TASK, words).map_err(|error| format!("child: {error}"))?;
         self.wait_for(&mut child, if work.is_some() { OPEN } else { OPENING })?;
-        let wait = work.unwrap_or_else(|| self.chance.below(12_000));
+        let wait = work.unwrap_or_else(|| self.random.below(12_000));
         self.clock.sleep(Duration::from_micros(wait));
         if child.has_ended() {
             return child.kill(false);
         }
-        let plug = *self.chance.pick(self.plugs);
+        let plug = *self.random.pick(self.plugs);
         let was_open = self.words[0].load(Ordering::Acquire) == OPEN;
         self.image.pull(plug).map_err(|error| format!("shutdown: {error}"))?;
         // A Sync write that is acknowledged from now on is a lie; give it the time to be told.
-        self.clock.sleep(Duration::from_micros(self.chance.below(2_000)));
+        self.clock.sleep(Duration::from_micros(self.random.below(2_000)));
         child.kill(true)?;
         let again = self.image.unmount().and_then(|()| self.image.mount());
         again.map_err(|error| format!("the file system does not come back: {error}"))?;

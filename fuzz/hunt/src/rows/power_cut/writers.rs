@@ -8,7 +8,7 @@
 //! - Every commit carries how many commits of each writer were acknowledged before it began. If it survived, so did they:
 //!   what survives is a prefix of one order of all commits.
 
-use crate::drive::{Chance, Failure, Tally};
+use crate::drive::{Random, Failure, Tally};
 use crate::world::{Change, Commit, History, Map, What, make_commit};
 use std::sync::atomic::{AtomicU64, Ordering};
 use treering_lsm::Durability;
@@ -29,21 +29,21 @@ fn prefix(writer: usize) -> u8 {
 
 /// The commits of a writer in one life: what it writes follows from the seed, and so does how.
 pub(super) struct Script {
-    chance: Chance,
+    random: Random,
     number: usize,
 }
 
 impl Script {
     pub(super) fn new(seed: u64, life: u64, writer: usize, number: usize) -> Script {
         let seed = seed.wrapping_mul(1_000_003).wrapping_add(life * 16 + writer as u64);
-        Script { chance: Chance::new(seed), number }
+        Script { random: Random::scrambled(seed), number }
     }
 
     /// The next commit, without its writer's prefix.
     pub(super) fn next_commit(&mut self) -> (Commit, Durability) {
-        let commit = make_commit(&mut self.chance, self.number);
+        let commit = make_commit(&mut self.random, self.number);
         self.number += 1;
-        let sync = self.chance.one_in(5);
+        let sync = self.random.one_in(5);
         (commit, if sync { Durability::Sync } else { Durability::Buffered })
     }
 }

@@ -13,7 +13,7 @@
 
 mod world;
 
-use crate::drive::{Case, Chance, Failure, Row, Tally};
+use crate::drive::{Case, Random, Failure, Row, Tally};
 use crate::world::{Passing, contents, open, other_options, tiny_options};
 use std::collections::HashSet;
 use std::sync::OnceLock;
@@ -187,7 +187,7 @@ fn check_images(
     tally: &mut Tally,
 ) -> Result<(), Failure> {
     let history = &past.history;
-    let mut chance = Chance::new(seed);
+    let mut random = Random::scrambled(seed);
     let mut check = |image: SimDisk, promised: usize, what: &dyn Fn() -> String| {
         let is_new =
             seen.insert((image.fingerprint(), promised, history.commits.len(), past.promises()));
@@ -196,7 +196,7 @@ fn check_images(
             return Ok(());
         }
         tally.checked(1);
-        let again = chance.one_in(16);
+        let again = random.one_in(16);
         check_image(image, past, promised, again)
             .map_err(|failure| format!("{}: {failure}", what()))
     };

@@ -6,7 +6,7 @@ use super::filler::Filler;
 use super::process::{Memory, descriptors};
 use super::session::Session;
 use super::{KILLED_TASK, LONG, Sizes, keyspace_options, options};
-use crate::drive::{Chance, Failure, Tally};
+use crate::drive::{Random, Failure, Tally};
 use crate::rows::kill::AT_WORK;
 use crate::world::{Child, End, Ledger, Load, NAMES, Trouble, check_directory};
 use std::fs;
@@ -54,7 +54,7 @@ fn soak(arguments: &[String], tally: &mut Tally) -> Result<(), Failure> {
     let outside = Path::new(outside);
     let ledger = Ledger::open(&outside.join("ledger"), sizes.plan);
     let mut soak = Soak {
-        chance: Chance::new(seed),
+        random: Random::scrambled(seed),
         clock: SystemClock::new(),
         length,
         outside: outside.to_owned(),
@@ -76,7 +76,7 @@ fn soak(arguments: &[String], tally: &mut Tally) -> Result<(), Failure> {
 }
 
 struct Soak {
-    chance: Chance,
+    random: Random,
     clock: SystemClock,
     length: Duration,
     outside: PathBuf,
@@ -116,7 +116,7 @@ impl Soak {
         made.map_err(|error| error.to_string())?;
         let ledger = &*self.ledger;
         let fill = |thread: usize| -> Result<(), Failure> {
-            let load = Load::new(&db, ledger, thread, Chance::new(0));
+            let load = Load::new(&db, ledger, thread, Random::scrambled(0));
             match load.map_err(|error| error.to_string())?.fill() {
                 Ok(()) => Ok(()),
                 Err(Trouble::Refused(error)) => Err(format!("filling: {error}")),
@@ -160,9 +160,9 @@ impl Soak {
         let db = self.open().map_err(|error| format!("open: {error}"))?;
         let ledger = Arc::clone(&self.ledger);
         ledger.verify(&db).map_err(|failure| format!("after opening: {failure}"))?;
-        let cycles = if self.is_long() { 3 + self.chance.below(6) } else { 1 };
-        let full_at_end = self.chance.one_in(2);
-        let seed = self.chance.draw();
+        let cycles = if self.is_long() { 3 + self.random.below(6) } else { 1 };
+        let full_at_end = self.random.one_in(2);
+        let seed = self.random.next_u64();
         let session = Session::new(ledger.plan().threads);
         let result = std::thread::scope(|scope| {
             session.start(scope, &db, &ledger, seed);
@@ -189,14 +189,14 @@ impl Soak {
     /// Load, a full disk, and back.
     fn cycle(&mut self, session: &Session, tally: &mut Tally) -> Result<(), Failure> {
         let most = if self.is_long() { 8_000 } else { 800 };
-        let until = self.clock.now() + Duration::from_millis(most / 4 + self.chance.below(most));
+        let until = self.clock.now() + Duration::from_millis(most / 4 + self.random.below(most));
         while self.clock.now() < until {
             session.check()?;
             self.clock.sleep(PAUSE);
         }
         self.memory.sample()?;
         self.fill_up(session)?;
-        let until = self.clock.now() + Duration::from_millis(50 + self.chance.below(500));
+        let until = self.clock.now() + Duration::from_millis(50 + self.random.below(500));
         while self.clock.now() < until {
             self.take_all()?;
             session.check()?;
@@ -335,8 +335,8 @@ impl Soak {
             }
             self.clock.sleep(PAUSE);
         }
-        let full = self.chance.one_in(2);
-        let until = self.clock.now() + Duration::from_millis(self.chance.below(700));
+        let full = self.random.one_in(2);
+        let until = self.clock.now() + Duration::from_millis(self.random.below(700));
         while self.clock.now() < until {
             if full {
                 self.take_all()?;

@@ -1,7 +1,7 @@
 //! The load on one opening of the database: threads that write and compare what they read, and go on reading and trying
 //! while the disk is full.
 
-use crate::drive::{Chance, Failure};
+use crate::drive::{Random, Failure};
 use crate::world::{Ledger, Load, Trouble};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -43,16 +43,16 @@ impl Session {
     ) {
         for thread in 0..ledger.plan().threads {
             scope.spawn(move || {
-                let chance = Chance::new(seed.wrapping_add(thread as u64));
-                if let Err(failure) = self.work(db, ledger, thread, chance) {
+                let random = Random::scrambled(seed.wrapping_add(thread as u64));
+                if let Err(failure) = self.work(db, ledger, thread, random) {
                     self.fail(failure);
                 }
             });
         }
     }
 
-    fn work(&self, db: &Db, ledger: &Ledger, thread: usize, chance: Chance) -> Result<(), Failure> {
-        let load = Load::new(db, ledger, thread, chance);
+    fn work(&self, db: &Db, ledger: &Ledger, thread: usize, random: Random) -> Result<(), Failure> {
+        let load = Load::new(db, ledger, thread, random);
         let mut load = load.map_err(|error| error.to_string())?;
         while !self.stop.load(Ordering::Acquire) {
             match load.step() {

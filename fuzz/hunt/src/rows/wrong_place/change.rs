@@ -171,8 +171,8 @@ impl Extension {
         match self {
             Extension::Zeros(count) => bytes.resize(bytes.len() + count, 0),
             Extension::Garbage(seed, count) => {
-                let mut chance = crate::drive::Chance::new(seed);
-                bytes.extend((0..count).map(|_| chance.draw() as u8));
+                let mut random = crate::drive::Random::scrambled(seed);
+                bytes.extend((0..count).map(|_| random.next_u64() as u8));
             }
             Extension::Itself => bytes.extend_from_within(..),
         }

@@ -2,7 +2,7 @@
 
 use super::blocks::{data_blocks, fragments, table_boundaries};
 use super::change::{Change, Extension};
-use crate::drive::Chance;
+use crate::drive::Random;
 use crate::world::Specimen;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -24,7 +24,7 @@ const MIXED_PAIRS: u64 = 60;
 const SECTORS: [usize; 2] = [512, 4096];
 
 /// The changes of a database, in an order without meaning.
-pub(super) fn changes(specimen: &Specimen, chance: &mut Chance) -> Vec<Change> {
+pub(super) fn changes(specimen: &Specimen, random: &mut Random) -> Vec<Change> {
     let mut all = Vec::new();
     for (name, bytes) in &specimen.files {
         let file = name.as_str();
@@ -32,18 +32,18 @@ pub(super) fn changes(specimen: &Specimen, chance: &mut Chance) -> Vec<Change> {
         if bytes.is_empty() {
             continue;
         }
-        cuts(file, bytes, chance, &mut all);
-        sectors(file, bytes, chance, &mut all);
-        extensions(file, chance, &mut all);
-        old_states(specimen, file, bytes.len(), chance, &mut all);
+        cuts(file, bytes, random, &mut all);
+        sectors(file, bytes, random, &mut all);
+        extensions(file, random, &mut all);
+        old_states(specimen, file, bytes.len(), random, &mut all);
     }
-    swapped_blocks(specimen, chance, &mut all);
-    pairs(specimen, chance, &mut all);
+    swapped_blocks(specimen, random, &mut all);
+    pairs(specimen, random, &mut all);
     all.extend((0..specimen.older.len()).map(|older| Change::OldCurrent { older }));
     all
 }
 
-fn cuts(file: &str, bytes: &[u8], chance: &mut Chance, all: &mut Vec<Change>) {
+fn cuts(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<Change>) {
     let mut lengths: BTreeSet<usize> = BTreeSet::new();
     let is_state = matches!(name::parse(file), Some(FileKind::Current | FileKind::Manifest(_)));
     if is_state && bytes.len() <= CUT_EVERYWHERE_BYTES {
@@ -59,7 +59,7 @@ fn cuts(file: &str, bytes: &[u8], chance: &mut Chance, all: &mut Vec<Change>) {
         // Also one byte to each side.
         lengths
             .extend(boundaries.iter().step_by(stride).flat_map(|&at| at.saturating_sub(1)..at + 2));
-        lengths.extend((0..CUTS).map(|_| chance.below(bytes.len() as u64) as usize));
+        lengths.extend((0..CUTS).map(|_| random.below(bytes.len() as u64) as usize));
     }
     let cut = |length| Change::Cut { file: file.to_owned(), length };
     all.extend(lengths.into_iter().filter(|&length| length < bytes.len()).map(cut));
@@ -71,7 +71,7 @@ fn full_sectors(bytes: &[u8], size: usize) -> Vec<Range<usize>> {
     sectors.filter(|sector| bytes[sector.clone()].iter().any(|&byte| byte != 0)).collect()
 }
 
-fn sectors(file: &str, bytes: &[u8], chance: &mut Chance, all: &mut Vec<Change>) {
+fn sectors(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<Change>) {
     let file = || file.to_owned();
     for size in SECTORS {
         let full = full_sectors(bytes, size);
@@ -82,7 +82,7 @@ fn sectors(file: &str, bytes: &[u8], chance: &mut Chance, all: &mut Vec<Change>)
             continue;
         }
         for _ in 0..PAIRS {
-            let (a, b) = (chance.pick(&full).clone(), chance.pick(&full).clone());
+            let (a, b) = (random.pick(&full).clone(), random.pick(&full).clone());
             // The last sector of a file may be a short one; a copy goes only where it fits.
             if a.start < b.start {
                 all.push(Change::Swap { file: file(), first: a.clone(), second: b.clone() });
@@ -94,11 +94,11 @@ fn sectors(file: &str, bytes: &[u8], chance: &mut Chance, all: &mut Vec<Change>)
     }
 }
 
-fn extensions(file: &str, chance: &mut Chance, all: &mut Vec<Change>) {
+fn extensions(file: &str, random: &mut Random, all: &mut Vec<Change>) {
     let mut add = |with| all.push(Change::Extend { file: file.to_owned(), with });
     for count in [1, 7, 512, 4096, 40_000] {
         add(Extension::Zeros(count));
-        add(Extension::Garbage(chance.draw(), count));
+        add(Extension::Garbage(random.next_u64(), count));
     }
     add(Extension::Itself);
 }
@@ -107,7 +107,7 @@ fn old_states(
     specimen: &Specimen,
     file: &str,
     length: usize,
-    chance: &mut Chance,
+    random: &mut Random,
     all: &mut Vec<Change>,
 ) {
     for (older, files) in specimen.older.iter().enumerate() {
@@ -117,8 +117,8 @@ fn old_states(
         let file = || file.to_owned();
         all.push(Change::OldFile { file: file(), older });
         for _ in 0..OLD_STRETCHES {
-            let size = *chance.pick(&SECTORS);
-            let start = chance.below(length.div_ceil(size) as u64) as usize * size;
+            let size = *random.pick(&SECTORS);
+            let start = random.below(length.div_ceil(size) as u64) as usize * size;
             let range = start..(start + size).min(length);
             all.push(Change::OldBytes { file: file(), older, range });
         }
@@ -126,7 +126,7 @@ fn old_states(
 }
 
 /// Data blocks at each other's place, in one table and between two.
-fn swapped_blocks(specimen: &Specimen, chance: &mut Chance, all: &mut Vec<Change>) {
+fn swapped_blocks(specimen: &Specimen, random: &mut Random, all: &mut Vec<Change>) {
     let blocks: Vec<(&String, Vec<Range<usize>>)> = specimen
         .files
         .iter()
@@ -136,20 +136,20 @@ fn swapped_blocks(specimen: &Specimen, chance: &mut Chance, all: &mut Vec<Change
         .collect();
     for (file, blocks) in blocks.iter().filter(|(_, blocks)| blocks.len() > 1) {
         for _ in 0..PAIRS {
-            let first = chance.below(blocks.len() as u64 - 1) as usize;
-            let second = first + 1 + chance.below((blocks.len() - first - 1) as u64) as usize;
+            let first = random.below(blocks.len() as u64 - 1) as usize;
+            let second = first + 1 + random.below((blocks.len() - first - 1) as u64) as usize;
             let (first, second) = (blocks[first].clone(), blocks[second].clone());
             all.push(Change::Swap { file: (*file).clone(), first, second });
         }
     }
     for _ in 0..PAIRS * u64::from(blocks.len() > 1) {
-        let ((from, source), (file, target)) = (chance.pick(&blocks), chance.pick(&blocks));
-        let (range, to) = (chance.pick(source).clone(), chance.pick(target).start);
+        let ((from, source), (file, target)) = (random.pick(&blocks), random.pick(&blocks));
+        let (range, to) = (random.pick(source).clone(), random.pick(target).start);
         all.push(Change::Across { from: (*from).clone(), range, file: (*file).clone(), to });
     }
 }
 
-fn pairs(specimen: &Specimen, chance: &mut Chance, all: &mut Vec<Change>) {
+fn pairs(specimen: &Specimen, random: &mut Random, all: &mut Vec<Change>) {
     let names: Vec<&String> = specimen.files.keys().collect();
     let alike = |a: &str, b: &str| {
         let kind = |name: &str| name::parse(name).map(|kind| std::mem::discriminant(&kind));
@@ -169,7 +169,7 @@ fn pairs(specimen: &Specimen, chance: &mut Chance, all: &mut Vec<Change>) {
         }
     }
     for _ in 0..MIXED_PAIRS {
-        let (from, file) = (chance.pick(&names), chance.pick(&names));
+        let (from, file) = (random.pick(&names), random.pick(&names));
         all.push(Change::Over { from: (*from).clone(), file: (*file).clone() });
     }
     // Whatever of the same kind was there before, under a name of now: old manifests over the new one above all.

@@ -12,7 +12,7 @@ mod blocks;
 mod change;
 mod list;
 
-use crate::drive::{Case, Chance, Failure, Row, Tally, take_largest_allocation};
+use crate::drive::{Case, Random, Failure, Row, Tally, take_largest_allocation};
 use crate::world::{
     Allowed, Answer, COUNTER, Files, Known, Map, Recipe, Rest, Specimen, contents, disk_of,
     examine, is_corruption_of, open, other_options, tiny_options,
@@ -47,15 +47,15 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     let index = seed.saturating_sub(1);
     let (block, slice) = (index / (DATABASES * SLICES), index / DATABASES % SLICES);
     let database = block * DATABASES + index % DATABASES;
-    let mut chance = Chance::new(database);
-    let recipe = draw_recipe(database, &mut chance);
+    let mut random = Random::scrambled(database);
+    let recipe = draw_recipe(database, &mut random);
     let specimen = Specimen::make(&recipe)?;
     let disk = disk_of(&specimen.files).map_err(|error| error.to_string())?;
     let undamaged =
         open(&disk, &specimen.options).map_err(|error| format!("undamaged: {error}"))?;
     let known = Known { trace: disk.trace(), commits: specimen.commits() };
     drop(undamaged);
-    let all = changes(&specimen, &mut chance);
+    let all = changes(&specimen, &mut random);
     take_largest_allocation();
     for change in all.iter().skip(slice as usize).step_by(SLICES as usize) {
         let mut files = specimen.files.clone();
@@ -65,7 +65,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
             continue;
         }
         let place = |failure| format!("{change} of a database {:?}: {failure}", recipe.rest);
-        check(&specimen, &files, change, known, &mut chance, tally).map_err(place)?;
+        check(&specimen, &files, change, known, &mut random, tally).map_err(place)?;
         let largest = take_largest_allocation();
         if largest > ALLOCATION_BYTES_MAX {
             return Err(place(format!("an allocation of {largest} bytes")));
@@ -75,7 +75,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     Ok(Case::Done)
 }
 
-fn draw_recipe(seed: u64, chance: &mut Chance) -> Recipe {
+fn draw_recipe(seed: u64, random: &mut Random) -> Recipe {
     let mut options = tiny_options();
     // Otherwise each opening asks the system for the number of its cores.
     options.background_jobs = Some(2);
@@ -87,22 +87,22 @@ fn draw_recipe(seed: u64, chance: &mut Chance) -> Recipe {
     let compressions = [Compression::None, Compression::Lz4, Compression::Zstd];
     let mut other = other_options();
     for keyspace in [&mut options.default_keyspace, &mut other] {
-        keyspace.filter = *chance.pick(&policies);
-        keyspace.compression = [*chance.pick(&compressions); 7];
+        keyspace.filter = *random.pick(&policies);
+        keyspace.compression = [*random.pick(&compressions); 7];
     }
     // One in three writes several times what the ring holds, so that it and the segments are used again and again.
-    let long = chance.one_in(3);
+    let long = random.one_in(3);
     Recipe {
         seed,
         options,
         other,
-        commits: 20 + chance.below(230) as usize + if long { 200 } else { 0 },
-        keys: 10 + chance.below(60),
-        value_bytes_end: if long { 2_000 } else { *chance.pick(&[1, 40, 90, 400]) },
-        flush_every: if long { 30 } else { *chance.pick(&[0, 15, 40, 90]) },
-        sync_one_in: *chance.pick(&[0, 3, 20]),
-        earlier_runs: chance.below(4) as usize,
-        rest: *chance.pick(&[Rest::Closed, Rest::Killed, Rest::Killed, Rest::Flushed]),
+        commits: 20 + random.below(230) as usize + if long { 200 } else { 0 },
+        keys: 10 + random.below(60),
+        value_bytes_end: if long { 2_000 } else { *random.pick(&[1, 40, 90, 400]) },
+        flush_every: if long { 30 } else { *random.pick(&[0, 15, 40, 90]) },
+        sync_one_in: *random.pick(&[0, 3, 20]),
+        earlier_runs: random.below(4) as usize,
+        rest: *random.pick(&[Rest::Closed, Rest::Killed, Rest::Killed, Rest::Flushed]),
     }
 }
 
@@ -111,7 +111,7 @@ fn check(
     files: &Files,
     change: &Change,
     known: Known,
-    chance: &mut Chance,
+    random: &mut Random,
     tally: &mut Tally,
 ) -> Result<(), Failure> {
     let touched: Vec<&str> = specimen
@@ -132,7 +132,7 @@ fn check(
         report: &report,
         keyspaces: &[0, 1],
         known: Some(known).filter(|_| only_log),
-        turn: chance.draw(),
+        turn: random.next_u64(),
     };
     let disk = disk_of(files).map_err(|error| error.to_string())?;
     let answer = examine(specimen, &disk, &|| files.clone(), &allowed)?;
@@ -147,7 +147,7 @@ fn check(
         Answer::Right(commits) => {
             tally.note("right", 1);
             tally.note("shorter_log", u64::from(commits < specimen.commits()));
-            if chance.one_in(LIVED_ON_ONE_IN) {
+            if random.one_in(LIVED_ON_ONE_IN) {
                 let truth = specimen.state(commits).ok_or("there is no such state")?;
                 live_on(specimen, &disk, truth)?;
                 tally.note("lived_on", 1);

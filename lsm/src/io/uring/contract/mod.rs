@@ -39,7 +39,7 @@ use self::ring::FakeRing;
 use self::world::{Expected, Sheet, World, pattern};
 use super::queue::UringQueue;
 use crate::base::limits::IO_ALIGN;
-use crate::base::random::Random;
+use treering_random::Random;
 use crate::io::{AlignedBuffer, Completion, Operation, Queue, Request};
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};

@@ -4,7 +4,7 @@
 use super::Outcome;
 use super::ring::Entry;
 use crate::base::limits::IO_ALIGN;
-use crate::base::random::Random;
+use treering_random::Random;
 use crate::io::{Operation, STALL_COUNT_MAX};
 use std::collections::VecDeque;
 use std::sync::LazyLock;

@@ -7,12 +7,12 @@ use super::once::{Making, find_or_make};
 use super::pipe::{Pipe, with_headers};
 use super::route::Routes;
 use super::{Error, ErrorReason, Options, ScannedEntry};
-use crate::base::clock::Clock;
-use crate::base::wire::MESSAGE_BYTES_MAX;
-use crate::base::wire::v1::kv_client::KvClient;
-use crate::base::wire::v1::pipe_request::Operation;
-use crate::base::wire::v1::pipe_response::Outcome;
-use crate::base::wire::v1::{RouteRequest, ScanRequest, WriteOptions};
+use crate::clock::Clock;
+use crate::wire::MESSAGE_BYTES_MAX;
+use crate::proto::kv_client::KvClient;
+use crate::proto::pipe_request::Operation;
+use crate::proto::pipe_response::Outcome;
+use crate::proto::{RouteRequest, ScanRequest, WriteOptions};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
@@ -70,7 +70,7 @@ pub(super) struct Inner {
 #[derive(Clone, Debug)]
 enum Failed {
     /// A node said why, and when to come again.
-    Told(crate::base::wire::v1::Error),
+    Told(crate::proto::Error),
     /// It was not reached: nothing was sent.
     Lost(String),
     /// It was asked, and no answer came.
@@ -104,7 +104,7 @@ impl Failed {
 
     /// What the caller is told at the end. If an earlier try of a write got no answer, that a later one was refused does not say that it was not made.
     fn into_error_after(self, was_tried: bool) -> Error {
-        let is_last_word = |error: &crate::base::wire::v1::Error| {
+        let is_last_word = |error: &crate::proto::Error| {
             matches!(error.reason(), ErrorReason::Forgotten | ErrorReason::Invalid)
         };
         match self {
@@ -556,7 +556,7 @@ fn lost(address: &str, status: &tonic::Status) -> Failed {
     }
 }
 
-fn refused(error: crate::base::wire::v1::Error) -> Error {
+fn refused(error: crate::proto::Error) -> Error {
     Error::Refused { reason: error.reason(), message: error.message }
 }
 
@@ -592,7 +592,7 @@ mod tests {
     fn a_refusal_after_a_try_without_an_answer_is_no_refusal() {
         let told = |reason: ErrorReason| {
             let (reason, message) = (reason as i32, "no".to_owned());
-            Failed::Told(crate::base::wire::v1::Error { reason, message, ..Default::default() })
+            Failed::Told(crate::proto::Error { reason, message, ..Default::default() })
         };
         let end = |reason, was_tried| match told(reason).into_error_after(was_tried) {
             Error::Refused { reason, .. } => reason,

@@ -5,7 +5,7 @@
 //!
 //! A node that gives no answer is avoided, and after a while tried again by one operation; each time that this one fails, the while is twice as long.
 
-use crate::base::clock::Clock;
+use crate::clock::Clock;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -1,8 +1,8 @@
 //! Floor 3: the client for Rust programs.
 //!
 //! ```no_run
-//! # async fn run() -> Result<(), treering_server::client::Error> {
-//! use treering_server::client::{Client, Level};
+//! # async fn run() -> Result<(), treering_client::Error> {
+//! use treering_client::{Client, Level};
 //!
 //! let client = Client::connect(["127.0.0.1:4200"]).await?;
 //! let trees = client.keyspace("default");
@@ -24,18 +24,28 @@
 //! long is asked for a second time elsewhere, and the first answer counts.
 
 mod call;
+mod clock;
+mod dial;
 mod nodes;
 mod once;
 mod pipe;
 mod route;
+#[doc(hidden)]
+pub mod wire;
 
-pub use crate::base::wire::v1::scan_response::Entry as ScannedEntry;
-pub use crate::base::wire::v1::{ErrorReason, Level, Mutation, Value};
-pub use crate::net::dial::Dialer;
+/// The generated messages and gRPC client stubs of the `treering.v1` package.
+#[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from the .proto files")]
+pub mod proto {
+    tonic::include_proto!("treering.v1");
+}
 
-use crate::base::wire::v1::pipe_request::Operation;
-use crate::base::wire::v1::pipe_response::Outcome;
-use crate::base::wire::v1::{
+pub use crate::proto::scan_response::Entry as ScannedEntry;
+pub use crate::proto::{ErrorReason, Level, Mutation, Value};
+pub use crate::dial::{DialError, Dialer};
+
+use crate::proto::pipe_request::Operation;
+use crate::proto::pipe_response::Outcome;
+use crate::proto::{
     DeleteRequest, GetRequest, GetResponse, PutRequest, ReadOptions, ScanRequest, WriteOptions,
     WriteRequest, WriteResponse,
 };
@@ -45,6 +55,7 @@ use std::time::Duration;
 
 /// What a client may be told apart from the addresses.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Options {
     /// How it reaches the nodes: TLS, and its own certificate.
     pub dialer: Dialer,

@@ -1,6 +1,6 @@
 //! What many tasks want at the same moment, made by one of them.
 
-use crate::base::clock::Clock;
+use crate::clock::Clock;
 use std::time::Duration;
 use tokio::sync::Mutex;
 

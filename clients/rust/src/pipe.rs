@@ -1,12 +1,12 @@
 //! One long stream to a node: operations go out with an id, answers come back by it.
 
 use super::{Error, Options};
-use crate::base::wire::MESSAGE_BYTES_MAX;
-use crate::base::wire::v1::kv_client::KvClient;
-use crate::base::wire::v1::pipe_request::Operation;
-use crate::base::wire::v1::pipe_response::Outcome;
-use crate::base::wire::v1::{PipeRequest, PipeResponse};
-use crate::net::links::CLUSTER_HEADER;
+use crate::wire::MESSAGE_BYTES_MAX;
+use crate::proto::kv_client::KvClient;
+use crate::proto::pipe_request::Operation;
+use crate::proto::pipe_response::Outcome;
+use crate::proto::{PipeRequest, PipeResponse};
+use crate::wire::CLUSTER_HEADER;
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::Stream;
 use tonic::Streaming;
 use tonic::transport::Channel;
-use treering_replication::base::id_map::IdMap;
+use foldhash::HashMap;
 
 /// Operations that wait to be sent; whoever comes then waits too.
 const QUEUE_COUNT_MAX: usize = 4096;
@@ -30,7 +30,7 @@ type Waiting = Mutex<Option<Unanswered>>;
 /// Operations that were sent, each with what it counts for.
 #[derive(Default)]
 struct Unanswered {
-    by_id: IdMap<(oneshot::Sender<Outcome>, usize)>,
+    by_id: HashMap<u64, (oneshot::Sender<Outcome>, usize)>,
     burden: usize,
 }
 

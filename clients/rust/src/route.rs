@@ -1,11 +1,11 @@
 //! Which nodes hold a key.
 
 use super::nodes::{self, Node, Nodes};
-use crate::base::wire::v1::RouteResponse;
+use crate::proto::RouteResponse;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
-use treering_replication::base::token::{Tablets, Token};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Where the entries of a keyspace live.
 #[derive(Debug, Default)]
@@ -32,10 +32,7 @@ impl Routes {
 
     /// Whom to ask about a key, the best one first, then everyone else once.
     pub(super) fn of(&self, key: &[u8], now: Duration) -> Vec<&Arc<Node>> {
-        let tablets = Tablets::new(self.members.len() as u32);
-        let members = tablets
-            .ok()
-            .and_then(|tablets| self.members.get(tablets.of(Token::of(key)).0 as usize));
+        let members = self.members.get(tablet_of(key, self.members.len()));
         let mut nodes: Vec<&Arc<Node>> = members.into_iter().flatten().collect();
         nodes::sort(&mut nodes, now);
         let member_count = nodes.len();
@@ -48,11 +45,28 @@ impl Routes {
     }
 }
 
+/// Returns the index of the tablet that holds a partition key. The key's token is its XXH3 hash,
+/// and the tablets divide the token range equally.
+fn tablet_of(key: &[u8], tablet_count: usize) -> usize {
+    ((u128::from(xxh3_64(key)) * tablet_count as u128) >> 64) as usize
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::wire::v1::route_response::Tablet;
+    use crate::proto::route_response::Tablet;
     use std::collections::HashMap;
+    use treering_replication::base::token::{Tablets, Token};
+
+    #[test]
+    fn keys_map_to_the_same_tablets_as_on_the_server() {
+        for count in [1, 2, 256, 1 << 16] {
+            for key in (0..1000_u32).map(u32::to_be_bytes) {
+                let expected = Tablets::new(count).unwrap().of(Token::of(&key));
+                assert_eq!(tablet_of(&key, count as usize), expected.0 as usize);
+            }
+        }
+    }
 
     #[test]
     fn every_node_is_asked_before_one_gives_up() {

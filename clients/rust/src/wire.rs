@@ -1,0 +1,54 @@
+//! Transport limits and the message codec that the client and the server share.
+
+use prost::Message;
+use std::marker::PhantomData;
+use tonic::codec::{BufferSettings, Codec};
+use tonic_prost::ProstCodec;
+
+/// The maximum size of an encoded gRPC message.
+pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
+
+/// The HTTP/2 flow-control window of a connection.
+///
+/// A small frame takes more memory than its length, so `h2` closes a connection once its unread
+/// small frames take more than half of the window (about 140,000 frames). Most clients send one
+/// frame per message. A client that is thousands of messages ahead must be blocked by its stream's
+/// window before it reaches that limit. This size has room for 4 such streams.
+pub const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
+
+/// The maximum size of an HTTP/2 frame. Each frame costs a system call, and the default of 16 KiB
+/// holds only about 100 small responses.
+pub const FRAME_BYTES_MAX: u32 = 128 << 10;
+
+/// The request header with the id of the cluster that the caller expects to reach.
+pub const CLUSTER_HEADER: &str = "treering-cluster";
+
+/// The prost codec with small initial buffers. Allocating the default 8 KiB for every message
+/// would take about 5% of a call's time.
+#[derive(Clone, Copy, Debug)]
+pub struct SmallCodec<T, U>(PhantomData<(T, U)>);
+
+impl<T, U> Default for SmallCodec<T, U> {
+    fn default() -> Self {
+        SmallCodec(PhantomData)
+    }
+}
+
+impl<T, U> Codec for SmallCodec<T, U>
+where
+    T: Message + Send + 'static,
+    U: Message + Default + Send + 'static,
+{
+    type Encode = T;
+    type Decode = U;
+    type Encoder = <ProstCodec<T, U> as Codec>::Encoder;
+    type Decoder = <ProstCodec<T, U> as Codec>::Decoder;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ProstCodec::<T, U>::raw_encoder(BufferSettings::new(512, 32 << 10))
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        ProstCodec::<T, U>::raw_decoder(BufferSettings::new(512, 32 << 10))
+    }
+}

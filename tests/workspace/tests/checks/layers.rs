@@ -1,0 +1,82 @@
+//! Each crate is layered: a module may use only the layers below its own.
+
+use treering_workspace_tests::imports::{Imports, ItemPath};
+use treering_workspace_tests::repository;
+
+/// The top-level modules of each crate, from the bottom layer to the top.
+const LAYERS: [(&str, &str); 3] = [
+    ("lsm", "base io format mem file version job db"),
+    (
+        "replication",
+        "base version placement cluster store membership engine quorum local node sim",
+    ),
+    (
+        "server",
+        "base admission net client settings driver meta node service serve command allocator",
+    ),
+];
+
+fn imports_of(package: &str) -> Imports {
+    let imports = Imports::of_crate(&repository().join(package).join("src"));
+    assert!(imports.edges.len() > 100, "too few imports found in {package}");
+    imports
+}
+
+fn path(text: &str) -> ItemPath {
+    text.split("::").map(str::to_owned).collect()
+}
+
+fn parse(modules: &[(&str, &str)]) -> Imports {
+    let mut imports = Imports::default();
+    for (module, text) in modules {
+        imports.add(&path(module), text);
+    }
+    imports
+}
+
+#[test]
+fn no_module_uses_a_higher_layer() {
+    for (package, layers) in LAYERS {
+        let layers: Vec<&str> = layers.split(' ').collect();
+        let imports = imports_of(package);
+        for module in imports.modules.iter().filter_map(|module| module.first()) {
+            assert!(layers.contains(&module.as_str()), "{package}: add `{module}` to LAYERS");
+        }
+        let upward = imports.upward(&layers);
+        assert!(upward.is_empty(), "{package}:\n{}", upward.join("\n"));
+    }
+}
+
+#[test]
+fn db_and_quorum_have_no_import_cycles() {
+    for (package, root) in [("lsm", "db"), ("replication", "quorum")] {
+        let imports = imports_of(package);
+        let parents = imports.modules.iter().filter(|module| module.starts_with(&path(root)));
+        let cycles: Vec<String> = parents.flat_map(|parent| imports.cycles(parent)).collect();
+        assert!(cycles.is_empty(), "{package}:\n{}", cycles.join("\n"));
+    }
+}
+
+#[test]
+fn upward_imports_are_detected_in_every_form() {
+    let upward = |text| parse(&[("middle", text)]).upward(&["base", "middle", "top"]).len();
+    assert_eq!(upward("use crate::top::Top; use crate::base::key;"), 1);
+    assert_eq!(upward("use crate::{base::key, top::{self, Top}};"), 2);
+    assert_eq!(upward("fn f() { let x = super::top::of(n); }"), 1);
+    assert_eq!(upward("use crate::Top;"), 1);
+    assert_eq!(upward("#[cfg(test)] mod tests; use crate::top::Top;"), 1);
+    assert_eq!(upward("#[cfg(test)] mod tests { use crate::top::Top; }"), 0);
+    assert_eq!(upward("mod inner { use super::top; }"), 0);
+    assert_eq!(upward("/// [`crate::top`]\npub(crate) fn f() { \"crate::top\"; }"), 0);
+}
+
+#[test]
+fn cycles_are_detected() {
+    let cycles = |last| {
+        let modules = [("p::a", "use super::b::B;"), ("p::b", "use crate::p::c;"), ("p::c", last)];
+        parse(&modules).cycles(&path("p")).len()
+    };
+    assert_eq!(cycles("use crate::base::Key;"), 0);
+    assert_eq!(cycles("use super::a::A;"), 3);
+    assert_eq!(cycles("use super::Parent;"), 1);
+}

@@ -1,0 +1,4 @@
+//! Checks of the repository as a whole.
+
+mod layers;
+mod line_width;
