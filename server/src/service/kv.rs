@@ -1,7 +1,7 @@
 //! The `Kv` service: checks permissions, admits operations and passes them to the [`Driver`].
 
 use super::answer::{self, error, overloaded, status};
-use super::operation::{DeferredTurn, Timing, check_count};
+use super::operation::{DeferredTurn, OperationExt, Timing, check_count};
 use super::peer::number;
 use super::question;
 use crate::admission::{Admission, Cost, Reservation, Responses};

@@ -95,12 +95,20 @@ pub(super) fn too_large(bytes: usize, bytes_max: usize) -> Error {
     error(Code::InvalidArgument, ErrorReason::Invalid, message)
 }
 
-impl Operation {
-    pub(super) fn is_read(&self) -> bool {
+/// Accessors for the generated [`Operation`] type.
+pub(super) trait OperationExt {
+    fn is_read(&self) -> bool;
+    fn keyspace(&self) -> &str;
+    /// Returns the timeout in the operation's options, or 0.
+    fn timeout_ms(&self) -> u32;
+}
+
+impl OperationExt for Operation {
+    fn is_read(&self) -> bool {
         matches!(self, Operation::Get(_))
     }
 
-    pub(super) fn keyspace(&self) -> &str {
+    fn keyspace(&self) -> &str {
         match self {
             Operation::Get(get) => &get.keyspace,
             Operation::Put(put) => &put.keyspace,
@@ -109,8 +117,7 @@ impl Operation {
         }
     }
 
-    /// Returns the timeout in the operation's options, or 0.
-    pub(super) fn timeout_ms(&self) -> u32 {
+    fn timeout_ms(&self) -> u32 {
         let of_write = |options: Option<WriteOptions>| options.map_or(0, |it| it.timeout_ms);
         match self {
             Operation::Get(get) => get.options.map_or(0, |it| it.timeout_ms),

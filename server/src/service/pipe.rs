@@ -9,7 +9,7 @@ use super::answer::{self, error, overloaded, status};
 use super::framing::{self, BURST_COUNT_MAX, Bursts, Next};
 use super::get_bytes::{FoundBytes, PipeGet};
 use super::kv::{KvService, draining};
-use super::operation::{self, DeferredTurn, Timing};
+use super::operation::{self, DeferredTurn, OperationExt, Timing};
 use super::outbox::{Outbox, RESPONSE_OVERHEAD_BYTES};
 use super::question;
 use crate::admission::Cost;

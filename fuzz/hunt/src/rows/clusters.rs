@@ -11,7 +11,7 @@ use std::sync::Arc;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{Db, Environment, Options};
 use treering_replication::base::ids::NodeId;
-use treering_replication::sim::{Random, Discipline, Plan, Stores, run as run_plan};
+use treering_replication::sim::{Chance, Discipline, Plan, Stores, run as run_plan};
 use treering_replication::store::{Call, LsmStore, Reply, Store, StoreError};
 
 pub(super) const ROW: Row = Row {
@@ -82,9 +82,9 @@ impl Stores for Engines {
         Box::new(Engine(LsmStore::new(db, options().default_keyspace)))
     }
 
-    fn crash(&mut self, node: NodeId, loses_power: bool, random: u64) {
+    fn crash(&mut self, node: NodeId, loses_power: bool, seed: u64) {
         let Some(disk) = self.disks.get_mut(&node) else { return };
-        let mut random = Random::scrambled(random);
+        let mut random = Chance::new(seed);
         let model = *random.pick(&LossModel::ALL).expect("there are models");
         *disk = match loses_power {
             true => disk.after_power_cut(random.next_u64(), model),
