@@ -1,0 +1,121 @@
+//! The bound on open table files.
+#![allow(clippy::disallowed_methods, reason = "these tests count real descriptors")]
+
+use crate::process::isolated;
+use std::path::Path;
+use std::sync::Arc;
+use treering_lsm::io::sim::SimDisk;
+use treering_lsm::io::{Disk, choose};
+use treering_lsm::{Db, Environment, Error, IoChoice, Options, ReadOptions};
+
+fn key(number: usize) -> Vec<u8> {
+    format!("key{number:05}").into_bytes()
+}
+
+fn options(max_open_files: Option<usize>) -> Options {
+    let mut options = Options::default();
+    options.memory_limit = 8 << 20;
+    options.max_open_files = max_open_files;
+    options
+}
+
+/// Opens a database on real files that compacts only when asked to.
+fn open(path: &Path, max_open_files: Option<usize>) -> Db {
+    let environment = Environment::manual(choose(IoChoice::Auto).unwrap().0);
+    Db::open_in(environment, path, options(max_open_files)).unwrap()
+}
+
+/// Writes `count` keys into one level 0 table each.
+fn fill(db: &Db, count: usize) {
+    db.default_keyspace().set_guard_keys((0..count).map(key)).unwrap();
+    (0..count).for_each(|number| db.put(&key(number), &key(number)).unwrap());
+    db.flush().unwrap();
+}
+
+/// Reads all keys from their files, by gets, a multi-get and a scan.
+fn read_all(db: &Db, count: usize) {
+    let keyspace = db.default_keyspace();
+    let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
+    let keys: Vec<Vec<u8>> = (0..count).map(key).collect();
+    let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+    for (key, found) in keys.iter().zip(keyspace.multi_get(&keys, &uncached)) {
+        assert_eq!(&found.unwrap().unwrap()[..], *key);
+    }
+    assert_eq!(keyspace.range(.., &uncached).unwrap().map(Result::unwrap).count(), count);
+    for key in keys {
+        assert_eq!(&keyspace.get_with(key, &uncached).unwrap().unwrap()[..], key);
+    }
+}
+
+fn open_tables(directory: &Path) -> usize {
+    let descriptors = std::fs::read_dir("/proc/self/fd").unwrap();
+    let targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+    targets.filter(|it| it.starts_with(directory) && it.to_string_lossy().contains(".sst")).count()
+}
+
+/// A directory in memory if there is one, because every table costs a sync.
+fn fast_directory() -> tempfile::TempDir {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
+}
+
+#[test]
+fn databases_share_a_part_of_the_descriptor_limit() {
+    const LIMIT: u64 = 256;
+    const TABLES: usize = 300;
+    isolated(&[], || {
+        let limit = libc::rlimit { rlim_cur: LIMIT, rlim_max: LIMIT };
+        // SAFETY: a plain system call.
+        assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &limit) }, 0);
+        let home = fast_directory();
+        let databases = ["a", "b", "c"].map(|name| open(&home.path().join(name), None));
+        databases.iter().for_each(|db| fill(db, TABLES));
+        databases.iter().for_each(|db| read_all(db, TABLES));
+        assert_eq!(open_tables(home.path()) as u64, LIMIT / 2);
+
+        // The host program takes every descriptor that is left, and the cache makes room.
+        let taken: Vec<_> = std::iter::from_fn(|| std::fs::File::open("/dev/null").ok()).collect();
+        assert!(taken.len() as u64 > LIMIT / 4, "only {} descriptors were left", taken.len());
+        assert!(databases[0].get(&key(0)).unwrap().is_some());
+        drop(taken);
+
+        // A compaction with more inputs than the process has descriptors.
+        fill(&databases[0], TABLES);
+        databases[0].compact().unwrap();
+        read_all(&databases[0], TABLES);
+    });
+}
+
+#[test]
+fn max_open_files_holds_under_concurrent_reads() {
+    let home = fast_directory();
+    let db = open(home.path(), Some(3));
+    fill(&db, 40);
+    std::thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| (0..5).for_each(|_| read_all(&db, 40)));
+        }
+    });
+    read_all(&db, 40);
+    assert_eq!(open_tables(home.path()), 3);
+    drop(db);
+    assert_eq!(open_tables(home.path()), 0);
+    assert!(matches!(options(Some(0)).validate(), Err(Error::InvalidOption { .. })));
+}
+
+#[test]
+fn cursor_reads_evicted_tables_that_a_compaction_has_replaced() {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+    let db = Db::open_in(Environment::manual(disk.clone()), "/db", options(Some(1))).unwrap();
+    let tables = || disk.list(Path::new("/db")).unwrap().join(" ").matches(".sst").count();
+    fill(&db, 10);
+    let mut cursor = db.default_keyspace().cursor(&ReadOptions::default()).unwrap();
+    fill(&db, 10);
+    db.compact().unwrap();
+    for number in 0..10 {
+        assert!(cursor.seek(&key(number)).unwrap());
+        assert_eq!(cursor.value(), key(number));
+    }
+    drop(cursor);
+    while db.step().unwrap() {}
+    assert_eq!(tables(), 10);
+}
