@@ -1,5 +1,5 @@
-//! What work leaves in the page cache and in the block cache.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests the effect of compactions on the OS page cache, and of multi-gets on the block cache.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -11,7 +11,7 @@ use treering_lsm::{Db, Environment, Options, ReadOptions};
 
 const KEY_COUNT: u32 = 6000;
 
-/// 6 MB in tables of L0 that overlap, and that nobody has read.
+/// Creates a database with 6 MB of data in overlapping L0 tables that have never been read.
 fn filled(direct_io: bool) -> (WatchedDisk, Db) {
     let (disk, mut random) = (WatchedDisk::new(1), Random::new(1));
     let mut options = Options::default();
@@ -55,7 +55,7 @@ fn room_that_a_multi_get_makes_ahead_does_not_wear_the_cache_down() {
         assert!(found.into_iter().all(|value| value.unwrap().is_some()));
         let bytes = db.stats().block_cache_bytes;
         fullest = bytes.max(fullest);
-        assert!(bytes >= fullest / 10 * 9, "{bytes} of {fullest}");
+        assert!(bytes >= fullest / 10 * 9, "the block cache shrank to {bytes} bytes from a peak of {fullest}");
     }
-    assert!((1_000_000..6_000_000).contains(&fullest), "a part of the blocks fits: {fullest}");
+    assert!((1_000_000..6_000_000).contains(&fullest), "the cache should hold some but not all blocks, but peaked at {fullest} bytes");
 }

@@ -1,5 +1,9 @@
-//! The change feed: what it yields is every commit, once, in order, or an error that says what is missing.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test, also on real files")]
+//! Tests the change feed. A feed must return every commit exactly once and in order, or fail with
+//! an error that identifies the missing sequence numbers.
+//!
+//! The feed reads the change log: unflushed commits in memory, and flushed commits in change files
+//! (`.chg`).
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code that also uses real files")]
 
 mod common;
 
@@ -37,7 +41,8 @@ fn contents(db: &Db, at: &ReadOptions) -> Map {
     map
 }
 
-/// Does to the map what the commit did; what was ingested is read from the database.
+/// Applies one commit to `map`. An ingest reports only its key range, so the ingested entries are
+/// read from `db`.
 fn apply(map: &mut Map, set: &ChangeSet, db: &Db) {
     for change in set.changes() {
         match change.unwrap() {
@@ -71,7 +76,7 @@ fn apply(map: &mut Map, set: &ChangeSet, db: &Db) {
     }
 }
 
-/// Everything that the feed has.
+/// Applies all available commits from `feed` to `map`, and returns their number.
 fn drain(feed: &mut ChangeFeed, map: &mut Map, db: &Db) -> u64 {
     let mut count = 0;
     while let Some(set) = feed.next().unwrap() {
@@ -95,7 +100,7 @@ fn commit(db: &Db, random: &mut Random, number: u64) {
             }
             1..5 => batch.delete(keyspace, &key).unwrap(),
             5..9 if keyspace.id().0 == 1 => batch.merge(keyspace, &key, b"+").unwrap(),
-            // Now and then far larger than a memtable.
+            // Occasionally write a value that is much larger than a memtable.
             9 if random.one_in(30) => batch.put(keyspace, &key, &[9; 50_000]).unwrap(),
             _ => batch.put(keyspace, &key, &number.to_le_bytes().repeat(10)).unwrap(),
         }
@@ -136,7 +141,8 @@ fn a_follower_has_what_the_database_has() {
                         let key = format!("key{:02}", random.below(30)).into_bytes();
                         let options = ReadOptions::default();
                         let files = db.default_keyspace().export(&key[..].., from, &options);
-                        // As it was at the export: what comes between is overwritten.
+                        // The ingest restores the exported state, overwriting this commit where
+                        // they overlap.
                         commit(&db, &mut random, number);
                         seen += drain(&mut feed, &mut map, &db);
                         let paths: Vec<_> = files.unwrap().into_iter().map(|f| f.path).collect();
@@ -146,7 +152,7 @@ fn a_follower_has_what_the_database_has() {
                     _ => {}
                 }
             }
-            // A second one from the beginning sees the same.
+            // Remember the position, to resume from it after the database is reopened.
             followed = feed.position() - 1;
             drop(feed);
             db.put(b"round", &[round]).unwrap();
@@ -172,7 +178,7 @@ fn a_follower_has_what_the_database_has() {
 
 #[test]
 fn a_power_cut_takes_from_the_feed_what_it_takes_from_the_database() {
-    // Guards: promise 3 of db/change_log.rs: no commit that was lost is told, none that was kept is missing.
+    // After recovery, the feed must return every surviving commit and no lost commit.
     for seed in 0..30 {
         let (disk, db) = started(seed, &kept(ALL));
         let mut random = Random::new(seed);
@@ -204,7 +210,7 @@ fn a_power_cut_takes_from_the_feed_what_it_takes_from_the_database() {
                 let mut map = Map::new();
                 drain(&mut db.changes(0).unwrap(), &mut map, &db);
                 assert_eq!(map, contents(&db, &ReadOptions::default()), "seed {seed} {model:?}");
-                // And goes on from there.
+                // The next iteration checks that the feed continues with these commits.
                 for number in 0..60 {
                     commit(&db, &mut random, number);
                 }
@@ -228,7 +234,7 @@ fn what_is_not_kept_is_told_and_never_passed_over() {
     while db.step().unwrap() {}
     let gone = slow.next().unwrap_err();
     let Error::ChangesGone { wanted: 2, oldest } = gone else { panic!("{gone}") };
-    assert!(gone.to_string().contains(&format!("those from {oldest} on are")), "{gone}");
+    assert!(gone.to_string().contains(&format!("the oldest available position is {oldest})")), "{gone}");
     assert!(
         matches!(db.changes(oldest - 2), Err(Error::ChangesGone { oldest: o, .. }) if o == oldest)
     );
@@ -242,7 +248,7 @@ fn what_is_not_kept_is_told_and_never_passed_over() {
     };
     assert!(files(&disk) > 0);
 
-    // One that lies ahead has followed another database.
+    // A position ahead of the database must belong to another database, so it is rejected.
     let last = db.snapshot().sequence();
     assert!(db.changes(last).unwrap().next().unwrap().is_none());
     for after in [last + 1, u64::MAX] {
@@ -250,14 +256,15 @@ fn what_is_not_kept_is_told_and_never_passed_over() {
         let is_typed = matches!(refused, Error::ChangesGone { oldest, .. } if oldest == last + 1);
         let text = refused.to_string();
         assert!(
-            is_typed && text.contains(&format!("has come to {last}: it is of another")),
+            is_typed && text.contains(&format!("latest sequence number {last}, so it belongs to another")),
             "{text}"
         );
     }
     drop((feed, slow));
     drop(db);
 
-    // A run that keeps nothing leaves no hole behind it.
+    // Opening with the change log disabled deletes the change files. A later feed must report the
+    // resulting gap instead of skipping it.
     let db = open(&disk, &tiny_options()).unwrap();
     assert_eq!(files(&disk), 0);
     assert!(matches!(
@@ -283,11 +290,12 @@ fn what_a_crash_took_back_is_told_to_whoever_has_seen_it() {
     db.default_keyspace().put_with(b"b", b"1", &none).unwrap();
     db.put(b"c", b"1").unwrap();
     let mut feed = db.changes(before).unwrap();
-    assert_eq!(feed.next().unwrap().unwrap().first(), before + 1, "while it is there it is told");
+    assert_eq!(feed.next().unwrap().unwrap().first(), before + 1, "the commit should be in the feed before the crash");
     drop(feed);
     let killed = disk.after_kill();
     let db = open(&killed, &kept(ALL)).unwrap();
-    // Whoever has not seen it goes on behind it; whoever has is told.
+    // A consumer that never saw the lost commit resumes after it. A consumer that saw it gets an
+    // error.
     let set = db.changes(before).unwrap().next().unwrap().unwrap();
     assert_eq!(set.first(), before + 2);
     let gone = db.changes(before + 1).unwrap_err();
@@ -316,7 +324,7 @@ fn damage_in_a_change_file_is_told_to_its_reader_and_to_nobody_else() {
     }
     db.flush().unwrap();
     let names = disk.list(Path::new("/db")).unwrap();
-    // The first one says that number 1 is void.
+    // Use the second change file. The first only marks sequence number 1 as unused.
     let name = names.iter().filter(|name| name.ends_with(".chg")).nth(1).unwrap();
     let path = Path::new("/db").join(name);
     disk.flip_bit(&path, 8 * 100).unwrap();
@@ -330,7 +338,7 @@ fn damage_in_a_change_file_is_told_to_its_reader_and_to_nobody_else() {
     let size = disk.open(&path, treering_lsm::io::OpenMode::READ).unwrap().size().unwrap();
     disk.flip_bit(&path, size * 8 - 40).unwrap();
     let db = open(&disk, &kept(ALL)).unwrap();
-    assert!(matches!(db.changes(0), Err(Error::ChangesGone { .. })), "it does not count");
+    assert!(matches!(db.changes(0), Err(Error::ChangesGone { .. })), "the corrupt change file should be discarded at open");
     db.verify().unwrap();
 }
 

@@ -1,8 +1,16 @@
-//! The change feed where something went wrong before it was asked: it yields every commit or says that it cannot, and tells of none that is not there.
+//! Tests the change feed after crashes, I/O errors, corruption and periods with the change log
+//! disabled.
+//!
+//! In every case the feed must either return every commit or fail with `Error::ChangesGone`. It
+//! must never return a commit that the database does not contain.
+//!
+//! The change log is the feed's history, which is stored in change files (`.chg`) and is separate
+//! from the WAL. It marks a sequence number without a commit as *lost* if a crash rolled the commit
+//! back, or as *void* if no commit ever used the number.
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
-    reason = "a test, with threads of its own"
+    reason = "test code that spawns its own threads"
 )]
 
 mod common;
@@ -23,7 +31,7 @@ use treering_lsm::{
     WriteOptions,
 };
 
-/// Options with a change log that keeps everything.
+/// Returns options with a change log that is large enough to retain every commit.
 fn followed() -> Options {
     let mut options = tiny_options();
     options.change_log_bytes = 1 << 30;
@@ -34,7 +42,7 @@ fn unlogged() -> WriteOptions {
     WriteOptions { durability: Some(Durability::None) }
 }
 
-/// A file for an ingest, with one key.
+/// Exports an SST file that contains only `key`, and returns the paths to ingest.
 fn sorted(disk: &SimDisk, key: &[u8]) -> Vec<PathBuf> {
     let environment = Environment::manual(Arc::new(disk.clone()));
     let other = Db::open_in(environment, "/other", tiny_options()).unwrap();
@@ -43,7 +51,7 @@ fn sorted(disk: &SimDisk, key: &[u8]) -> Vec<PathBuf> {
     files.into_iter().map(|file| file.path).collect()
 }
 
-/// First and last number of every commit that the feed yields after a number.
+/// Returns the first and last sequence number of every commit that the feed returns after `after`.
 fn told(db: &Db, after: u64) -> Result<Vec<(u64, u64)>> {
     let mut feed = db.changes(after)?;
     let mut found = Vec::new();
@@ -70,7 +78,7 @@ fn is_change_file(path: &Path) -> bool {
 
 #[test]
 fn a_run_without_the_log_is_never_passed_over() {
-    // Guards: files that were to be removed and are still there do not count.
+    // Change files that reappear because their deletion was not durable must be ignored.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     db.put(b"a", b"1").unwrap();
@@ -79,7 +87,7 @@ fn a_run_without_the_log_is_never_passed_over() {
     db.put(b"b", b"1").unwrap();
     db.close().unwrap();
     let db = open(&disk, &tiny_options()).unwrap();
-    // The removal does not survive.
+    // The power cut undoes the deletion of the change files.
     let image = disk.after_power_cut(1, LossModel::DropAll);
     drop(db);
     let db = open(&image, &followed()).unwrap();
@@ -90,7 +98,8 @@ fn a_run_without_the_log_is_never_passed_over() {
 
 #[test]
 fn a_run_without_the_log_that_could_not_remove_files_is_never_passed_over() {
-    // Guards: as above, with commits that are in tables.
+    // Change files that could not be deleted must be ignored, even after the unrecorded commits
+    // have been flushed to tables.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     db.put(b"a", b"1").unwrap();
@@ -111,7 +120,8 @@ fn a_run_without_the_log_that_could_not_remove_files_is_never_passed_over() {
 
 #[test]
 fn an_ingest_of_a_run_without_the_log_is_no_crash() {
-    // Guards: a hole between records of the log may be what is in no log.
+    // A gap between the sequence numbers of two WAL records may be a commit that bypassed the WAL.
+    // The feed must not skip it as if a crash had rolled it back.
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
     let paths = sorted(&disk, b"m");
@@ -128,7 +138,8 @@ fn an_ingest_of_a_run_without_the_log_is_no_crash() {
 
 #[test]
 fn a_large_batch_of_a_run_without_the_log_is_no_crash() {
-    // Guards: as above, where it is the last commit.
+    // A large batch bypasses the WAL. The feed must not skip it, even if it was the last commit
+    // before the database was closed.
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
     db.put(b"a", b"1").unwrap();
@@ -146,7 +157,8 @@ fn a_large_batch_of_a_run_without_the_log_is_no_crash() {
 
 #[test]
 fn a_damaged_file_of_an_ingest_is_no_crash() {
-    // Guards: what a change file said and says no more is gone, not lost.
+    // The ingest is still in the database, so the feed must report it as unavailable. It must not
+    // skip the ingest as if a crash had rolled it back.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     let paths = sorted(&disk, b"m");
@@ -164,7 +176,8 @@ fn a_damaged_file_of_an_ingest_is_no_crash() {
 
 #[test]
 fn no_commit_is_told_whose_flush_and_log_a_crash_has_taken() {
-    // Guards: an ingest that comes before the flush of an older generation does not make a file of that flush count.
+    // The ingest is committed before an older memtable is flushed, and that flush then fails. The
+    // ingest must not make the change file of the failed flush valid.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     let paths = sorted(&disk, b"m");
@@ -187,7 +200,8 @@ fn no_commit_is_told_whose_flush_and_log_a_crash_has_taken() {
 
 #[test]
 fn a_file_that_the_log_goes_on_inside_of_does_not_count() {
-    // Guards: as above, whatever number a manifest says that files count up to.
+    // The forged change file covers a commit that is still in the WAL, so it comes from an
+    // unfinished flush. It must be ignored even though the manifest includes its sequence numbers.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     let after = db.snapshot().sequence();
@@ -207,12 +221,13 @@ fn a_file_that_the_log_goes_on_inside_of_does_not_count() {
     assert!(db.get(b"a").unwrap().is_none());
     assert_gone(&db, after);
     let kept = db.changes(after + 1).unwrap().next().unwrap().unwrap();
-    assert_eq!(kept.last(), after + 2, "what the log holds is told");
+    assert_eq!(kept.last(), after + 2, "the feed should return the commit that is in the WAL");
 }
 
 #[test]
 fn a_database_that_was_being_made_when_the_power_went_is_made_again() {
-    // Guards: the first change file, which is there before CURRENT, is none of somebody else's.
+    // The first change file is written before CURRENT. It must not be mistaken for a foreign file,
+    // which would prevent creating the database again.
     let disk = SimDisk::new(1);
     open(&disk, &followed()).unwrap();
     for index in 0..disk.io_count() {
@@ -230,14 +245,14 @@ fn a_database_that_was_being_made_when_the_power_went_is_made_again() {
 
 #[test]
 fn an_ingest_that_failed_leaves_no_hole_in_the_feed() {
-    // Guards: its number is told as void, also after the next opening.
+    // The sequence number of the failed ingest is marked void, and remains so after reopening.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     let paths = sorted(&disk, b"m");
     db.put(b"a", b"1").unwrap();
     let after = db.snapshot().sequence();
     let full = |call, path: &Path| call == Call::Write && path.to_string_lossy().contains(".chg");
-    // The flush before the ingest writes the first one.
+    // Flush first, so that the fault hits the ingest's change file and not that of the flush.
     db.flush().unwrap();
     disk.fail_matching(full, libc::ENOSPC, true);
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap_err();
@@ -254,7 +269,8 @@ fn an_ingest_that_failed_leaves_no_hole_in_the_feed() {
 
 #[test]
 fn an_ingest_that_failed_leaves_no_hole_before_one_that_did_not() {
-    // Guards: its number is told as void also where a crash comes before the next flush.
+    // The sequence number of the failed ingest is marked void even if the process crashes before
+    // the next flush.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     let paths = sorted(&disk, b"m");
@@ -275,7 +291,7 @@ fn an_ingest_that_failed_leaves_no_hole_before_one_that_did_not() {
 
 #[test]
 fn a_damaged_change_file_does_not_stay() {
-    // Guards: what counts no more takes no space that nobody counts.
+    // A discarded change file would otherwise use disk space that is not accounted for.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     let after = db.snapshot().sequence();
@@ -291,7 +307,7 @@ fn a_damaged_change_file_does_not_stay() {
 
 #[test]
 fn closing_wakes_a_feed_that_waits() {
-    // Guards: whoever waits for the next commit learns that there will be none. Without it this test would take an hour.
+    // If closing did not wake the waiting consumer, this test would block for an hour.
     let home = tempfile::tempdir().unwrap();
     let mut options = followed();
     options.memory_limit = 8 << 20;
@@ -304,7 +320,7 @@ fn closing_wakes_a_feed_that_waits() {
 
 #[test]
 fn a_reader_of_a_new_checkpoint_keeps_writers_out() {
-    // Guards: read-only opening takes the lock also where nobody has opened the database before.
+    // A read-only open must take the lock even if the directory has never been opened before.
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
     db.put(b"a", b"1").unwrap();
@@ -319,7 +335,7 @@ fn a_reader_of_a_new_checkpoint_keeps_writers_out() {
 
 #[test]
 fn a_change_file_that_cannot_be_read_keeps_no_database_from_opening() {
-    // Guards: the change log is beside the data, not part of it.
+    // The change log is auxiliary: the data does not depend on it.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     db.put(b"a", b"1").unwrap();
@@ -335,7 +351,8 @@ fn a_change_file_that_cannot_be_read_keeps_no_database_from_opening() {
 
 #[test]
 fn a_number_that_was_told_is_never_given_to_another_commit() {
-    // Guards: a follower who has seen all there is, and more than is left, is told so and misses nothing.
+    // The consumer has read the latest commit, which is then lost. If a new commit reused its
+    // sequence number, the consumer would silently miss the new commit.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     db.default_keyspace().put_with(b"a", b"1", &WriteOptions::sync()).unwrap();
@@ -347,12 +364,12 @@ fn a_number_that_was_told_is_never_given_to_another_commit() {
     assert!(db.get(b"n").unwrap().is_none());
     db.put(b"other", b"1").unwrap();
     assert_gone(&db, seen);
-    assert_eq!(told(&db, kept).unwrap().len(), 1, "who has seen only what is left goes on");
+    assert_eq!(told(&db, kept).unwrap().len(), 1, "a consumer that saw only surviving commits should resume");
 }
 
 #[test]
 fn who_saw_a_commit_that_a_crash_took_is_told_so() {
-    // Guards: as above, where later commits survive.
+    // The consumer stopped at the lost commit, and later commits survive the crash.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     db.put(b"a", b"1").unwrap();
@@ -367,7 +384,8 @@ fn who_saw_a_commit_that_a_crash_took_is_told_so() {
 
 #[test]
 fn who_saw_what_came_after_a_commit_that_a_crash_took_is_told_so() {
-    // Guards: as above, for a follower who is further than the lost commit, whose last one survives. Also where that is in another memtable.
+    // The consumer read past the lost commit and stopped at one that survives. With 40 more
+    // commits, the two are recovered into different memtables.
     for more in [0, 40] {
         let disk = SimDisk::new(1);
         let mut large = followed();
@@ -380,7 +398,7 @@ fn who_saw_what_came_after_a_commit_that_a_crash_took_is_told_so() {
             db.put(&[b'c', n], &[7; 1000]).unwrap();
         }
         let seen = told(&db, before).unwrap().pop().unwrap().1;
-        // With smaller memtables than those that wrote it.
+        // Recover with smaller memtables than those that received the writes.
         let db = open(&disk.after_kill(), &followed()).unwrap();
         assert!(db.get(b"phantom").unwrap().is_none());
         assert!(db.get(&[b'c', more]).unwrap().is_some());
@@ -388,13 +406,14 @@ fn who_saw_what_came_after_a_commit_that_a_crash_took_is_told_so() {
         assert_eq!(told(&db, before).unwrap().len(), usize::from(more) + 1);
         let now = db.snapshot().sequence();
         db.put(b"d", b"1").unwrap();
-        assert_eq!(told(&db, now).unwrap().len(), 1, "who copied it since goes on");
+        assert_eq!(told(&db, now).unwrap().len(), 1, "a consumer that starts after recovery should see new commits");
     }
 }
 
 #[test]
 fn a_number_that_was_told_is_not_given_out_by_a_run_without_the_log() {
-    // Guards: as above, where the commits in between were made without the log, whether a flush came before or not.
+    // The lost commit's sequence number must not be reused while the change log is disabled,
+    // whether or not a flush preceded the crash.
     for flushed in [true, false] {
         let disk = SimDisk::new(1);
         let db = open(&disk, &followed()).unwrap();
@@ -420,7 +439,8 @@ fn a_number_that_was_told_is_not_given_out_by_a_run_without_the_log() {
 
 #[test]
 fn a_run_without_the_log_is_followed_by_one_that_keeps_all() {
-    // Guards: what comes after the opening with which the log begins anew is told, also after a crash before any flush.
+    // Commits made after the change log is enabled again must be in the feed, even if the process
+    // crashes before the first flush.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     db.put(b"a", b"1").unwrap();
@@ -439,7 +459,9 @@ fn a_run_without_the_log_is_followed_by_one_that_keeps_all() {
 
 #[test]
 fn a_number_that_an_expiry_took_is_no_loss() {
-    // Guards: whoever has seen all there was goes on after a restart, and so does a copy that was made when nothing had come after the expiry.
+    // TTL expiry uses a sequence number without making a commit. An up-to-date consumer must still
+    // be able to resume after a restart. So must a consumer that starts from a checkpoint taken
+    // right after the expiry.
     let (disk, clock) = (SimDisk::new(1), Arc::new(ManualClock::default()));
     let open = |disk: &SimDisk| {
         let mut options = followed();
@@ -456,7 +478,7 @@ fn a_number_that_an_expiry_took_is_no_loss() {
             while db.step().unwrap() {}
         }
         let copied = db.checkpoint(format!("/copy-{is_killed}")).unwrap();
-        assert_eq!(copied, last + 1, "the expiry took a number");
+        assert_eq!(copied, last + 1, "the expiry should have used one sequence number");
         db.put(b"b", b"1").unwrap();
         db.put(b"c", b"1").unwrap();
         let seen = told(&db, last).unwrap().pop().unwrap().1;
@@ -475,7 +497,7 @@ fn a_number_that_an_expiry_took_is_no_loss() {
 
 #[test]
 fn a_copy_made_after_a_crash_can_follow() {
-    // Guards: the number of a checkpoint is always one that a feed can begin after.
+    // The sequence number that a checkpoint returns is always a valid start position for a feed.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     db.put(b"a", b"1").unwrap();
@@ -488,7 +510,7 @@ fn a_copy_made_after_a_crash_can_follow() {
 
 #[test]
 fn a_sync_commit_that_failed_is_not_passed_over() {
-    // Guards: the feed tells of commits when readers see them, which may be before they are durable.
+    // The feed returns a commit once it is visible to readers, which may be before it is durable.
     let disk = SimDisk::new(1);
     let db = open(&disk, &followed()).unwrap();
     db.default_keyspace().put_with(b"a", b"1", &WriteOptions::sync()).unwrap();
@@ -508,7 +530,7 @@ fn a_sync_commit_that_failed_is_not_passed_over() {
 
 #[test]
 fn a_checkpoint_that_met_a_full_disk_can_be_made_again() {
-    // Guards: what was made is removed, the half-made CURRENT included.
+    // A failed checkpoint removes its files, including the partially written CURRENT.
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
     db.put(b"a", b"1").unwrap();

@@ -1,5 +1,10 @@
-//! A follower of a database to which everything happens: full disks, failed calls, kills, power cuts, runs without the change log, expiry.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Randomized tests of the change feed. A consumer maintains a copy of the default keyspace while
+//! the database is subjected to full disks, I/O errors, process kills, power cuts, TTL expiry and
+//! periods with the change log disabled.
+//!
+//! The copy must always match the database, unless the feed returns `Error::ChangesGone`. The
+//! consumer then resynchronizes from a snapshot.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -20,14 +25,15 @@ use treering_lsm::{
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A database, and what may be done to it.
+/// The simulated environment of one database, and the generator of its random operations.
 struct World {
     random: Random,
     clock: Arc<ManualClock>,
     disk: SimDisk,
     options: Options,
     files: u64,
-    /// Calls fail, the power goes, and the change log is off or small now and then.
+    /// Enables I/O errors, power cuts, writes that skip the WAL, and a change log that is sometimes
+    /// small or disabled.
     is_harsh: bool,
 }
 
@@ -40,7 +46,7 @@ impl World {
         let db = Db::open_in(environment, "/db", self.options.clone()).unwrap();
         let mut brief: KeyspaceOptions = tiny_options().default_keyspace;
         brief.ttl = Some(Duration::from_secs(16));
-        // Its expiries take numbers.
+        // Expiry in this keyspace uses sequence numbers that belong to no commit.
         db.open_or_create_keyspace("brief", brief).unwrap();
         db
     }
@@ -49,7 +55,7 @@ impl World {
         format!("key{:03}", self.random.below(200)).into_bytes()
     }
 
-    /// One operation, which may fail.
+    /// Runs one random operation, which may fail if a fault is injected.
     fn work(&mut self, db: &Db, number: u64) -> Result<(), Error> {
         let keyspace = db.default_keyspace().clone();
         let brief = db.keyspace("brief")?;
@@ -121,7 +127,8 @@ fn contents(db: &Db, at: &ReadOptions) -> Map {
 struct Follower {
     map: Map,
     last: u64,
-    /// Something up to here may be in the copy, for what was ingested is read later.
+    /// The copy may contain changes up to this sequence number, which can be greater than `last`.
+    /// This is because ingested ranges are read from the current state of the database.
     read_up_to: u64,
     feed: Option<ChangeFeed>,
     gone: u64,
@@ -188,7 +195,7 @@ impl Follower {
                 Ok(Some(set)) => self.apply(&set, db),
                 Ok(None) => {
                     let found = contents(db, &ReadOptions::default());
-                    assert!(self.map == found, "{place}: the follower at {} differs", self.last);
+                    assert!(self.map == found, "{place}: the consumer's copy at sequence number {} differs from the database", self.last);
                     self.compared += 1;
                     return;
                 }
@@ -202,7 +209,8 @@ impl Follower {
     }
 }
 
-/// Some lives of a database. How often the follower was sent away, and how often its copy was compared.
+/// Runs a database through 12 restarts. Returns how often the consumer had to resynchronize, and
+/// how often its copy was compared with the database.
 fn run(seed: u64, is_harsh: bool) -> (u64, u64) {
     let options = |random: &mut Random| {
         let mut options = tiny_options();
@@ -230,7 +238,7 @@ fn run(seed: u64, is_harsh: bool) -> (u64, u64) {
     for life in 0..12 {
         for _ in 0..world.random.below(300) {
             number += 1;
-            let place = format!("seed {seed} life {life} number {number}");
+            let place = format!("seed {seed}, session {life}, operation {number}");
             if is_harsh && world.random.one_in(25) {
                 let code = [libc::ENOSPC, libc::EIO][world.random.below(2) as usize];
                 let left = AtomicU64::new(world.random.below(6));
@@ -273,7 +281,7 @@ fn run(seed: u64, is_harsh: bool) -> (u64, u64) {
             world.options = options(&mut world.random);
         }
         db = world.open();
-        let place = format!("seed {seed} life {life}, opened again");
+        let place = format!("seed {seed}, session {life}, after reopening");
         if is_ahead {
             follower.begin_again(&db);
         }
@@ -284,7 +292,7 @@ fn run(seed: u64, is_harsh: bool) -> (u64, u64) {
     (follower.gone, follower.compared)
 }
 
-/// The usual seeds, or as many as TREERING_SEEDS says.
+/// Returns the seeds to run: 12 by default, or the number in `TREERING_SEEDS`.
 fn seeds() -> std::ops::Range<u64> {
     let said = std::env::var("TREERING_SEEDS").ok().and_then(|text| text.parse().ok());
     0..said.unwrap_or(12)
@@ -292,18 +300,18 @@ fn seeds() -> std::ops::Range<u64> {
 
 #[test]
 fn a_follower_is_right_or_told_so_whatever_happens() {
-    // Guards: no copy is silently another than the database.
+    // The consumer's copy must never silently diverge from the database.
     let (mut gone, mut compared) = (0, 0);
     for seed in seeds() {
         let found = run(seed, true);
         (gone, compared) = (gone + found.0, compared + found.1);
     }
-    assert!(gone > 0 && compared > 100, "{gone} {compared}");
+    assert!(gone > 0 && compared > 100, "too little coverage: {gone} resyncs, {compared} comparisons");
 }
 
 #[test]
 fn a_follower_of_a_database_that_loses_nothing_is_never_sent_away() {
-    // Guards: closing, a kill and expiry are no reason to copy everything again.
+    // A clean close, a process kill and TTL expiry must not force a resynchronization.
     for seed in seeds() {
         let (gone, compared) = run(seed, false);
         assert!(compared > 0);

@@ -1,5 +1,6 @@
-//! Checkpoints: what they hold, what they share, and what a crash or an error leaves of one.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test, also on real files")]
+//! Tests checkpoints: their contents, the sharing of tables through hard links, and the effect of a
+//! crash or an I/O error while one is being created.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code that also uses real files")]
 
 mod common;
 
@@ -19,7 +20,7 @@ fn open_at(disk: &SimDisk, path: &str) -> treering_lsm::Result<Db> {
     Db::open_in(Environment::manual(Arc::new(disk.clone())), path, tiny_options())
 }
 
-/// Some commits, in tables and in memory.
+/// Creates a database with random commits in both tables and memtables.
 fn filled(disk: &SimDisk, random: &mut Random) -> (Db, History) {
     let db = open(disk, &tiny_options()).unwrap();
     db.create_keyspace("other", other_options()).unwrap();
@@ -41,7 +42,7 @@ fn a_checkpoint_stays_what_it_was_whatever_both_do_afterwards() {
         let copy = open_at(&disk, TO).unwrap();
         copy.verify().unwrap();
         assert_eq!(contents(&copy), then, "seed {seed}");
-        // The copy is a database like any other, and none of the original's business.
+        // The checkpoint is an ordinary database, and writes to it do not affect the source.
         let mut branch =
             History { commits: history.commits[..count].to_vec(), ..History::default() };
         work(&copy, &mut random, &mut branch, 100).unwrap();
@@ -64,16 +65,17 @@ fn a_checkpoint_survives_a_power_cut_once_it_is_acknowledged() {
         for model in [LossModel::DropAll, LossModel::NamesOnly, LossModel::Random] {
             let image = disk.after_power_cut(seed, model);
             let found = contents(&open_at(&image, TO).unwrap());
-            check_prefix("the copy", &found, &history, history.commits.len());
+            check_prefix("checkpoint", &found, &history, history.commits.len());
             let found = contents(&open(&image, &tiny_options()).unwrap());
-            check_prefix("the original", &found, &history, history.commits.len());
+            check_prefix("source", &found, &history, history.commits.len());
         }
     }
 }
 
 #[test]
 fn a_checkpoint_cut_or_failed_at_any_call_is_whole_or_no_database() {
-    // Guards: promise 2 of db/checkpoint.rs, at every I/O of it; and that the original never minds.
+    // Inject a power cut, and then an error, at every I/O call of a checkpoint. An interrupted
+    // checkpoint must either be complete or fail to open, and the source must be unaffected.
     let calls = |disk: &SimDisk| disk.io_count();
     let (mut whole, mut none, mut failed) = (0, 0, 0);
     for seed in 0..3 {
@@ -95,19 +97,19 @@ fn a_checkpoint_cut_or_failed_at_any_call_is_whole_or_no_database() {
                 disk.after_power_cut(at, LossModel::KeepPrefix),
             ] {
                 let db = open(&image, &tiny_options()).unwrap();
-                check_prefix("the original", &contents(&db), &history, history.synced);
+                check_prefix("source", &contents(&db), &history, history.synced);
                 let mut must_exist = tiny_options();
                 must_exist.create_if_missing = false;
                 let environment = Environment::manual(Arc::new(image.clone()));
                 match Db::open_in(environment, TO, must_exist) {
                     Ok(copy) => {
-                        check_prefix("the copy", &contents(&copy), &history, history.commits.len());
+                        check_prefix("checkpoint", &contents(&copy), &history, history.commits.len());
                         whole += 1;
                     }
                     Err(Error::NotADatabase { .. }) => {
                         assert!(
                             result.is_err(),
-                            "seed {seed} call {at}: acknowledged and not there"
+                            "seed {seed} call {at}: the acknowledged checkpoint is missing"
                         );
                         none += 1;
                     }
@@ -125,7 +127,7 @@ fn a_checkpoint_cut_or_failed_at_any_call_is_whole_or_no_database() {
             assert_eq!(contents(&db), history.state_after(history.commits.len()));
         }
     }
-    assert!(whole > 0 && none > 100 && failed > 50, "{whole} whole, {none} none, {failed} failed");
+    assert!(whole > 0 && none > 100 && failed > 50, "too little coverage: {whole} complete, {none} absent, {failed} failed");
 }
 
 #[test]
@@ -138,7 +140,7 @@ fn a_failed_checkpoint_can_be_tried_again_in_the_same_place() {
     assert!(matches!(db.checkpoint(TO), Err(Error::Io { operation: "link", .. })));
     db.checkpoint(TO).unwrap();
     check_prefix(
-        "the copy",
+        "checkpoint",
         &contents(&open_at(&disk, TO).unwrap()),
         &history,
         history.commits.len(),
@@ -179,12 +181,14 @@ fn a_checkpoint_under_full_load_is_a_prefix_and_copies_nothing() {
     let copy = Db::open(&to, options()).unwrap();
     copy.verify().unwrap();
     let count = copy.default_keyspace().range(.., &Default::default()).unwrap().count() as u64;
-    // One put, one sequence number: it holds what it says.
-    assert!(promised <= sequence && sequence <= count, "{promised} {sequence} {count}");
+    // Each put uses one sequence number. The checkpoint must contain every put acknowledged before
+    // the call, and every put up to the sequence number that it returned.
+    assert!(promised <= sequence && sequence <= count, "{promised} puts acknowledged, sequence number {sequence}, {count} keys in the checkpoint");
     for number in 0..count {
-        assert!(copy.get(&key(number)).unwrap().is_some(), "{number} of {count}");
+        assert!(copy.get(&key(number)).unwrap().is_some(), "key {number} of {count} is missing");
     }
-    // With nothing going on every table of a checkpoint is one of the database.
+    // When the database is idle, every table of a checkpoint is a hard link to a table of the
+    // source.
     db.wait_for_compactions().unwrap();
     let still = home.path().join("still");
     db.checkpoint(&still).unwrap();

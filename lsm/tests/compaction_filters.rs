@@ -1,5 +1,6 @@
-//! Compaction filters: beside a model, with snapshots, transactions and failures. Guard keys: where tables end.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests compaction filters against a model, and in combination with snapshots, transactions and
+//! filter panics. Also tests guard keys, which are user-defined keys at which tables are split.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -18,7 +19,8 @@ use treering_lsm::{
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Values that begin with "x" go, those that begin with "c" are changed, at "p" it panics.
+/// A filter that acts on the first byte of the value: `x` removes the entry, `c` is replaced with
+/// `d`, and `p` causes a panic.
 #[derive(Debug, Default)]
 struct Rules {
     asked: AtomicU64,
@@ -33,7 +35,7 @@ impl CompactionFilter for Rules {
             _ if self.is_off.load(Ordering::Relaxed) => FilterVerdict::Keep,
             Some(b'x') => FilterVerdict::Remove,
             Some(b'c') => FilterVerdict::Replace([b"d", &entry.value[1..]].concat()),
-            Some(b'p') => panic!("on purpose"),
+            Some(b'p') => panic!("intentional panic"),
             _ => FilterVerdict::Keep,
         }
     }
@@ -51,17 +53,18 @@ fn contents(db: &Db, options: &ReadOptions) -> Map {
     entries.map(|entry| entry.map(|(key, value)| (key, value.to_vec())).unwrap()).collect()
 }
 
-/// The value is one that was written for its key last, perhaps filtered; and a key may be missing only if its last value may go.
+/// Compares the database with `model`. Each key must have its latest value, either as written or as
+/// changed by the filter. A key may be missing only if the filter removes its latest value.
 fn check(db: &Db, model: &Map, seed: u64) {
     let found = contents(db, &ReadOptions::default());
     for (key, value) in &found {
         let written =
-            model.get(key).unwrap_or_else(|| panic!("seed {seed}: a deleted key is back"));
+            model.get(key).unwrap_or_else(|| panic!("seed {seed}: a deleted key reappeared"));
         let changed = value[0] == b'd' && written[0] == b'c' && value[1..] == written[1..];
-        assert!(changed || value == written, "seed {seed}: an older version is back");
+        assert!(changed || value == written, "seed {seed}: an older version reappeared");
     }
     for (key, value) in model {
-        assert!(found.contains_key(key) || value[0] == b'x', "seed {seed}: a key is lost");
+        assert!(found.contains_key(key) || value[0] == b'x', "seed {seed}: a key was lost");
     }
 }
 
@@ -109,7 +112,7 @@ fn a_filter_removes_and_changes_and_never_brings_anything_back() {
                     assert_eq!(
                         &contents(&db, options),
                         then,
-                        "seed {seed}: a snapshot has changed"
+                        "seed {seed}: the contents of a snapshot changed"
                     );
                 }
             }
@@ -144,7 +147,7 @@ fn what_a_snapshot_sees_is_not_asked_about() {
     db.compact().unwrap();
     assert_eq!(filter.asked.load(Ordering::Relaxed), 1);
     assert!(db.get(b"a").unwrap().is_some() && db.get(b"b").unwrap().is_none());
-    // A transaction that began before sees what was removed as a change.
+    // A transaction that starts after the removal can write the removed key without a conflict.
     let mut transaction = db.transaction(Isolation::Snapshot);
     transaction.put(db.default_keyspace(), b"b", b"mine").unwrap();
     transaction.commit(&WriteOptions::default()).unwrap();
@@ -156,7 +159,7 @@ fn what_a_snapshot_sees_is_not_asked_about() {
 
 #[test]
 fn a_value_that_is_merged_again_and_again_comes_before_the_filter() {
-    // Guards: a compaction that folds operands into a value asks about what it has made.
+    // When a compaction merges operands into a value, it passes the result to the filter.
     let (disk, filter) = (SimDisk::new(1), Arc::new(Rules::default()));
     let mut options = filtered_options(&filter);
     options.default_keyspace.merge_operator = Some("append".to_owned());
@@ -169,7 +172,7 @@ fn a_value_that_is_merged_again_and_again_comes_before_the_filter() {
     }
     let snapshot = db.snapshot();
     db.compact().unwrap();
-    assert_eq!(contents(&db, &ReadOptions::default()).len(), 3, "the snapshot sees them");
+    assert_eq!(contents(&db, &ReadOptions::default()).len(), 3, "entries visible to a snapshot should not be filtered");
     drop(snapshot);
     for key in [b"a", b"b", b"c"] {
         db.default_keyspace().merge(key, b"+").unwrap();
@@ -185,14 +188,14 @@ fn a_value_that_is_merged_again_and_again_comes_before_the_filter() {
 
 #[test]
 fn a_snapshot_taken_while_the_filter_runs_keeps_what_it_saw() {
-    // Guards: the compaction is done again without the filter.
+    // The compaction is repeated without the filter.
     #[derive(Debug, Default)]
     struct TakesSnapshots {
         taken: std::sync::Mutex<Option<(Db, Option<treering_lsm::Snapshot>)>>,
     }
     impl CompactionFilter for TakesSnapshots {
         fn filter(&self, _: &FilterEntry<'_>) -> FilterVerdict {
-            // Against its rules, but it stands for another thread.
+            // A filter must not call into the database. This call simulates another thread.
             if let Some((db, snapshot)) = &mut *self.taken.lock().unwrap() {
                 snapshot.get_or_insert_with(|| db.snapshot());
             }
@@ -219,7 +222,7 @@ fn a_snapshot_taken_while_the_filter_runs_keeps_what_it_saw() {
     let files = disk_tables(&disk);
     let known: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
     while db.step().unwrap() {}
-    assert!(files as u64 >= known && disk_tables(&disk) as u64 == known, "a file was left");
+    assert!(files as u64 >= known && disk_tables(&disk) as u64 == known, "an orphaned table remains");
 }
 
 fn disk_tables(disk: &SimDisk) -> usize {
@@ -254,7 +257,7 @@ fn two_filters_of_one_keyspace_are_refused_and_other_keyspaces_are_not_asked() {
     options.compaction_filters.push(options.compaction_filters[0].clone());
     let refused = open(&disk, &options).unwrap_err();
     assert!(matches!(refused, Error::InvalidOption { option: "compaction_filters", .. }));
-    // One for a keyspace that comes later, and none for the one that had one.
+    // Register a filter for a keyspace that does not exist yet, and none for the default keyspace.
     let given: Arc<dyn CompactionFilter> = Arc::<Rules>::clone(&filter);
     options.compaction_filters = vec![("late".to_owned(), given)];
     let db = open(&disk, &options).unwrap();
@@ -265,7 +268,7 @@ fn two_filters_of_one_keyspace_are_refused_and_other_keyspaces_are_not_asked() {
     assert!(late.get(b"a").unwrap().is_none() && db.get(b"a").unwrap().is_some());
 }
 
-/// No table of the database goes over a guard key.
+/// Finishes all background work, and returns true if no table spans a guard key.
 fn is_cut(db: &Db, disk: &SimDisk, guards: &[Vec<u8>]) -> bool {
     while db.step().unwrap() {}
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -292,7 +295,8 @@ fn no_table_goes_over_a_guard_key() {
         }
         db.wait_for_compactions().unwrap();
         assert!(is_cut(&db, &disk, &guards));
-        // Each tenth is made of whole tables: deleting one leaves nothing to rewrite, and takes no byte to do.
+        // The range between two guard keys consists of whole tables, so deleting it drops those
+        // tables without rewriting any.
         let before = db.stats();
         keyspace.delete_range(&b"key3"[..]..b"key4").unwrap();
         db.flush().unwrap();
@@ -300,10 +304,10 @@ fn no_table_goes_over_a_guard_key() {
         let after = db.stats();
         let levels = |stats: &treering_lsm::Stats| stats.keyspaces[0].levels[6].files;
         assert!(levels(&after) < levels(&before), "{before}{after}");
-        assert_eq!(after.keyspaces[0].range_deletes, 0, "seed {seed}: a table was cut into");
+        assert_eq!(after.keyspaces[0].range_deletes, 0, "seed {seed}: the range delete only partially covers a table");
         drop(db);
         let db = open(&disk, &tiny_options()).unwrap();
-        assert_eq!(db.default_keyspace().guard_keys(), guards, "they outlive a reopening");
+        assert_eq!(db.default_keyspace().guard_keys(), guards, "guard keys should persist across a reopen");
         db.default_keyspace().set_guard_keys([b"key55"]).unwrap();
         db.compact().unwrap();
         assert!(is_cut(&db, &disk, &[b"key55".to_vec()]));

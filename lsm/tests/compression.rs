@@ -1,6 +1,7 @@
-//! What a program does that was built without a compression. Means the same in every build, and most in one without any.
+//! Tests the behaviour of a build that lacks a compression algorithm. The tests pass with any set
+//! of Cargo features, but cover the most when neither `lz4` nor `zstd` is enabled.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test with real files")]
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code that uses real files")]
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,15 +9,16 @@ use treering_lsm::{Compression, Db, Error, KeyspaceOptions, Options};
 
 const ALL: [Compression; 3] = [Compression::None, Compression::Lz4, Compression::Zstd];
 
-/// The error names the feature, or there is none for a compression that is there.
+/// Asserts that `result` is `Ok` if `compression` is built in, and otherwise an error that names
+/// the missing Cargo feature.
 fn check<T>(compression: Compression, result: treering_lsm::Result<T>) {
     match result {
-        Ok(_) => assert!(compression.is_built_in(), "{compression:?} was taken"),
+        Ok(_) => assert!(compression.is_built_in(), "{compression:?} was accepted but is not built in"),
         Err(error) => {
             assert!(!compression.is_built_in(), "{compression:?}: {error}");
             assert!(matches!(error, Error::InvalidOption { option: "compression", .. }), "{error}");
             let feature = format!("{compression:?}").to_lowercase();
-            assert!(error.to_string().contains(&format!("the feature {feature:?}")), "{error}");
+            assert!(error.to_string().contains(&format!("the {feature:?} feature")), "{error}");
         }
     }
 }
@@ -47,7 +49,7 @@ fn files(directory: &Path) -> BTreeMap<String, Vec<u8>> {
         .collect()
 }
 
-/// The golden database has all of them; the first that is missing is told.
+/// The golden database uses every compression type. The error names the first unsupported one.
 #[test]
 fn a_database_that_has_one_is_refused_and_stays_as_it_is() {
     let golden = files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/v1"));

@@ -1,12 +1,14 @@
-//! Damaged files, in ways that need a name: newer ones, older ones, cut ones, strangers. Every bit and every place are the business
-//! of `hunt` (rows every-bit and wrong-place).
+//! Tests specific kinds of bad files: truncated, stale, forged, written by a newer release, or
+//! foreign to the database. Exhaustive bit flips and misplaced writes are covered by the
+//! `every-bit` and `wrong-place` suites of `hunt`, the stress test runner.
 //!
-//! A damaged database gives an error that names a file, or the truth; a refused open leaves what was there as it was.
+//! A corrupt database must either return correct data or fail with an error that names the file. A
+//! failed open must leave the existing files unchanged.
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "a test"
+    reason = "test code"
 )]
 
 mod common;
@@ -32,21 +34,21 @@ type Map = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
 
 const DIRECTORY: &str = "/db";
 const NAMES: [&str; 2] = ["default", "other"];
-/// Each commit writes its number under this key, so that a state says which prefix it is.
+/// Each commit writes its number to this key, which identifies the prefix of commits in a state.
 const COUNTER: &[u8] = b"~commit";
 
-/// A database directory, and the states that may come out of it.
+/// The files of a database directory, and the states that opening it may produce.
 struct Image {
     files: Files,
-    /// State after each commit.
+    /// The state after each number of commits, starting with the empty state.
     states: Vec<Map>,
-    /// The first state that is right.
+    /// The index of the oldest state in `states` that recovery may produce.
     promised: usize,
 }
 
 fn options() -> Options {
     let mut options = tiny_options();
-    // Half of the blocks are stored raw.
+    // Only the second keyspace is compressed, so that the tests cover both kinds of block.
     options.default_keyspace.compression = [Compression::None; 7];
     options.default_keyspace.filter = FilterPolicy::Blocked { bits: 10 };
     options
@@ -74,7 +76,8 @@ fn disk_of(files: &Files) -> SimDisk {
     disk
 }
 
-/// Makes a database with tables on several levels and a log, and stops it in one of two ways.
+/// Creates a database with tables in several levels and commits in the WAL. Closes it cleanly if
+/// `close` is true, and otherwise simulates a process kill.
 fn make(close: bool) -> Image {
     let mut random = Random::new(7);
     let disk = SimDisk::new(7);
@@ -135,7 +138,7 @@ fn killed() -> &'static Image {
     IMAGE.get_or_init(|| make(false))
 }
 
-/// Everything that scans show.
+/// Scans both keyspaces and returns their contents.
 fn read(db: &Db) -> treering_lsm::Result<Map> {
     let mut map = Map::new();
     for (place, name) in NAMES.iter().enumerate() {
@@ -147,7 +150,7 @@ fn read(db: &Db) -> treering_lsm::Result<Map> {
     Ok(map)
 }
 
-/// Opening is refused for damage to the file `named`, and changes nothing.
+/// Asserts that opening `files` reports corruption in the file `corrupt_file` and modifies no file.
 fn assert_refused(files: &Files, named: &str) {
     let disk = disk_of(files);
     match open(&disk) {
@@ -156,11 +159,11 @@ fn assert_refused(files: &Files, named: &str) {
     }
     let after = files_of(&disk);
     for (name, bytes) in files {
-        assert_eq!(after.get(name), Some(bytes), "{name} was changed");
+        assert_eq!(after.get(name), Some(bytes), "the failed open modified {name}");
     }
 }
 
-/// Where each record of a manifest ends.
+/// Returns the end offset of each record in a manifest.
 fn record_ends(manifest: &[u8]) -> Vec<usize> {
     let mut ends = Vec::new();
     let mut offset = 32;
@@ -175,10 +178,11 @@ fn manifest_of(files: &Files) -> String {
     files.keys().find(|name| name.starts_with("MANIFEST")).unwrap().clone()
 }
 
-/// Promise 3 of the manifest: CURRENT vouches for everything without which something would be missing.
+/// CURRENT records the durable length of the manifest after every edit whose loss would lose data.
+/// Truncating such an edit must therefore be detected.
 #[test]
 fn a_manifest_that_lost_its_end_never_passes_for_a_shorter_one() {
-    // A keyspace that nobody has written to yet: no log and no table knows of it.
+    // Case 1: the creation of an empty keyspace, of which the WAL and the tables have no trace.
     let disk = SimDisk::new(1);
     let db = open(&disk).unwrap();
     db.create_keyspace("other", other_options()).unwrap();
@@ -188,7 +192,7 @@ fn a_manifest_that_lost_its_end_never_passes_for_a_shorter_one() {
     files.get_mut(&manifest).unwrap().truncate(ends[1]);
     assert_refused(&files, &manifest);
 
-    // A flush that gave up the log, of which nothing had been synced.
+    // Case 2: a flush that released WAL records which had never been synced.
     let files = &killed().files;
     let manifest = manifest_of(files);
     for end in record_ends(&files[&manifest]) {
@@ -197,11 +201,11 @@ fn a_manifest_that_lost_its_end_never_passes_for_a_shorter_one() {
         match open(&disk_of(&cut)) {
             Ok(db) => assert_eq!(read(&db).unwrap(), killed().states[killed().states.len() - 1]),
             Err(Error::Corruption { .. }) => {}
-            Err(other) => panic!("cut at {end}: {other}"),
+            Err(other) => panic!("manifest truncated at {end}: {other}"),
         }
     }
 
-    // A batch that went past the memtable: no log knows of its tables.
+    // Case 3: a large batch that was written directly to tables, bypassing the memtable and WAL.
     let disk = SimDisk::new(1);
     let db = open(&disk).unwrap();
     let mut batch = WriteBatch::new();
@@ -215,14 +219,15 @@ fn a_manifest_that_lost_its_end_never_passes_for_a_shorter_one() {
         let mut cut = files.clone();
         cut.get_mut(&manifest).unwrap().truncate(end);
         match open(&disk_of(&cut)) {
-            Ok(db) => assert!(db.get(&0_u64.to_be_bytes()).unwrap().is_some(), "cut at {end}"),
+            Ok(db) => assert!(db.get(&0_u64.to_be_bytes()).unwrap().is_some(), "manifest truncated at {end}: the batch is lost"),
             Err(Error::Corruption { .. }) => {}
-            Err(other) => panic!("cut at {end}: {other}"),
+            Err(other) => panic!("manifest truncated at {end}: {other}"),
         }
     }
 }
 
-/// A run is in a durable manifest before its log is written.
+/// Each open records its WAL epoch durably in the manifest before it writes the WAL. A WAL with a
+/// newer epoch therefore proves that the manifest is stale.
 #[test]
 fn an_older_manifest_is_told_by_a_younger_log() {
     let disk = disk_of(&closed().files);
@@ -273,7 +278,8 @@ fn bytes_in_the_padding_of_a_table_are_found_by_a_full_check_alone() {
     assert!(matches!(&outcome, Err(Error::Corruption { path, .. }) if path.ends_with(&name)));
 }
 
-/// An error of the system is tried again; a file that has grown stays as it is.
+/// An oversized CURRENT is a permanent condition. It must not be reported as an I/O error, which
+/// the caller might retry.
 #[test]
 fn a_current_that_is_too_long_is_damage_and_not_an_error_of_the_system() {
     let mut files = closed().files.clone();
@@ -295,7 +301,7 @@ fn word(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap())
 }
 
-/// The file with its version raised, under a right checksum.
+/// Returns a copy of a file with its format version set to 2 and its checksum recomputed.
 fn newer(name: &str, good: &[u8]) -> Vec<u8> {
     let mut bytes = good.to_vec();
     if name.starts_with("MANIFEST") {
@@ -318,7 +324,7 @@ fn newer(name: &str, good: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Promise: a newer release's file is told from a damaged one, and is left alone.
+/// A file from a newer release is distinguished from a corrupt one, and is not modified.
 #[test]
 fn a_newer_file_of_any_kind_is_named_and_not_touched() {
     let image = closed();
@@ -342,10 +348,11 @@ fn a_newer_file_of_any_kind_is_named_and_not_touched() {
         assert_eq!(files_of(&disk)[name], files[name]);
         refused += 1;
     }
-    assert!(refused >= 5, "{refused} files with a version");
+    assert!(refused >= 5, "only {refused} files have a format version");
 }
 
-/// Writes into the first whole record of the newest segment, `at` bytes behind its header, in segment and ring.
+/// Sets the byte at offset `at` after the header of the first unfragmented record in the newest WAL
+/// segment, and recomputes the checksum. Updates both the segment and the WAL ring buffer.
 fn forge_record(files: &mut Files, at: usize, byte: u8) {
     let epoch = word(&files["RING"], 16);
     let capacity = word(&files["RING"], 48);
@@ -373,7 +380,7 @@ fn forge_record(files: &mut Files, at: usize, byte: u8) {
     }
 }
 
-/// A right checksum over something that this release cannot read is an error as well.
+/// A WAL record that this release cannot decode is corruption, even if its checksum is valid.
 #[test]
 fn a_log_record_of_an_unknown_kind_or_keyspace_is_refused() {
     for (at, byte) in [(0, 9), (1, 77)] {
@@ -386,7 +393,8 @@ fn a_log_record_of_an_unknown_kind_or_keyspace_is_refused() {
     }
 }
 
-/// The manifest `number` of a database of one keyspace, and CURRENT, with `edit` in it.
+/// Returns the manifest and CURRENT of a database that has only the default keyspace. The
+/// manifest's only record is `edit`.
 fn manifest_with(edit: VersionEdit) -> Files {
     let disk = disk_of(&Files::new());
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -398,7 +406,8 @@ fn manifest_with(edit: VersionEdit) -> Files {
     files_of(&disk)
 }
 
-/// A right manifest record may say wrong things of a table: reads then miss keys, and only `verify` can say so.
+/// A manifest record with a valid checksum can still describe a table incorrectly. Reads may then
+/// miss keys, and only `verify` can detect it.
 #[test]
 fn verify_sees_a_manifest_that_lies_about_a_table() {
     let mut lies = 0;
@@ -425,7 +434,7 @@ fn verify_sees_a_manifest_that_lies_about_a_table() {
         files.extend(files_of(&disk));
         let outcome = open(&disk_of(&files)).and_then(|db| db.verify());
         match outcome {
-            Ok(()) => assert_eq!(lie, 3, "a lie passed"),
+            Ok(()) => assert_eq!(lie, 3, "verify accepted incorrect table metadata"),
             Err(Error::Corruption { .. }) => lies += 1,
             Err(other) => panic!("{other}"),
         }
@@ -433,8 +442,9 @@ fn verify_sees_a_manifest_that_lies_about_a_table() {
     assert_eq!(lies, 3);
 }
 
-/// Opening goes on from the numbers that it finds. From the largest ones it made a manifest that it did not take itself, or panicked
-/// at the first write.
+/// Opening continues from the file numbers, sequence numbers and WAL position that it finds. Values
+/// near their limits must be rejected. Otherwise the open could write a manifest that it cannot
+/// read back, or the first write could panic.
 #[test]
 fn numbers_that_no_database_reaches_are_refused_before_anything_is_written() {
     let edits = [
@@ -465,7 +475,7 @@ fn numbers_that_no_database_reaches_are_refused_before_anything_is_written() {
 
 #[test]
 fn files_that_are_not_ours_are_never_touched() {
-    // Without CURRENT they mean that this is no place for a database.
+    // Without CURRENT, any of these files prevents the creation of a database in the directory.
     for name in ["notes.txt", "12.sst", "MANIFEST-x", "000001.sst", "000001.wal", "RING"] {
         let files = Files::from([(name.to_owned(), b"mine".to_vec())]);
         let disk = disk_of(&files);
@@ -473,7 +483,7 @@ fn files_that_are_not_ours_are_never_touched() {
         assert!(matches!(outcome, Err(Error::NotADatabase { .. })), "{name}: {outcome:?}");
         assert_eq!(files_of(&disk), files, "{name}");
     }
-    // In a database they stay.
+    // In an existing database, foreign files are left in place.
     let mut files = closed().files.clone();
     for name in ["notes.txt", "12.sst", "MANIFEST-x", "notes.tmp"] {
         files.insert(name.to_owned(), b"mine".to_vec());
@@ -506,8 +516,8 @@ fn a_second_open_is_refused_until_the_first_is_closed() {
     assert_eq!(second.get(b"key").unwrap().as_deref(), Some(&b"value"[..]));
 }
 
-/// A directory that cannot be written is an error of the system, and changes nothing. Root may write everywhere, so there is
-/// nothing to see then.
+/// A directory without write permission causes an I/O error. Root ignores permissions, so the check
+/// is skipped for root.
 #[test]
 fn a_read_only_directory_is_refused() {
     use std::os::unix::fs::PermissionsExt;

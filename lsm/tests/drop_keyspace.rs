@@ -1,5 +1,6 @@
-//! Dropping keyspaces: among writers and background work, at every call of a crash, and with the name taken again.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test, also on real files")]
+//! Tests dropping a keyspace: concurrently with writers and background jobs, with power cuts during
+//! the drop, and with the name reused afterwards.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code that also uses real files")]
 
 mod common;
 
@@ -85,21 +86,21 @@ fn a_dropped_keyspace_answers_nothing_but_that_it_was_dropped() {
     let refused = db.drop_keyspace("default").unwrap_err();
     assert!(matches!(refused, Error::InvalidOption { option: "name", .. }), "{refused}");
 
-    // What was taken before stays.
+    // Cursors and values obtained before the drop remain valid.
     assert_eq!((cursor.key(), &value[..]), (&b"a"[..], &b"1"[..]));
     assert!(cursor.next().unwrap() && cursor.value() == b"2");
     drop((cursor, value, old));
     db.flush().unwrap();
     while db.step().unwrap() {}
-    assert_eq!(tables(&disk), 0, "its tables are unlinked");
+    assert_eq!(tables(&disk), 0, "the dropped keyspace's tables should be deleted");
 
-    // Neither its operator nor its name is needed any more.
+    // The name can be reused, without the old keyspace's merge operator.
     let again = db.create_keyspace("gone", KeyspaceOptions::default()).unwrap();
     assert!(contents(&again).is_empty() && again.id() != gone.id());
     again.put(b"a", b"new").unwrap();
     assert!(is_dropped(gone.get(b"a")));
 
-    // What cannot be read is not relied on.
+    // A failed read adds nothing to the transaction's read set, so the commit does not conflict.
     let mut late = db.transaction(Isolation::Serializable);
     assert!(is_dropped(late.get(&gone, b"a")) && is_dropped(late.get_for_update(&gone, b"a")));
     assert!(is_dropped(late.range(&gone, ..).map(drop)));
@@ -165,28 +166,28 @@ fn a_drop_cut_at_any_call_is_whole_or_did_not_happen() {
                 assert_eq!(found, model, "seed {seed} call {at}");
                 match db.keyspace("gone").map(|keyspace| contents(&keyspace)) {
                     Ok(found) if found == before => {
-                        assert!(made.is_err(), "seed {seed} call {at}: it is back");
+                        assert!(made.is_err(), "seed {seed} call {at}: the dropped keyspace reappeared");
                         without += 1;
                     }
                     Ok(found) => {
-                        assert!(found.len() <= 1, "seed {seed} call {at}: half of it is there");
-                        assert!(found.keys().all(|key| key == b"key"), "old data in the new one");
-                        assert!(made.is_err() || found.len() == 1, "a synced write is lost");
+                        assert!(found.len() <= 1, "seed {seed} call {at}: the keyspace was only partially dropped");
+                        assert!(found.keys().all(|key| key == b"key"), "the recreated keyspace contains old data");
+                        assert!(made.is_err() || found.len() == 1, "a synced write was lost");
                         with += 1;
                     }
                     Err(_) => {
-                        assert!(made.is_err(), "seed {seed} call {at}: the new one is lost");
+                        assert!(made.is_err(), "seed {seed} call {at}: the recreated keyspace was lost");
                         with += 1;
                     }
                 }
                 while db.step().unwrap() {}
                 let levels = db.stats().keyspaces.into_iter().flat_map(|keyspace| keyspace.levels);
                 let known: u64 = levels.map(|level| level.files).sum();
-                assert_eq!(tables(&image) as u64, known, "seed {seed} call {at}: a stray table");
+                assert_eq!(tables(&image) as u64, known, "seed {seed} call {at}: an orphaned table remains");
             }
         }
     }
-    assert!(with > 20 && without > 5, "{with} with, {without} without");
+    assert!(with > 20 && without > 5, "too little coverage: {with} drops applied, {without} not applied");
 }
 
 trait PutSynced {
@@ -194,7 +195,7 @@ trait PutSynced {
 }
 
 impl PutSynced for Db {
-    /// What was Buffered before survives the cut as well.
+    /// Makes a synced write, which also makes all earlier buffered writes durable.
     fn put_synced(&self) {
         let sync = WriteOptions { durability: Some(Durability::Sync) };
         self.default_keyspace().put_with(b"synced", b"1", &sync).unwrap();
@@ -203,7 +204,8 @@ impl PutSynced for Db {
 
 #[test]
 fn writers_flushes_and_compactions_race_with_a_drop_and_nothing_breaks() {
-    // Guards: promises 3 and 4, with threads.
+    // Each concurrent write must either commit before the drop or be rejected. The output of a
+    // concurrent flush or compaction of the dropped keyspace must be discarded.
     let home = tempfile::tempdir().unwrap();
     let mut options = tiny_options();
     options.memory_limit = 8 << 20;
@@ -245,7 +247,7 @@ fn writers_flushes_and_compactions_race_with_a_drop_and_nothing_breaks() {
         }
         done.store(true, Ordering::Relaxed);
         ids.dedup();
-        assert_eq!(ids.len(), 30, "a number was given out twice");
+        assert_eq!(ids.len(), 30, "a keyspace id was reused");
     });
     db.wait_for_compactions().unwrap();
     db.verify().unwrap();
@@ -276,7 +278,7 @@ fn what_comes_past_the_memtables_meets_a_drop_as_well() {
     assert!(is_dropped(db.write(&large, &WriteOptions::default())));
     db.flush().unwrap();
     while db.step().unwrap() {}
-    assert_eq!(tables(&disk), 0, "a table was left");
+    assert_eq!(tables(&disk), 0, "a table of the dropped keyspace remains");
 }
 
 #[test]
@@ -290,7 +292,7 @@ fn an_ingested_table_expires_like_any_other() {
     short.put(b"a", b"1").unwrap();
     let files = short.export(.., "/files", &ReadOptions::default()).unwrap();
     short.ingest(&[&files[0].path], &IngestOptions::default()).unwrap();
-    // The last write there ever is.
+    // No write follows the ingest, so only the passage of time can trigger the expiry.
     for _ in 0..60 {
         clock.sleep(Duration::from_secs(50));
         while db.step().unwrap() {}

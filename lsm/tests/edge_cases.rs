@@ -1,6 +1,6 @@
-//! What happens at the edges of the database's life: a disk that fills up, a handle used after `close`, a keyspace half made,
-//! files whose checksums are right and whose contents are impossible.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+//! Tests edge cases in the life cycle of a database: a disk that fills up, a handle used after
+//! `close`, a partially created keyspace, and files with valid checksums but invalid contents.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code")]
 
 mod common;
 #[path = "edge_cases/file_cache.rs"]
@@ -41,7 +41,8 @@ fn long_key(round: u64, end: u8) -> Vec<u8> {
     key
 }
 
-/// Writes and flushes entries with long keys: the manifest names them, grows, and is soon due to be written anew.
+/// Writes two entries with very long keys. Flushing them stores both keys in the manifest as table
+/// bounds, so the manifest soon grows large enough to be rewritten.
 fn grow_manifest(db: &Db, round: u64) -> Result<(), Error> {
     db.default_keyspace().put_with(&long_key(round, b'a'), b"value", &WriteOptions::sync())?;
     db.default_keyspace().put_with(&long_key(round, b'z'), b"value", &WriteOptions::sync())
@@ -57,7 +58,8 @@ fn long_key_options() -> Options {
 
 #[test]
 fn a_manifest_that_may_be_in_force_is_never_written_past() {
-    // CURRENT names the new manifest once it is renamed, durable or not: edits to the old one would be lost.
+    // Once the rename succeeds, CURRENT names the new manifest even if the directory sync then
+    // fails. Edits appended to the old manifest after that point would be lost.
     let disk = SimDisk::new(1);
     let db = open(&disk, &long_key_options()).unwrap();
     let renamed = AtomicBool::new(false);
@@ -88,7 +90,7 @@ fn a_manifest_that_may_be_in_force_is_never_written_past() {
     drop(db);
     let db = open(&after, &long_key_options()).unwrap();
     for round in &acknowledged {
-        assert!(db.get(&long_key(*round, b'z')).unwrap().is_some(), "round {round} is lost");
+        assert!(db.get(&long_key(*round, b'z')).unwrap().is_some(), "the writes of round {round} were lost");
     }
 }
 
@@ -108,14 +110,15 @@ fn a_full_disk_under_a_manifest_rewrite_never_flushes_a_memtable_twice() {
     assert_eq!(tables, 30);
     let manifests = disk.list(Path::new("/db")).unwrap();
     let manifests = manifests.iter().filter(|name| is_manifest(Path::new(name))).count();
-    assert_eq!(manifests, 1, "manifests that failed stay behind");
+    assert_eq!(manifests, 1, "failed manifest rewrites left files behind");
 }
 
-/// A write meets a full disk while all background threads sleep. When there is space again, writes are taken again.
+/// Runs `write` on a full disk while all background threads are idle, and asserts that the database
+/// accepts writes again once space is available.
 fn forgets_a_full_disk(options: &Options, write: impl FnOnce(&Db) -> treering_lsm::Result<()>) {
     let disk = SimDisk::new(3);
     let db = threaded(&disk, options);
-    // Let them fall asleep.
+    // Give the background threads time to become idle.
     let clock = SystemClock::new();
     clock.sleep(Duration::from_millis(100));
     disk.set_free_bytes(Some(0));
@@ -124,14 +127,15 @@ fn forgets_a_full_disk(options: &Options, write: impl FnOnce(&Db) -> treering_ls
     disk.set_free_bytes(None);
     while let Err(error) = db.put(b"key", b"value") {
         assert!(matches!(error, Error::NoSpace { .. }), "{error}");
-        assert!(clock.now() < Duration::from_secs(20), "writes are still refused");
+        assert!(clock.now() < Duration::from_secs(20), "writes are still rejected after space was freed");
         clock.sleep(Duration::from_millis(10));
     }
 }
 
 #[test]
 fn a_full_disk_found_by_a_writer_is_forgotten_when_space_returns() {
-    // All background threads sleep when the log cannot be written; somebody must look at the disk again.
+    // The WAL write fails while all background threads are idle. One of them must wake up to check
+    // for free space.
     let mut options = tiny_options();
     options.write_buffer_bytes = Some(1 << 20);
     forgets_a_full_disk(&options, |db| {
@@ -141,7 +145,8 @@ fn a_full_disk_found_by_a_writer_is_forgotten_when_space_returns() {
 
 #[test]
 fn a_full_disk_found_by_a_large_batch_is_forgotten_when_space_returns() {
-    // Guards: its files were removed at once, and nobody looked at the disk again.
+    // The failed batch deletes its files immediately. A background thread must still check for free
+    // space afterwards.
     forgets_a_full_disk(&tiny_options(), |db| {
         let mut batch = WriteBatch::new();
         for n in 0..30u32 {
@@ -164,7 +169,7 @@ fn flushes_that_fail_do_not_fill_the_memory() {
         assert!(db.flush().is_err());
         most = most.max(db.stats().memtable_bytes);
     }
-    assert!(most <= 3 * (16 << 10), "{most} bytes");
+    assert!(most <= 3 * (16 << 10), "the memtables grew to {most} bytes");
     disk.clear_faults();
     db.flush().unwrap();
     assert!(db.get(&0u32.to_be_bytes()).unwrap().is_some());
@@ -174,7 +179,7 @@ fn flushes_that_fail_do_not_fill_the_memory() {
 fn a_batch_into_a_keyspace_half_made_is_never_applied_in_part() {
     let disk = SimDisk::new(4);
     let db = open(&disk, &tiny_options()).unwrap();
-    // Making the memtable of the new keyspace needs a flush, and that fails.
+    // Creating the new keyspace's memtable requires a flush, which fails.
     let tables =
         |call, path: &Path| call == Call::Open && path.extension().is_some_and(|e| e == "sst");
     disk.fail_matching(tables, libc::EIO, false);
@@ -196,7 +201,8 @@ fn a_batch_into_a_keyspace_half_made_is_never_applied_in_part() {
     new.put(b"two", b"2").unwrap();
 }
 
-/// A clock at which one thread, once told so, waits in its next look until it is let go.
+/// A clock that pauses the thread named "compactor". The call of `now` that brings `calls_left` to
+/// zero signals `arrived` and then blocks until `resume` receives a message.
 #[derive(Debug)]
 struct Gate {
     inner: ManualClock,
@@ -222,11 +228,13 @@ impl Clock for Gate {
 
 #[test]
 fn a_compaction_in_a_callers_thread_never_outlives_close() {
-    // After close another process may own the directory: an edit written or a table removed then would be its loss.
+    // After `close`, another process may own the directory. Writing a manifest edit or deleting a
+    // table at that point would corrupt its database.
     let disk = SimDisk::new(5);
     let ((arrived, at_gate), (open_gate, go)) = (channel(), channel());
     let mut environment = Environment::manual(Arc::new(disk.clone()));
-    // The second look at the clock comes between the merge and the manifest.
+    // The compaction reads the clock for the second time after merging its inputs and before
+    // updating the manifest.
     let gate = Gate {
         inner: ManualClock::default(),
         looks_left: AtomicU64::new(2),
@@ -249,13 +257,14 @@ fn a_compaction_in_a_callers_thread_never_outlives_close() {
         db.close().unwrap();
         closed.send(counter.io_count()).unwrap();
     });
-    // Long enough for a close that does not wait; one that waits is let go by the gate.
+    // A `close` that does not wait for the compaction returns within this timeout. A correct one
+    // returns only after the compaction is resumed.
     let early = is_closed.recv_timeout(Duration::from_millis(300));
     open_gate.send(()).unwrap();
     let _ = compactor.join().unwrap();
     let calls = early.or_else(|_| is_closed.recv()).unwrap();
     closer.join().unwrap();
-    assert_eq!(disk.io_count(), calls, "the compaction went on after close");
+    assert_eq!(disk.io_count(), calls, "the compaction did I/O after close returned");
 }
 
 #[test]
@@ -279,7 +288,8 @@ fn a_closed_database_touches_no_file_and_answers_closed() {
     assert_eq!(disk.io_count(), calls);
 }
 
-/// A database of one run, closed, whose log holds a record of these operations on top.
+/// Creates and closes an empty database, then writes a WAL that contains one record with the given
+/// sequence number, operation count and payload.
 fn with_record(sequence: u64, count: u32, batch: &[u8]) -> SimDisk {
     let disk = SimDisk::new(8);
     open(&disk, &tiny_options()).unwrap().close().unwrap();

@@ -1,5 +1,6 @@
-//! Events: their order, what a listener may do, and what it cannot harm.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests `EventListener`: the order of events, calls from a listener into the database, and the
+//! isolation of the database from slow or panicking listeners.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -11,7 +12,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use treering_lsm::io::sim::{Call, SimDisk};
 use treering_lsm::*;
 
-/// Hands every event to `note`: its name, and all that it holds.
+/// A listener that passes the type name and the contents of every event to a closure.
 struct Trace<F>(F);
 
 macro_rules! trace {
@@ -33,7 +34,7 @@ trace! {
 
 type Lines = Arc<Mutex<Vec<String>>>;
 
-/// A listener that writes everything down.
+/// Returns a listener that records the `Debug` output of every event, and the recorded lines.
 fn scribe() -> (Lines, Arc<dyn EventListener>) {
     let lines: Lines = Arc::default();
     let written = Arc::clone(&lines);
@@ -59,7 +60,7 @@ fn is_table(path: &Path) -> bool {
 
 #[test]
 fn the_same_seed_gives_the_same_events() {
-    // Guards: promise 3 of db/listener.rs.
+    // Without background threads, events are deterministic.
     let run = |seed: u64| {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let (lines, listener) = scribe();
@@ -100,13 +101,14 @@ fn every_table_that_is_made_is_announced_and_so_is_its_end() {
     let mut alive = std::collections::BTreeSet::new();
     for (is_new, number) in &*tables.lock().unwrap() {
         let changed = if *is_new { alive.insert(*number) } else { alive.remove(number) };
-        assert!(changed, "table {number}");
+        assert!(changed, "table {number} was created twice, or deleted without being created");
     }
     let held = db.default_keyspace().shape().tables() + other.shape().tables();
     assert_eq!(alive.len() as u64, held);
 }
 
-/// A listener that uses the database in every event, and the place where it finds it.
+/// Creates a listener that calls into the database on every event. Returns the slot in which the
+/// caller must store the database, a counter of the listener's calls, and the listener.
 fn meddler() -> (Arc<OnceLock<Db>>, Arc<AtomicU64>, Arc<dyn EventListener>) {
     let (place, uses): (Arc<OnceLock<Db>>, Arc<AtomicU64>) = Default::default();
     let (db, used) = (Arc::clone(&place), Arc::clone(&uses));
@@ -123,7 +125,7 @@ fn meddler() -> (Arc<OnceLock<Db>>, Arc<AtomicU64>, Arc<dyn EventListener>) {
 
 #[test]
 fn a_listener_may_use_the_database_in_every_event() {
-    // Guards: promise 1 of db/listener.rs. A lock that is held would stop this test for ever.
+    // Listeners run with no database lock held. Otherwise this test would deadlock.
     for background in [Background::Manual, Background::Threads] {
         let (place, uses, listener) = meddler();
         let (disk, mut random) = (SimDisk::new(3), Random::new(3));
@@ -166,7 +168,7 @@ fn a_listener_that_panics_loses_that_event_and_nothing_else() {
         let written = Arc::clone(&lines);
         let listener = Trace(move |name: &str, _: &dyn std::fmt::Debug| {
             written.lock().unwrap().push(name.to_owned());
-            assert_ne!(name, "FlushBegun", "on purpose");
+            assert_ne!(name, "FlushBegun", "intentional panic");
         });
         let db = open(&SimDisk::new(4), background, Arc::new(listener));
         db.put(b"oak", b"1").unwrap();
@@ -176,7 +178,7 @@ fn a_listener_that_panics_loses_that_event_and_nothing_else() {
         db.close().unwrap();
         let names = names(&lines);
         for expected in ["FlushBegun", "FlushEnded", "Closed"] {
-            assert!(names.iter().any(|name| name == expected), "{expected} in {names:?}");
+            assert!(names.iter().any(|name| name == expected), "{expected} is missing from {names:?}");
         }
     }
 }
@@ -196,7 +198,8 @@ fn what_a_slow_listener_leaves_is_bounded_and_counted() {
     let listener = Arc::new(Slow(Arc::clone(&gate), Arc::clone(&missed)));
     let db = open(&SimDisk::new(6), Background::Threads, listener);
     let closed_gate = gate.lock().unwrap();
-    // Each flush raises four events at least, and the listener is at the first one.
+    // Each flush raises at least 4 events. The listener is blocked in the first flush, so the event
+    // queue overflows.
     for _ in 0..WAITING_MAX / 4 + 10 {
         db.put(b"oak", b"1").unwrap();
         db.flush().unwrap();

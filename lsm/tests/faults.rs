@@ -1,7 +1,9 @@
-//! A full disk, a sync that fails, and errors under real files: what was acknowledged stays, what fails says so. Errors at
-//! every I/O are row 5 of the scoreboard (`fuzz/hunt`).
+//! Tests full disks, failed syncs, and injected I/O errors on real files. Acknowledged writes must
+//! survive, and failures must be reported.
+//!
+//! The `io-error` suite of `hunt`, the stress test runner, injects an error at every I/O call.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -26,7 +28,8 @@ fn fresh(seed: u64) -> SimDisk {
     disk
 }
 
-/// Real files behind `FaultDisk`: opens, works with a fault at I/O `index`, and opens again without. False if nothing fired.
+/// Runs a workload on real files with `fault` injected at I/O call `index`, then reopens the
+/// database without faults and checks its contents. Returns whether the fault fired.
 fn run_on_real_files(inner: &Arc<dyn Disk>, directory: &Path, index: u64, fault: Fault) -> bool {
     let place = format!("{} {fault:?} at {index}", inner.name());
     let disk = Arc::new(FaultDisk::new(inner.clone(), index));
@@ -35,20 +38,21 @@ fn run_on_real_files(inner: &Arc<dyn Disk>, directory: &Path, index: u64, fault:
     db.create_keyspace("other", other_options()).unwrap();
     db.close().unwrap();
     let mut history = History::default();
-    // Few calls of so small a world can be shortened; so all that can are, from there on.
+    // Few calls in this small workload can return a short count, so `Fault::Short` applies to every
+    // call from `index` on. Other faults fire once.
     disk.fail_at(disk.io_count() + index, fault, fault != Fault::Short);
     if let Ok(db) = open() {
         let result = work(&db, &mut Random::new(index), &mut history, 120);
         disk.clear_faults();
         if disk.fired() == 0 {
-            result.unwrap_or_else(|error| panic!("{place}: {error} without a fault"));
+            result.unwrap_or_else(|error| panic!("{place}: failed although no fault fired: {error}"));
         }
         check_prefix(&format!("{place}, open"), &contents(&db), &history, history.acknowledged);
     }
-    assert_eq!(disk.syncs_after_failure(), 0, "{place}: a failed sync was tried again");
+    assert_eq!(disk.syncs_after_failure(), 0, "{place}: a failed sync was retried");
     disk.clear_faults();
     let db = open().unwrap_or_else(|error| panic!("{place}: {error}"));
-    check_prefix(&format!("{place}, again"), &contents(&db), &history, history.acknowledged);
+    check_prefix(&format!("{place}, reopened"), &contents(&db), &history, history.acknowledged);
     disk.fired() > 0
 }
 
@@ -57,7 +61,7 @@ fn a_fault_anywhere_under_real_files_loses_nothing_acknowledged() {
     let mut disks: Vec<Arc<dyn Disk>> = vec![Arc::new(PosixDisk::new())];
     match UringDisk::probe() {
         Ok(disk) => disks.push(Arc::new(disk)),
-        Err(error) => eprintln!("not run on uring: {error}"),
+        Err(error) => eprintln!("skipping io_uring: {error}"),
     }
     for (number, inner) in disks.iter().enumerate() {
         let faults = [Fault::Error(EIO), Fault::Short, Fault::Error(libc::ECANCELED)];
@@ -68,7 +72,7 @@ fn a_fault_anywhere_under_real_files_loses_nothing_acknowledged() {
                 let hit = run_on_real_files(inner, directory.path(), index, fault);
                 fired += u32::from(hit);
             }
-            assert!(fired > 5, "{}: only {fired} runs with {fault:?}", inner.name());
+            assert!(fired > 5, "{}: {fault:?} fired in only {fired} runs", inner.name());
         }
     }
 }
@@ -95,11 +99,11 @@ fn a_failed_sync_poisons_and_reads_go_on() {
             keyspace.put_with(b"later", b"3", &WriteOptions { durability: Some(durability) });
         assert!(matches!(refused, Err(Error::Poisoned { .. })), "{refused:?}");
     }
-    assert_eq!(disk.io_count(), syncs_before, "a poisoned database leaves the device alone");
+    assert_eq!(disk.io_count(), syncs_before, "a poisoned database should do no I/O");
     assert_eq!(keyspace.get(b"safe").unwrap().unwrap(), b"1");
     assert!(db.flush().is_err());
     let closed = db.close();
-    assert!(matches!(closed, Err(Error::Poisoned { .. })), "not everything is durable: {closed:?}");
+    assert!(matches!(closed, Err(Error::Poisoned { .. })), "close should report that some writes are not durable: {closed:?}");
     let db = open(&disk.after_power_cut(1, LossModel::DropAll), &tiny_options()).unwrap();
     assert_eq!(db.get(b"safe").unwrap().unwrap(), b"1");
     assert!(db.get(b"later").unwrap().is_none());
@@ -114,7 +118,7 @@ fn fill(db: &Db, from: u64) -> (u64, Error) {
             return (number, error);
         }
     }
-    panic!("the disk never filled");
+    panic!("the disk never filled up");
 }
 
 #[test]
@@ -127,7 +131,7 @@ fn writing_resumes_by_itself_when_space_returns() {
         let (count, error) = fill(&db, written);
         assert!(matches!(error, Error::NoSpace { .. }), "{error}");
         written = count;
-        // Full: reads go on, background work does not spoil anything.
+        // While the disk is full, reads must work and background work must do no harm.
         assert!(written == 0 || db.get(&(written - 1).to_be_bytes()).unwrap().is_some());
         let _ = db.step();
         disk.set_free_bytes(None);
@@ -135,7 +139,7 @@ fn writing_resumes_by_itself_when_space_returns() {
         while db.put(&written.to_be_bytes(), b"again").is_err() {
             let _ = db.step();
             steps += 1;
-            assert!(steps < 100, "cycle {cycle}: does not resume");
+            assert!(steps < 100, "cycle {cycle}: writes did not resume");
         }
         written += 1;
     }
@@ -145,12 +149,13 @@ fn writing_resumes_by_itself_when_space_returns() {
     for number in 0..written {
         assert!(
             db.get(&number.to_be_bytes()).unwrap().is_some(),
-            "write {number} of {written} is gone"
+            "write {number} of {written} was lost"
         );
     }
 }
 
-/// A disk with a database that was killed with most of its 300 commits in the log only.
+/// Returns the disk of a database that was killed after 300 commits. Those that `options` did not
+/// cause to be flushed are only in the WAL.
 fn killed(options: &treering_lsm::Options) -> SimDisk {
     let disk = SimDisk::new(8);
     let db = open(&disk, options).unwrap();
@@ -167,8 +172,8 @@ fn assert_all_there(db: &Db) {
     db.verify().unwrap();
 }
 
-/// Guards: what a kill leaves is read twice before its end is believed, so one wrong bit is survived, or it is called damage; it
-/// never ends the log.
+/// Recovery reads the end of the WAL twice before accepting it. A transient bit flip is therefore
+/// either harmless or reported as corruption, and never silently truncates the WAL.
 #[test]
 fn a_bit_that_is_read_wrong_once_does_not_end_the_log() {
     let options = tiny_options();
@@ -176,7 +181,8 @@ fn a_bit_that_is_read_wrong_once_does_not_end_the_log() {
     let mut survived = 0;
     for draw in 0..60u64 {
         let image = disk.after_kill();
-        // Each call of the disk draws; so another bit is hit each time.
+        // Each disk call advances the simulator's random state, so every iteration flips a
+        // different bit.
         (0..draw).for_each(|_| drop(image.list(Path::new("/db"))));
         let reads = std::sync::atomic::AtomicU64::new(0);
         image.fail_matching(
@@ -195,10 +201,11 @@ fn a_bit_that_is_read_wrong_once_does_not_end_the_log() {
         }
         survived += image.fired();
     }
-    assert!(survived >= 30, "{survived} flips");
+    assert!(survived >= 30, "only {survived} bit flips fired");
 }
 
-/// Guards: a database that was killed while the disk was filling opens with the help of its reserve.
+/// A database that was killed on a full disk opens by releasing its ballast, the file that reserves
+/// space for this case.
 #[test]
 fn a_full_disk_is_no_reason_not_to_open() {
     let mut options = tiny_options();
@@ -208,8 +215,8 @@ fn a_full_disk_is_no_reason_not_to_open() {
     assert_all_there(&open(&disk, &options).unwrap());
 }
 
-/// Guards: a recovery that fails for lack of space leaves the directory as it was, so that it can
-/// be retried, and works once there is space.
+/// A recovery that runs out of space leaves the directory unchanged, so it can be retried. It
+/// succeeds once space is available.
 #[test]
 fn a_recovery_that_lacks_space_leaves_nothing_behind() {
     let mut refused = 0;
@@ -227,14 +234,15 @@ fn a_recovery_that_lacks_space_leaves_nothing_behind() {
         db.close().unwrap();
         refused += 1;
         let after = (disk.list(directory).unwrap(), disk.free_bytes(directory).unwrap());
-        assert_eq!(after, before, "{free} bytes free");
+        assert_eq!(after, before, "the directory changed with {free} bytes free");
         disk.set_free_bytes(None);
         assert_all_there(&open(&disk, &tiny_options()).unwrap());
     }
-    assert!(refused > 10, "refused {refused} times");
+    assert!(refused > 10, "recovery ran out of space only {refused} times");
 }
 
-/// Closing answers the same to everybody who asks, and a full disk gets the reserve before it is told.
+/// Every caller of `close` gets the same result. On a full disk, `close` releases the ballast and
+/// retries before it reports an error.
 #[test]
 fn whoever_closes_is_told_how_it_went() {
     let disk = fresh(8);
@@ -259,7 +267,7 @@ fn whoever_closes_is_told_how_it_went() {
     db.put(b"key", b"value").unwrap();
     disk.set_free_bytes(Some(0));
     db.close().unwrap();
-    assert!(disk.fired() > 0, "the disk was full");
+    assert!(disk.fired() > 0, "close should have hit the full disk");
     let db = open(&disk.after_power_cut(1, LossModel::DropAll), &tiny_options()).unwrap();
     assert_eq!(db.get(b"key").unwrap().unwrap(), b"value");
 }

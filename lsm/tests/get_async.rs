@@ -1,6 +1,7 @@
-//! Asynchronous gets: as many as one likes in flight, from any thread, with the answers of plain gets.
+//! Tests asynchronous gets. Any number of them can be in flight, any thread can await them, and
+//! they return the same results as synchronous gets.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 use std::future::Future;
 use std::path::Path;
@@ -27,7 +28,7 @@ fn value(number: u32) -> Vec<u8> {
     format!("{number:08}").repeat(20).into_bytes()
 }
 
-/// A small cache, so that most blocks must be read.
+/// Returns options with a small block cache, so that most gets read from disk.
 fn options(direct: bool) -> Options {
     let mut options = Options::default();
     options.memory_limit = 4 << 20;
@@ -40,7 +41,7 @@ fn environment(disk: Arc<dyn Disk>) -> Environment {
     Environment { disk, background: Background::Threads, ..system }
 }
 
-/// Even keys are there, in tables; keys divisible by 10 were deleted again.
+/// Writes the even keys, then deletes those divisible by 10, and flushes everything to tables.
 fn fill(db: &Db) {
     for number in (0..KEYS).step_by(2) {
         db.put(&key(number), &value(number)).unwrap();
@@ -57,7 +58,7 @@ fn expected(number: u32) -> Option<Vec<u8>> {
     (number.is_multiple_of(2) && !number.is_multiple_of(10)).then(|| value(number))
 }
 
-/// Values that are made of a put and operands in other tables, none of them cached.
+/// Each value consists of merge operands and an optional base value, in separate uncached tables.
 #[test]
 fn operands_and_what_they_are_for_are_read_one_after_the_other() {
     for disk in bodies() {
@@ -101,12 +102,12 @@ fn bodies() -> Vec<Arc<dyn Disk>> {
     let mut bodies: Vec<Arc<dyn Disk>> = vec![Arc::new(PosixDisk::new())];
     match UringDisk::probe() {
         Ok(disk) => bodies.push(Arc::new(disk)),
-        Err(error) => eprintln!("not run on uring: {error}"),
+        Err(error) => eprintln!("skipping io_uring: {error}"),
     }
     bodies
 }
 
-/// Wakes the one thread that waits.
+/// A waker that unblocks a single waiting thread.
 #[derive(Default)]
 struct Bell {
     rung: Mutex<bool>,
@@ -130,7 +131,8 @@ impl Wake for Bell {
     }
 }
 
-/// Waits for all of them; each is polled only after a wake.
+/// Blocks until all futures are ready. After the first poll, it polls again only when woken, so a
+/// lost wakeup hangs the test.
 fn wait_for_all(futures: Vec<GetFuture>) -> Vec<Result<Option<Vec<u8>>, Error>> {
     let bell = Arc::new(Bell::default());
     let waker = Waker::from(Arc::clone(&bell));
@@ -153,7 +155,7 @@ fn wait_for_all(futures: Vec<GetFuture>) -> Vec<Result<Option<Vec<u8>>, Error>> 
     }
 }
 
-/// An asynchronous get answers what a get answers, however many are in flight, on every body, through the page cache and past it.
+/// Covers 1,000 gets in flight on every I/O backend, with both buffered and direct I/O.
 #[test]
 fn many_in_flight_give_what_get_gives() {
     for disk in bodies() {
@@ -170,7 +172,7 @@ fn many_in_flight_give_what_get_gives() {
                     numbers.iter().map(|&number| keyspace.get_async(&key(number), &options));
                 let results = wait_for_all(futures.collect());
                 for (&number, found) in numbers.iter().zip(results) {
-                    assert_eq!(found.unwrap(), expected(number), "{} {number}", disk.name());
+                    assert_eq!(found.unwrap(), expected(number), "backend {}, key {number}", disk.name());
                 }
             }
             db.close().unwrap();
@@ -178,7 +180,7 @@ fn many_in_flight_give_what_get_gives() {
     }
 }
 
-/// Polled only after a wake, as `wait_for_all`.
+/// Blocks until `future` is ready. Like `wait_for_all`, it polls again only when woken.
 fn wait_for<F: Future>(future: F) -> F::Output {
     let bell = Arc::new(Bell::default());
     let waker = Waker::from(Arc::clone(&bell));
@@ -191,7 +193,8 @@ fn wait_for<F: Future>(future: F) -> F::Output {
     }
 }
 
-/// A multi_get that is awaited sees one moment for all keys, whatever is written before the last of them is read.
+/// An asynchronous multi-get reads all keys at one sequence number, even if they are overwritten
+/// before it completes.
 #[test]
 fn an_awaited_multi_get_sees_one_moment() {
     fn is_send<T: Send + 'static>(value: T) -> T {
@@ -223,7 +226,8 @@ fn an_awaited_multi_get_sees_one_moment() {
     }
 }
 
-/// A future sees the state of the moment of its call, also where that is a snapshot.
+/// A get with a snapshot returns the snapshot's value, whether it is issued before or after the key
+/// is overwritten and compacted.
 #[test]
 fn a_future_sees_the_moment_of_its_call() {
     for disk in bodies() {
@@ -249,7 +253,7 @@ fn a_future_sees_the_moment_of_its_call() {
     }
 }
 
-/// Futures may be made on one thread and awaited on another, by several threads at once.
+/// Futures can be created on one thread and awaited on others, concurrently.
 #[test]
 fn futures_move_between_threads() {
     for disk in bodies() {
@@ -271,7 +275,7 @@ fn futures_move_between_threads() {
     }
 }
 
-/// A read that fails is told to the one who asked, with the file; later gets go on.
+/// A failed read is returned to the get that issued it, and later gets succeed.
 #[test]
 fn an_error_reaches_the_one_who_asked() {
     for inner in bodies() {
@@ -282,14 +286,14 @@ fn an_error_reaches_the_one_who_asked() {
         fill(&db);
         let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
         let keyspace = db.default_keyspace();
-        // Opens the tables.
+        // The first round of gets opens the tables.
         let numbers: Vec<u32> = (2..2000).step_by(20).collect();
         let ask = || {
             let futures = numbers.iter().map(|&number| keyspace.get_async(&key(number), &cold));
             wait_for_all(futures.collect())
         };
         assert!(ask().iter().all(Result::is_ok));
-        // Of the tables: the log may still be drained in the background.
+        // Fail only table reads, because the WAL may still be drained in the background.
         let is_table = |path: &Path| path.extension().is_some_and(|kind| kind == "sst");
         disk.fail_matching(
             move |call, path| call == Call::Read && is_table(path),
@@ -297,10 +301,10 @@ fn an_error_reaches_the_one_who_asked() {
             true,
         );
         let failed = ask();
-        assert!(disk.fired() > 0, "no fault has fired");
+        assert!(disk.fired() > 0, "no fault fired");
         assert!(
             failed.iter().any(|found| matches!(found, Err(Error::Io { .. }))),
-            "nobody was told"
+            "no get returned the I/O error"
         );
         disk.clear_faults();
         for (&number, found) in numbers.iter().zip(ask()) {
@@ -309,7 +313,8 @@ fn an_error_reaches_the_one_who_asked() {
     }
 }
 
-/// A dropped future holds up nobody, and closing answers or ends every other one.
+/// A dropped future blocks nothing. After `close`, every other future resolves to its value or to
+/// `Error::Closed`.
 #[test]
 fn dropped_futures_and_a_closing_database_leave_nobody_waiting() {
     for disk in bodies() {
@@ -344,7 +349,8 @@ fn dropped_futures_and_a_closing_database_leave_nobody_waiting() {
     }
 }
 
-/// With manual background work nothing happens in another thread: the answer is there at once.
+/// Without background threads, the calling thread does the read and the future is ready on its
+/// first poll.
 #[test]
 fn in_manual_mode_the_caller_reads() {
     let disk = SimDisk::new(5);
@@ -356,6 +362,6 @@ fn in_manual_mode_the_caller_reads() {
     let mut future = db.get_async(b"oak");
     match Pin::new(&mut future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(found) => assert_eq!(found.unwrap().as_deref(), Some(&b"600"[..])),
-        Poll::Pending => panic!("it waits for a thread that there is not"),
+        Poll::Pending => panic!("the future is pending, but no background thread exists to complete it"),
     }
 }

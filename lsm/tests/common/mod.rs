@@ -1,10 +1,10 @@
-//! What the tests on the simulated disk share.
+//! Helpers shared by the integration tests, most of which run on the simulated disk.
 #![allow(
     dead_code,
     unreachable_pub,
     missing_docs,
     clippy::unwrap_used,
-    reason = "each test binary uses its own part"
+    reason = "each test binary uses only some of these helpers"
 )]
 
 pub mod watched;
@@ -20,7 +20,7 @@ use treering_lsm::{
     Options, ReadOptions,
 };
 
-/// Limits so small that a few thousand writes fill four levels and more.
+/// Returns options with size limits so small that a few thousand writes fill 4 or more levels.
 pub fn tiny_options() -> Options {
     let mut keyspace = KeyspaceOptions::default();
     keyspace.block_bytes = 1 << 10;
@@ -35,11 +35,12 @@ pub fn tiny_options() -> Options {
     options
 }
 
-/// The densest compression that the engine was built with.
+/// The strongest compression that this build of the engine supports.
 pub const DENSE: Compression =
     if cfg!(feature = "zstd") { Compression::Zstd } else { Compression::Lz4 };
 
-/// Options of a second keyspace, different in all that may differ.
+/// Returns options for a second keyspace, whose compression, filter, block size and prefix length
+/// differ from those of `tiny_options`.
 pub fn other_options() -> KeyspaceOptions {
     let mut keyspace = tiny_options().default_keyspace;
     keyspace.compression = [DENSE; 7];
@@ -49,7 +50,7 @@ pub fn other_options() -> KeyspaceOptions {
     keyspace
 }
 
-/// With background threads of its own, in real time.
+/// Opens `/db` on `disk` with background threads and the system clock.
 pub fn threaded(disk: &SimDisk, options: &Options) -> Db {
     let mut environment = Environment::manual(Arc::new(disk.clone()));
     environment.clock = Arc::new(SystemClock::new());
@@ -57,16 +58,19 @@ pub fn threaded(disk: &SimDisk, options: &Options) -> Db {
     Db::open_in(environment, "/db", options.clone()).unwrap()
 }
 
+/// Opens `/db` on `disk` with a manual clock and no background threads. The caller drives
+/// background work with `Db::step`.
 pub fn open(disk: &SimDisk, options: &Options) -> treering_lsm::Result<Db> {
     let disk: Arc<SimDisk> = Arc::new(disk.clone());
     Db::open_in(Environment::manual(disk), "/db", options.clone())
 }
 
-/// Memory tells of a key what a get finds, or nothing.
+/// Asserts that the cache-only reads (`visit_cached` and `multi_get_cached`) agree with a normal
+/// get for every key that they can resolve.
 pub fn assert_memory_agrees(keyspace: &Keyspace, keys: &[&[u8]], options: &ReadOptions) {
     let mut visited = vec![None; keys.len()];
     let visit = |at: usize, value: Option<&[u8]>| {
-        assert_eq!(visited[at].replace(value.map(<[u8]>::to_vec)), None, "visited twice");
+        assert_eq!(visited[at].replace(value.map(<[u8]>::to_vec)), None, "a key was visited twice");
     };
     keyspace.visit_cached(keys, options, visit).unwrap();
     let taken = keyspace.multi_get_cached(keys, options);

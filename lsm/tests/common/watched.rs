@@ -1,4 +1,5 @@
-//! A disk whose reads, queues and advice a test can look at.
+//! A wrapper around the simulated disk that records reads, I/O queues and page cache advice, so
+//! that tests can assert on I/O patterns.
 
 use std::io;
 use std::path::Path;
@@ -6,29 +7,30 @@ use std::sync::{Arc, Mutex};
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Advice, Completion, Disk, File, Lock, OpenMode, Queue, Request, SharedMap};
 
-/// What was asked of a disk since the last look.
+/// The I/O recorded since the last call of `RecordingDisk::take`.
 #[derive(Debug, Default)]
 pub struct Asked {
-    /// Bytes of each read, those of queues too.
+    /// The size in bytes of each read, including reads submitted through a queue.
     pub reads: Vec<usize>,
-    /// Requests of each queue.
+    /// The number of requests pushed to each queue.
     pub queues: Vec<usize>,
-    /// What the page cache was told.
+    /// The page cache advice given, in order.
     pub advice: Vec<Advice>,
 }
 
 impl Asked {
-    /// Times that a thread waited for the device, if a queue answers all at once.
+    /// Returns the number of round trips to the disk, counting each queue as one.
     pub fn waits(&self) -> usize {
         self.reads.len() - self.queues.iter().sum::<usize>() + self.queues.len()
     }
 
+    /// Returns the total number of bytes read.
     pub fn bytes(&self) -> usize {
         self.reads.iter().sum()
     }
 }
 
-/// A simulated disk that remembers what it was asked for.
+/// A simulated disk that records its I/O in an `IoTrace`.
 #[derive(Clone, Debug)]
 pub struct WatchedDisk {
     pub inner: SimDisk,
@@ -40,6 +42,7 @@ impl WatchedDisk {
         WatchedDisk { inner: SimDisk::new(seed), asked: Arc::default() }
     }
 
+    /// Returns the recorded I/O and starts a new trace.
     pub fn take(&self) -> Asked {
         std::mem::take(&mut *self.asked.lock().unwrap())
     }
@@ -157,7 +160,8 @@ impl File for WatchedFile {
 
 impl Queue for WatchedQueue {
     fn push(&mut self, request: Request) {
-        // A queue that outlives a look at the disk is one of a job: none here.
+        // This assumes that `take` was not called since the queue was created. Only the queues of
+        // background jobs live that long, and these tests run none across a `take`.
         self.asked.lock().unwrap().queues[self.number] += 1;
         self.inner.push(request);
     }

@@ -1,21 +1,22 @@
-//! Commits that tell which prefix of them a recovered database is.
+//! A random write workload, and a check that a recovered database contains a prefix of its commits.
 //!
-//! Every commit writes its own number under one key in both keyspaces beside its random operations.
+//! In addition to its random operations, every commit writes its own number to the `COUNTER` key of
+//! both keyspaces ("default" and "other"). That key identifies the prefix that a database contains.
 
 use super::Random;
 use std::collections::BTreeMap;
 use treering_lsm::{Db, Durability, ReadOptions, WriteBatch, WriteOptions};
 
 pub type Map = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
-/// The operations of one commit: keyspace, key, value or delete.
+/// The operations of one commit, each as (keyspace index, key, value). `None` is a delete.
 pub type Commit = Vec<(u8, Vec<u8>, Option<Vec<u8>>)>;
 
 pub const COUNTER: &[u8] = b"~commit";
-/// What was tried and what was promised.
+/// The commits that were attempted, and how many of them must survive a crash.
 #[derive(Default)]
 pub struct History {
     pub commits: Vec<Commit>,
-    /// Commits 0..synced survive a power cut, 0..acknowledged a kill.
+    /// Commits `0..synced` must survive a power cut, and `0..acknowledged` a process kill.
     pub synced: usize,
     pub acknowledged: usize,
 }
@@ -53,7 +54,8 @@ pub fn make_commit(random: &mut Random, number: usize) -> Commit {
     commit
 }
 
-/// Writes until the power goes or `count` commits are done.
+/// Runs `count` random operations (commits, flushes, compactions and background steps), and records
+/// the commits in `history`. Stops at the first error, such as a simulated power cut.
 pub fn work(
     db: &Db,
     random: &mut Random,
@@ -104,24 +106,25 @@ pub fn contents(db: &Db) -> Map {
     map
 }
 
-/// How many commits a state holds.
+/// Returns the number of commits that `state` contains, according to its `COUNTER` key.
 pub fn commits_in(state: &Map) -> usize {
     let counter =
         state.get(&(0, COUNTER.to_vec())).map(|value| String::from_utf8(value.clone()).unwrap());
     counter.map_or(0, |text| text.parse::<usize>().unwrap() + 1)
 }
 
-/// Panics unless `found` is the state after some number of commits between `promised` and all; returns that number.
+/// Asserts that `found` is the state after a prefix of `history` with at least `min_commits`
+/// commits, and returns the length of that prefix. `context` labels the panic message.
 pub fn check_prefix(place: &str, found: &Map, history: &History, promised: usize) -> usize {
     let survived = commits_in(found);
-    assert!(survived >= promised, "{place}: {survived} commits survived, {promised} were promised");
-    assert!(survived <= history.commits.len(), "{place}: a commit was invented");
+    assert!(survived >= promised, "{place}: {survived} commits survived, expected at least {promised}");
+    assert!(survived <= history.commits.len(), "{place}: the database contains a commit that was never attempted");
     let expected = history.state_after(survived);
     if *found != expected {
         let wrong = expected.iter().find(|(key, value)| found.get(*key) != Some(*value));
         let extra = found.iter().find(|(key, _)| !expected.contains_key(*key));
         panic!(
-            "{place}: not the state after {survived} commits; first missing {:?}, extra {:?}",
+            "{place}: contents differ from the state after {survived} commits; first missing or wrong key {:?}, first extra key {:?}",
             wrong.map(|(key, _)| (key.0, key.1.escape_ascii().to_string())),
             extra.map(|(key, _)| (key.0, key.1.escape_ascii().to_string()))
         );

@@ -1,4 +1,4 @@
-//! The bound on open table files.
+//! Tests the limit on open table files (`Options::max_open_files`).
 #![allow(clippy::disallowed_methods, reason = "these tests count real descriptors")]
 
 use crate::process::isolated;
@@ -25,14 +25,14 @@ fn open(path: &Path, max_open_files: Option<usize>) -> Db {
     Db::open_in(environment, path, options(max_open_files)).unwrap()
 }
 
-/// Writes `count` keys into one level 0 table each.
+/// Writes `count` keys, each into its own L0 table. Guard keys force the table boundaries.
 fn fill(db: &Db, count: usize) {
     db.default_keyspace().set_guard_keys((0..count).map(key)).unwrap();
     (0..count).for_each(|number| db.put(&key(number), &key(number)).unwrap());
     db.flush().unwrap();
 }
 
-/// Reads all keys from their files, by gets, a multi-get and a scan.
+/// Reads every key from its table, using a multi-get, a scan and point gets.
 fn read_all(db: &Db, count: usize) {
     let keyspace = db.default_keyspace();
     let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
@@ -53,7 +53,7 @@ fn open_tables(directory: &Path) -> usize {
     targets.filter(|it| it.starts_with(directory) && it.to_string_lossy().contains(".sst")).count()
 }
 
-/// A directory in memory if there is one, because every table costs a sync.
+/// Creates a temporary directory, on tmpfs if possible, because every table costs an fsync.
 fn fast_directory() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
@@ -64,7 +64,7 @@ fn databases_share_a_part_of_the_descriptor_limit() {
     const TABLES: usize = 300;
     isolated(&[], || {
         let limit = libc::rlimit { rlim_cur: LIMIT, rlim_max: LIMIT };
-        // SAFETY: a plain system call.
+        // SAFETY: `limit` is a valid `rlimit` that outlives the call.
         assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &limit) }, 0);
         let home = fast_directory();
         let databases = ["a", "b", "c"].map(|name| open(&home.path().join(name), None));
@@ -72,13 +72,14 @@ fn databases_share_a_part_of_the_descriptor_limit() {
         databases.iter().for_each(|db| read_all(db, TABLES));
         assert_eq!(open_tables(home.path()) as u64, LIMIT / 2);
 
-        // The host program takes every descriptor that is left, and the cache makes room.
+        // When the application uses all remaining descriptors, the file cache must close some of
+        // its own to open another table.
         let taken: Vec<_> = std::iter::from_fn(|| std::fs::File::open("/dev/null").ok()).collect();
         assert!(taken.len() as u64 > LIMIT / 4, "only {} descriptors were left", taken.len());
         assert!(databases[0].get(&key(0)).unwrap().is_some());
         drop(taken);
 
-        // A compaction with more inputs than the process has descriptors.
+        // Run a compaction with more input tables than the process may have descriptors.
         fill(&databases[0], TABLES);
         databases[0].compact().unwrap();
         read_all(&databases[0], TABLES);

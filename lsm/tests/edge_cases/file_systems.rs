@@ -1,5 +1,6 @@
-//! Real file systems: the root of a new volume, and full disks under a WAL ring that has no blocks
-//! of its own.
+//! Tests on real file systems: a database at the root of a new volume, and a full disk while the
+//! blocks of the memory-mapped WAL ring buffer (`RING`) are shared with a reflink copy or are
+//! sparse.
 #![allow(clippy::disallowed_methods, reason = "these tests set up real files")]
 
 use crate::process::isolated;
@@ -20,8 +21,8 @@ fn succeeds(script: &str, directory: &Path) -> bool {
     output.status.success()
 }
 
-/// Runs `body` on the root of a new file system. `mount` is a script that mounts it on `mnt`. The
-/// mount lives in a private namespace, so it ends with the test.
+/// Runs `body` on the root of a new file system, which the script `mount` mounts on `mnt`. The
+/// mount is in a private namespace, so it is removed when the test ends.
 fn on_volume(mount: &str, body: impl FnOnce(&Path)) {
     if !succeeds("unshare --mount true", Path::new("/")) {
         return println!("skipped: mounting needs root");
@@ -36,7 +37,7 @@ fn on_volume(mount: &str, body: impl FnOnce(&Path)) {
     });
 }
 
-/// Takes all free blocks, most of them without writing them.
+/// Allocates all free blocks, most of them with `fallocate` to avoid writing them.
 fn fill_disk(root: &Path) {
     let script = "free=$(df --output=avail -B1 . | tail -1)
                   [ $free -lt 9000000 ] || fallocate -l $((free - 8000000)) .filler || true; sync -f .";
@@ -52,14 +53,14 @@ fn fill_disk(root: &Path) {
 fn assert_reports_no_space(db: Db, root: &Path) {
     let key = |number: u32| number.to_be_bytes();
     let refused = (0..1_000_000).find_map(|n| Some((n, db.put(&key(n), &[7; 1000]).err()?)));
-    let (count, error) = refused.expect("the disk is full");
+    let (count, error) = refused.expect("a write should have failed on the full disk");
     assert!(matches!(error, Error::NoSpace { .. }), "{error}");
     assert!(succeeds("rm -f .filler .filler2; sync -f .", root));
     while let Err(error) = db.put(b"after", b"") {
         assert!(matches!(error, Error::NoSpace { .. }), "{error}");
         std::thread::sleep(std::time::Duration::from_millis(20));
     }
-    // A copy of the open database is what a kill would leave.
+    // Copying the open database simulates the state after a process kill.
     db.wait_for_compactions().unwrap();
     db.put(b"last", b"").unwrap();
     assert!(succeeds("cp -a db killed", root));
@@ -101,7 +102,7 @@ fn full_btrfs_after_a_reflink_copy_reports_no_space() {
 fn sparse_ring_file_on_a_full_disk_reports_no_space() {
     on_volume("mount -t tmpfs -o size=24m none mnt", |root| {
         Db::open(root.join("db"), options()).unwrap().close().unwrap();
-        // Enough is free for a manifest, but not for the holes of the ring.
+        // Reserve enough space for a manifest, but not enough to fill the holes in `RING`.
         let script = "fallocate --dig-holes db/RING; head -c 65536 /dev/zero >spare";
         assert!(succeeds(script, root));
         fill_disk(root);

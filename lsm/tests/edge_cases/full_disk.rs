@@ -1,4 +1,5 @@
-//! Opening a database on a disk without a free byte.
+//! Tests opening a database on a completely full disk. The database must serve reads immediately,
+//! and defer the part of recovery that writes until space is available.
 
 use crate::common::{open, threaded, tiny_options};
 use std::path::Path;
@@ -8,7 +9,8 @@ use treering_lsm::{Db, Error, Options, ReadOptions, WriteOptions};
 
 const KEY_COUNT: u32 = 300;
 
-/// The disk after a kill, with keys in tables and in the WAL, no ballast and no free space.
+/// Returns a full disk with a killed database that has keys in both tables and the WAL. The ballast
+/// (the file that reserves space for a full disk) is deleted, so it cannot be released.
 fn killed_and_full(options: &Options) -> SimDisk {
     let disk = SimDisk::new(1);
     let db = open(&disk, options).unwrap();

@@ -1,4 +1,5 @@
-//! Process state that changes under an open database: the working directory, and `fork`.
+//! Tests changes to the process's environment while a database is open: a new working directory, a
+//! retargeted symlink, and `fork`.
 #![allow(clippy::disallowed_methods, reason = "these tests inspect real files")]
 
 use std::collections::BTreeMap;
@@ -9,8 +10,8 @@ use treering_lsm::{
     SortedFileWriter, WriteOptions,
 };
 
-/// Runs `body` in a process of its own, which runs no other test. `launcher` is a command that
-/// starts that process, or empty.
+/// Runs `body` in a separate process that runs only the current test. `launcher` is an optional
+/// command prefix for starting that process.
 pub(crate) fn isolated(launcher: &[&str], body: impl FnOnce()) {
     const VARIABLE: &str = "TREERING_ISOLATED_TEST";
     if std::env::var_os(VARIABLE).is_some() {
@@ -98,14 +99,14 @@ fn in_forked_child<T>(state: T, body: impl FnOnce(T)) -> T {
     // SAFETY: the child runs only `body` and never returns into the test harness.
     let child = unsafe { libc::fork() };
     if child == 0 {
-        // SAFETY: a plain system call. It ends a child that hangs.
+        // SAFETY: `alarm` has no preconditions. It terminates a child that hangs.
         unsafe { libc::alarm(120) };
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| body(state)));
-        // SAFETY: a plain system call.
+        // SAFETY: `_exit` has no preconditions.
         unsafe { libc::_exit(i32::from(result.is_err())) };
     }
     let mut status = -1;
-    // SAFETY: a plain system call with room for its result.
+    // SAFETY: `status` is a valid location for the result.
     assert_eq!(unsafe { libc::waitpid(child, &mut status, 0) }, child);
     assert_eq!(status, 0, "the child failed");
     state
@@ -185,7 +186,8 @@ fn forked_child_can_open_a_database_of_its_own() {
     isolated(&[], || {
         let home = tempfile::tempdir().unwrap();
         two_databases(home.path());
-        // This leaves an idle io_uring on the thread, whose memory the child does not inherit.
+        // This leaves an idle io_uring instance cached on the thread. The child does not inherit
+        // its memory mappings.
         let db = Db::open(home.path().join("a/forest"), small_options()).unwrap();
         assert_eq!(db.get(b"owner").unwrap().unwrap(), b"a");
         in_forked_child(db, |_inherited| {

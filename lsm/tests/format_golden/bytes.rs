@@ -1,13 +1,15 @@
-//! FORMAT.md, "Conventions": integers, varints, checksums. Written from the document, with nothing of the engine.
+//! Decodes the primitives of the on-disk format: integers, varints and checksums. Written from
+//! docs/internals/format.md, without using any engine code.
 
-/// CRC-32C over owner, offset and the parts.
+/// Returns the CRC-32C of `owner` (such as a file number or WAL epoch), `offset` and `parts`.
 pub fn crc(owner: u64, offset: u64, parts: &[&[u8]]) -> u32 {
     let mut crc = crc32c::crc32c(&owner.to_le_bytes());
     crc = crc32c::crc32c_append(crc, &offset.to_le_bytes());
     parts.iter().fold(crc, |crc, part| crc32c::crc32c_append(crc, part))
 }
 
-/// Walks bytes from front to back; `end` asserts that none is left.
+/// A sequential reader over a byte slice that panics on malformed input. `label` identifies the
+/// structure in panic messages, and `finish` asserts that all bytes were consumed.
 pub struct Walk<'a> {
     pub bytes: &'a [u8],
     pub at: usize,
@@ -23,7 +25,7 @@ impl<'a> Walk<'a> {
         let bytes = self.bytes.get(self.at..self.at + length);
         self.at += length;
         bytes.unwrap_or_else(|| {
-            panic!("{}: {length} bytes before {} are not there", self.what, self.at)
+            panic!("{}: cannot read {length} bytes ending at offset {}", self.what, self.at)
         })
     }
 
@@ -39,7 +41,7 @@ impl<'a> Walk<'a> {
         u64::from_le_bytes(self.take(8).try_into().unwrap())
     }
 
-    /// An unsigned number in `width` bytes.
+    /// Reads a little-endian unsigned integer of `width` bytes.
     pub fn uint(&mut self, width: usize) -> u64 {
         self.take(width).iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte))
     }
@@ -50,11 +52,11 @@ impl<'a> Walk<'a> {
             let byte = self.u8();
             value |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
-                assert!(shift == 0 || byte != 0, "{}: a varint longer than needed", self.what);
+                assert!(shift == 0 || byte != 0, "{}: varint is not minimally encoded", self.what);
                 return value;
             }
         }
-        panic!("{}: a varint of more than ten bytes", self.what)
+        panic!("{}: varint is longer than 10 bytes", self.what)
     }
 
     pub fn prefixed(&mut self) -> &'a [u8] {
@@ -65,15 +67,15 @@ impl<'a> Walk<'a> {
     pub fn zeros(&mut self, length: usize) {
         let from = self.at;
         let zero = self.take(length).iter().all(|&byte| byte == 0);
-        assert!(zero, "{}: {length} bytes from {from} are not zero", self.what);
+        assert!(zero, "{}: the {length} bytes at offset {from} are not all zero", self.what);
     }
 
     pub fn end(&self) {
-        assert_eq!(self.at, self.bytes.len(), "{}: bytes are left", self.what);
+        assert_eq!(self.at, self.bytes.len(), "{}: unexpected trailing bytes", self.what);
     }
 }
 
-/// The first eight bytes after `skip`, zero-padded, as a big-endian number.
+/// Returns the 8 bytes of `key` after the first `skip`, zero-padded, as a big-endian integer.
 pub fn head(key: &[u8], skip: usize) -> u64 {
     let mut bytes = [0; 8];
     let rest = &key[skip.min(key.len())..];

@@ -1,20 +1,22 @@
-//! FORMAT.md, "Change files".
+//! Decodes change files, which retain commits for the change feed, as specified in
+//! docs/internals/format.md.
 
 use crate::Entry;
 use crate::bytes::{Walk, crc};
 use crate::log::operations;
 
-/// What was met in change files.
+/// The contents of the change files decoded so far.
 #[derive(Debug, Default)]
 pub struct Changes {
     pub files: usize,
-    /// By kind.
+    /// Frame counts, indexed by kind: 1 batch, 2 ingest, 3 end, 4 lost, 5 void.
     pub frames: [usize; 6],
     /// The operations of all batches.
     pub entries: Vec<Entry>,
 }
 
-/// Walks the file that begins with `first`.
+/// Decodes and checks the change file whose first sequence number is `first`, and adds its contents
+/// to `summary`.
 pub fn change_file(first: u64, bytes: &[u8], met: &mut Changes) {
     let mut walk = Walk::new("change file", bytes);
     assert_eq!(walk.take(8), b"TRCHANGE");
@@ -34,10 +36,10 @@ pub fn change_file(first: u64, bytes: &[u8], met: &mut Changes) {
         assert_eq!(sum, crc(first, offset as u64, &[&bytes[offset + 4..walk.at]]));
         met.frames[usize::from(kind)] += 1;
         if kind == 3 {
-            assert!(length == 0 && Some(sequence) == last && told == count, "the end");
+            assert!(length == 0 && Some(sequence) == last && told == count, "invalid end frame");
             break;
         }
-        assert!(last.map_or(sequence == first, |last| sequence > last), "numbers ascend");
+        assert!(last.map_or(sequence == first, |last| sequence > last), "sequence numbers must ascend");
         match kind {
             1 => {
                 let head = [&sequence.to_le_bytes()[..], &told.to_le_bytes()].concat();
@@ -48,12 +50,12 @@ pub fn change_file(first: u64, bytes: &[u8], met: &mut Changes) {
                 let mut files = Walk::new("ingest", payload);
                 while files.at < payload.len() {
                     files.varint();
-                    assert!(files.prefixed() <= files.prefixed(), "the smallest key comes first");
+                    assert!(files.prefixed() <= files.prefixed(), "the smallest key must not exceed the largest");
                 }
                 files.end();
             }
             4 | 5 => assert!(length == 0 && told > 0),
-            other => panic!("frame of kind {other}"),
+            other => panic!("unknown frame kind {other}"),
         }
         (last, count) = (Some(sequence + u64::from(told) - 1), count + 1);
     }

@@ -1,9 +1,12 @@
-//! FORMAT.md, "Filter": both policies, rebuilt bit by bit from the hashes of the keys of the table, and of their prefixes.
+//! Checks a table's Bloom filter against docs/internals/format.md. For both policies (1 blocked, 2
+//! standard), it rebuilds the filter from the hashes of the table's keys and prefixes and compares
+//! every bit.
 
 use crate::bytes::Walk;
 use crate::table::Met;
 
-/// `asked` is what the properties say: policy in the low byte, bits per key above it.
+/// Asserts that `bytes` is the filter for `hashes`. `property` is the table's filter property: the
+/// policy in the low byte, and the bits per key above it.
 pub fn check_filter(bytes: &[u8], asked: u64, hashes: &[u64], met: &mut Met) {
     let (body, footer) = bytes.split_at(bytes.len() - 16);
     let mut walk = Walk::new("filter footer", footer);
@@ -25,7 +28,7 @@ pub fn check_filter(bytes: &[u8], asked: u64, hashes: &[u64], met: &mut Met) {
             assert_eq!(probes, 0);
             standard(body, hashes, bits);
         }
-        other => panic!("policy {other}"),
+        other => panic!("unknown filter policy {other}"),
     }
 }
 
@@ -73,7 +76,7 @@ fn standard(body: &[u8], hashes: &[u64], bits: u8) {
     assert_eq!(found, out);
 }
 
-/// SipHash-1-3 of one little-endian u64.
+/// Returns the SipHash-1-3 of one little-endian `u64`.
 fn siphash13(key: [u64; 2], message: u64) -> u64 {
     let mut v = [
         key[0] ^ 0x736f_6d65_7073_6575,

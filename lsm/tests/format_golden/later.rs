@@ -1,16 +1,26 @@
-//! The golden database `v1-later`: what version 1 has beside what the first one, `v1`, holds. It is made here, and was once.
+//! Generates and checks the golden database `v1-later`, which covers the features of format version
+//! 1 that the golden database `v1` lacks.
 //!
-//! To make one anew, for a new format version and under a new name, never over one that exists:
+//! Never overwrite a golden database. To generate one for a new format version, choose a new name
+//! (the path is relative to the `lsm` directory):
 //!
 //! ```text
-//! TREERING_GOLDEN=lsm/tests/golden/v1-later cargo test -p treering-lsm --test format_golden later
+//! TREERING_GOLDEN=tests/golden/NAME \
+//!     cargo test -p treering-lsm --features zstd --test format_golden later
 //! ```
 //!
-//! Everything happens on the simulated disk with a fixed seed; the process "dies" at the end. Inside are: time marks and a keyspace
-//! with a time to live, merge operands in tables and in the log, range deletes that the manifest names and one that it has
-//! forgotten, guard keys, a dropped keyspace (the log names it still), an ingested table, and change files with each kind of frame but the one for
-//! what a crash took. The clock stands in the year 2100, and what is written then is kept for a hundred years: before that nothing that the
-//! database holds expires, whenever a test opens it.
+//! The database is built on the simulated disk with a fixed seed, and ends with a simulated process
+//! kill. It contains:
+//!
+//! - time marks (which map times to sequence numbers) and a keyspace with a TTL;
+//! - merge operands, both in tables and in the WAL;
+//! - range deletes that are live in the manifest, and one that has been removed from it;
+//! - guard keys and an ingested table;
+//! - a dropped keyspace that the WAL still refers to;
+//! - change files with every kind of frame except "lost".
+//!
+//! The clock is set to the year 2100 and the TTL is 100 years, so no entry expires when a test
+//! opens the database with the system clock.
 
 use crate::common::{other_options, tiny_options};
 use crate::{Contents, Files, assert_described, engine_contents, files_of, golden_files, walk};
@@ -24,11 +34,11 @@ use treering_lsm::{
     Compression, Db, Environment, IngestOptions, KeyspaceOptions, Options, SortedFileWriter,
 };
 
-/// From 1970 to 2100.
+/// The approximate time from the Unix epoch to the year 2100.
 const UNTIL_2100: Duration = Duration::from_secs(130 * 365 * 24 * 3600);
-/// How long the expiring keyspace keeps its entries.
+/// The TTL of the expiring keyspace.
 const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
-/// Longer than between two time marks.
+/// A duration longer than the interval between time marks.
 const MARKED: Duration = Duration::from_secs(2 * 3600);
 
 fn options() -> Options {
@@ -50,7 +60,7 @@ fn key(number: usize) -> Vec<u8> {
     format!("ring/{number:03}").into_bytes()
 }
 
-/// The database as a death of the process leaves it, and what it holds.
+/// Builds the database, and returns its files after a process kill and its expected contents.
 fn make() -> treering_lsm::Result<(Files, Contents)> {
     let disk = SimDisk::new(2);
     let clock = Arc::new(ManualClock::default());
@@ -77,7 +87,7 @@ fn make() -> treering_lsm::Result<(Files, Contents)> {
         clock.sleep(MARKED);
         db.step()?;
     }
-    // Applied to all that there is, and so forgotten.
+    // The compaction applies this range delete to every table, which removes it from the manifest.
     plain.delete_range(&key(0)[..]..&key(5)[..])?;
     db.compact()?;
     while db.step()? {}
@@ -110,7 +120,7 @@ fn make() -> treering_lsm::Result<(Files, Contents)> {
     db.flush()?;
     clock.sleep(MARKED);
     db.step()?;
-    // The log goes on to name the keyspace that is dropped behind it.
+    // Leave a record in the WAL for a keyspace that is then dropped.
     db.keyspace("gone")?.put(b"last", b"words")?;
     db.drop_keyspace("gone")?;
     joined.merge(&key(1), b"in the log")?;
@@ -118,7 +128,7 @@ fn make() -> treering_lsm::Result<(Files, Contents)> {
     Ok((files_of(&disk.after_kill()), engine_contents(&db)))
 }
 
-/// The text that stands beside it.
+/// Formats `contents` as the `.txt` file that accompanies the golden database.
 fn describe(contents: &Contents) -> String {
     let mut text =
         "# keyspace TAB key TAB value; made by lsm/tests/format_golden/later.rs\n".to_owned();
@@ -129,38 +139,39 @@ fn describe(contents: &Contents) -> String {
     text
 }
 
-/// All that must be in it.
+/// Asserts that `files` covers every feature listed in the module documentation, and passes the
+/// decoded contents to `check_contents`.
 fn assert_later(files: &Files, is_exact: impl Fn(&Contents)) {
-    // Tables of the dropped keyspace may be there still.
+    // Tables of the dropped keyspace may still exist.
     let found = walk(files, true);
     is_exact(&found.contents);
     let missing: Vec<u64> = (1..=13).filter(|tag| !found.manifest.items.contains(tag)).collect();
-    assert!(missing.is_empty(), "items {missing:?} are not in it");
+    assert!(missing.is_empty(), "the manifest has no items with tags {missing:?}");
     assert!(found.manifest.has_ttl && found.manifest.dropped.len() == 1);
     let tables = &found.manifest.tables;
-    assert!(tables.values().any(|(_, _, info)| info.ingested.is_some()), "no ingested table");
+    assert!(tables.values().any(|(_, _, info)| info.ingested.is_some()), "the manifest has no ingested table");
     assert!(found.merged > 0 && found.ranges.in_log > 0 && found.ranges.hidden > 0);
-    assert!(found.log.entries.iter().any(|entry| entry.kind == 3), "no operand in the log");
+    assert!(found.log.entries.iter().any(|entry| entry.kind == 3), "the WAL has no merge operand");
     let of_dropped = |keyspace| found.manifest.dropped.contains(keyspace);
     assert!(found.log.entries.iter().any(|entry| of_dropped(&entry.keyspace)));
     let [_, batches, ingests, ends, ..] = found.changes.frames;
     assert!(batches > 100 && ingests > 0 && ends == found.changes.files && ends > 1);
 }
 
-/// Promise: what a release wrote, every later one reads.
+/// Files written by any release must remain readable as the format specification describes.
 #[test]
 fn a_reader_made_from_the_document_reads_the_later_golden_database() {
     assert_later(&golden_files("v1-later"), |found| assert_described("v1-later", found));
 }
 
-/// What makes the golden database makes one of the same kind with every release.
+/// The generator must still produce a database with the same features in the current release.
 #[test]
 fn the_later_golden_database_can_be_made_again() {
     let (files, contents) = make().unwrap();
     assert_later(&files, |found| assert_eq!(*found, contents));
     let Some(target) = std::env::var_os("TREERING_GOLDEN") else { return };
     let target = Path::new(&target);
-    std::fs::create_dir(target).expect("golden files are never rewritten");
+    std::fs::create_dir(target).expect("TREERING_GOLDEN must name a new directory, because golden files are never overwritten");
     for (name, bytes) in files {
         std::fs::write(target.join(name), bytes).unwrap();
     }

@@ -1,4 +1,13 @@
-//! FORMAT.md, "The log": segments, ring, fragments, records, batches.
+//! Decodes the WAL as specified in docs/internals/format.md.
+//!
+//! The WAL is a byte stream addressed by LSN and divided into 32 KiB frames. Each record (a write
+//! batch) is stored as one or more checksummed fragments, which never cross a frame boundary. The
+//! stream is stored in segment files (`.wal`), and its most recent part also in a ring buffer
+//! (`RING`). Each open of the database starts a new epoch. Checksums cover the epoch and the LSN,
+//! so stale bytes never validate. The durable LSN is the position below which the WAL is known to
+//! have been synced.
+//!
+//! Fragment types: 1 full, 2 first, 3 middle, 4 last, 5 sync mark, 6 seal, 7 cancel.
 
 use crate::bytes::{Walk, crc};
 use crate::{Entry, Files};
@@ -19,11 +28,11 @@ struct Ring<'a> {
     data: &'a [u8],
 }
 
-/// What the log adds to the tables, and how much of the format was met.
+/// The operations in the WAL, and statistics on which parts of the format they cover.
 #[derive(Debug, Default)]
 pub struct Log {
     pub entries: Vec<Entry>,
-    /// Fragments by type, in the living log and in segments of the past.
+    /// Fragment counts by type, in both the current epoch and the segments of earlier epochs.
     pub fragments: [usize; 8],
     pub end: u64,
     pub promise: u64,
@@ -32,7 +41,7 @@ pub struct Log {
 fn header(what: &str, magic: &[u8], owner: u64, bytes: &[u8]) -> Option<[u64; 5]> {
     let mut block = bytes[..HEADER].to_vec();
     if block.iter().all(|&byte| byte == 0) {
-        return None; // A segment made ahead of its use.
+        return None; // A preallocated segment that has not been used yet.
     }
     let mut walk = Walk::new(what, &bytes[..HEADER]);
     assert_eq!(walk.take(8), magic);
@@ -45,13 +54,13 @@ fn header(what: &str, magic: &[u8], owner: u64, bytes: &[u8]) -> Option<[u64; 5]
     walk.end();
     block[12..16].fill(0);
     block[512..524].fill(0);
-    assert_eq!(sum, crc(owner, 0, &[&block]), "{what}: header checksum");
+    assert_eq!(sum, crc(owner, 0, &[&block]), "{what}: header checksum mismatch");
     Some(words)
 }
 
-fn segment<'a>(slot: u64, bytes: &'a [u8]) -> Option<Segment<'a>> {
-    assert_eq!(bytes.len() % BLOCK, 0, "segments consist of whole blocks");
-    assert!(bytes[512..524].iter().all(|&byte| byte == 0), "only the ring has a promise");
+fn decode_segment<'a>(slot: u64, bytes: &'a [u8]) -> Option<Segment<'a>> {
+    assert_eq!(bytes.len() % BLOCK, 0, "a segment must consist of whole blocks");
+    assert!(bytes[512..524].iter().all(|&byte| byte == 0), "only the ring buffer may store a durable LSN");
     let [epoch, found, _ordinal, base, capacity] = header("segment", b"TRWALSEG", slot, bytes)?;
     assert_eq!(found, slot);
     assert!(base % FRAME as u64 == 0 && capacity % FRAME as u64 == 0 && capacity > 0);
@@ -59,20 +68,21 @@ fn segment<'a>(slot: u64, bytes: &'a [u8]) -> Option<Segment<'a>> {
     Some(Segment { epoch, base, data: &bytes[HEADER..] })
 }
 
-fn ring(bytes: &[u8]) -> Ring<'_> {
+fn decode_ring(bytes: &[u8]) -> Ring<'_> {
     let words = header("ring", b"TRWALRNG", 0, bytes);
-    let [epoch, zero1, zero2, zero3, capacity] = words.expect("a ring has a header");
+    let [epoch, zero1, zero2, zero3, capacity] = words.expect("the ring buffer must have a header");
     assert_eq!([zero1, zero2, zero3], [0; 3]);
-    assert_eq!(capacity as usize, bytes.len() - HEADER, "nothing behind the ring");
-    let mut walk = Walk::new("promise", &bytes[512..524]);
+    assert_eq!(capacity as usize, bytes.len() - HEADER, "the ring buffer's size must match its capacity");
+    let mut walk = Walk::new("durable LSN", &bytes[512..524]);
     let (promise, sum) = (walk.u64(), walk.u32());
     if sum != crc(epoch, promise, &[]) {
-        assert_eq!((promise, sum), (0, 0), "no promise yet");
+        assert_eq!((promise, sum), (0, 0), "a durable LSN without a valid checksum must be all zeros");
     }
     Ring { epoch, promise, data: &bytes[HEADER..] }
 }
 
-/// The fragment at `lsn`, whose bytes are `bytes` up to the end of the frame: type and payload.
+/// Decodes the fragment at `lsn`, which starts at `bytes[0]`. Returns its type and payload, or
+/// `None` if it is invalid or extends past the end of the frame.
 fn fragment(epoch: u64, lsn: u64, bytes: &[u8]) -> Option<(u8, &[u8])> {
     let left = FRAME - (lsn % FRAME as u64) as usize;
     let bytes = &bytes[..bytes.len().min(left)];
@@ -84,14 +94,16 @@ fn fragment(epoch: u64, lsn: u64, bytes: &[u8]) -> Option<(u8, &[u8])> {
     (sum == crc(epoch, lsn, &[&bytes[4..7 + length]])).then_some((kind, payload))
 }
 
-/// Where the fragment after one of `length` bytes at `lsn` begins, or the frame if less than a header is left.
+/// Returns the LSN of the fragment that follows one at `lsn` with `length` payload bytes. That is
+/// the start of the next frame after a seal, or if the current frame has no room for a header.
 fn after(lsn: u64, kind: u8, length: usize) -> u64 {
     let next = lsn + 7 + length as u64;
     let left = FRAME as u64 - next % FRAME as u64;
     if left < 7 || kind == 6 && left < FRAME as u64 { next + left } else { next }
 }
 
-/// The bytes of the frame of `lsn` from `lsn` on: from the segment, the ring, and the segment's first blocks before the ring's.
+/// Returns the possible contents of the frame that contains `lsn`, from `lsn` on: the segment's
+/// copy, the ring buffer's copy, and each mix of leading segment blocks with trailing ring blocks.
 fn candidates(segments: &[Segment<'_>], ring: Option<&Ring<'_>>, lsn: u64) -> Vec<Vec<u8>> {
     let within = (lsn % FRAME as u64) as usize;
     let frame = lsn - within as u64;
@@ -114,6 +126,7 @@ fn candidates(segments: &[Segment<'_>], ring: Option<&Ring<'_>>, lsn: u64) -> Ve
     all.iter().map(|bytes| bytes[within..].to_vec()).collect()
 }
 
+/// Decodes the write batch in `record` and appends its operations to `entries`.
 pub fn operations(record: &[u8], entries: &mut Vec<Entry>) {
     let mut walk = Walk::new("record", record);
     let first = walk.u64();
@@ -125,7 +138,7 @@ pub fn operations(record: &[u8], entries: &mut Vec<Entry>) {
         let value_length = match kind {
             0 => 0,
             1..=3 => walk.varint() as usize,
-            other => panic!("operation of kind {other}"),
+            other => panic!("unknown operation kind {other}"),
         };
         let key = walk.take(key_length).to_vec();
         let value = walk.take(value_length).to_vec();
@@ -134,27 +147,30 @@ pub fn operations(record: &[u8], entries: &mut Vec<Entry>) {
     walk.end();
 }
 
-/// Bytes of a file that no fragment of its epoch explains: nothing in them may validate.
+/// Asserts that no valid fragment of `epoch` starts anywhere in `bytes`. `lsn` maps an offset in
+/// `bytes` to its LSN.
 fn assert_dead(what: &str, epoch: u64, bytes: &[u8], lsn: impl Fn(usize) -> u64) {
     for at in 0..bytes.len() {
-        // Only an offset with a known type can begin a fragment.
+        // A fragment can start only where the type byte is valid.
         if bytes.get(at + 6).is_some_and(|kind| (1..=7).contains(kind)) {
-            assert_eq!(fragment(epoch, lsn(at), &bytes[at..]), None, "{what}: alive at {at}");
+            assert_eq!(fragment(epoch, lsn(at), &bytes[at..]), None, "{what}: unexpected valid fragment at offset {at}");
         }
     }
 }
 
-pub fn log(files: &Files, epoch: u64, start: u64, promised: u64) -> Log {
+/// Decodes and checks the WAL of `epoch` from the LSN `start`. The last three arguments come from
+/// the manifest.
+pub fn decode(files: &Files, epoch: u64, start: u64, promised: u64) -> Log {
     let mut log = Log::default();
     let mut segments = Vec::new();
     for (name, bytes) in files {
         if let Some(slot) = name.strip_suffix(".wal") {
-            let found = segment(slot.parse().unwrap(), bytes);
-            assert!(found.is_some() || bytes.iter().all(|&byte| byte == 0), "{name}: a spare");
+            let found = decode_segment(slot.parse().unwrap(), bytes);
+            assert!(found.is_some() || bytes.iter().all(|&byte| byte == 0), "{name}: a segment without a header must be all zeros");
             segments.extend(found);
         }
     }
-    let whole = files.get("RING").map(|bytes| ring(bytes));
+    let whole = files.get("RING").map(|bytes| decode_ring(bytes));
     log.promise = whole.as_ref().map_or(0, |ring| ring.promise).max(promised);
     let whole = whole.filter(|ring| ring.epoch == epoch);
     let (mut living, past): (Vec<_>, Vec<_>) =
@@ -162,7 +178,7 @@ pub fn log(files: &Files, epoch: u64, start: u64, promised: u64) -> Log {
     living.sort_by_key(|segment| segment.base);
     past.iter().for_each(|segment| past_segment(segment, &mut log));
 
-    // The chain, and the bytes that it consists of.
+    // Follow the chain of valid fragments, and rebuild its exact bytes in `canonical`.
     let start = start.next_multiple_of(FRAME as u64);
     let mut canonical = Vec::new();
     let mut lsn = start;
@@ -179,7 +195,7 @@ pub fn log(files: &Files, epoch: u64, start: u64, promised: u64) -> Log {
             1 => (record, complete) = (None, Some(payload.to_vec())),
             2 => record = Some(payload.to_vec()),
             3 | 4 => {
-                let mut bytes = record.take().expect("a part follows its beginning");
+                let mut bytes = record.take().expect("a middle or last fragment must follow a first fragment");
                 bytes.extend_from_slice(payload);
                 if kind == 3 { record = Some(bytes) } else { complete = Some(bytes) }
             }
@@ -188,7 +204,7 @@ pub fn log(files: &Files, epoch: u64, start: u64, promised: u64) -> Log {
                 log.promise = log.promise.max(mark.u64());
                 mark.end();
             }
-            _ => assert!(payload.is_empty(), "seals and cancels are empty"),
+            _ => assert!(payload.is_empty(), "seal and cancel fragments must be empty"),
         }
         let next = after(lsn, kind, payload.len());
         let image = fragment_bytes(epoch, lsn, kind, payload);
@@ -197,7 +213,7 @@ pub fn log(files: &Files, epoch: u64, start: u64, promised: u64) -> Log {
         lsn = next;
     }
     complete.iter().for_each(|bytes| operations(bytes, &mut log.entries));
-    assert!(lsn >= log.promise, "the log ends at {lsn}, {} was promised", log.promise);
+    assert!(lsn >= log.promise, "the WAL ends at {lsn}, before its durable LSN {}", log.promise);
     log.end = lsn;
     account(&living, whole.as_ref(), epoch, start, &canonical);
     log
@@ -213,8 +229,9 @@ fn fragment_bytes(epoch: u64, lsn: u64, kind: u8, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Every byte of the living segments and the ring is a byte of the chain, or dead: padding of the last block that was written,
-/// space written ahead, or bytes of an earlier use.
+/// Asserts that every byte of the current epoch's segments and of the ring buffer either matches
+/// the fragment chain or is unused. Unused bytes are the padding of the last written block,
+/// preallocated space, and data from an earlier use of the file.
 fn account(
     living: &[Segment<'_>],
     ring: Option<&Ring<'_>>,
@@ -243,16 +260,16 @@ fn account(
     let alive = start.max(end.saturating_sub(capacity))..end;
     for lsn in alive.clone() {
         let byte = canonical[(lsn - start) as usize];
-        assert_eq!(ring.data[(lsn % capacity) as usize], byte, "ring at LSN {lsn}");
+        assert_eq!(ring.data[(lsn % capacity) as usize], byte, "the ring buffer differs at LSN {lsn}");
     }
-    // What is not of the newest lap is of no lap that this epoch could still reach.
+    // The rest of the ring buffer must hold no fragment that would be valid after the WAL's end.
     let behind = capacity - (alive.end - alive.start);
     let bytes: Vec<u8> =
         (0..behind).map(|at| ring.data[((end + at) % capacity) as usize]).collect();
     assert_dead("ring", epoch, &bytes, |at| end + at as u64);
 }
 
-/// A segment of an earlier run: it explains itself, by its own epoch.
+/// Checks a segment of an earlier epoch, using the epoch in its own header.
 fn past_segment(segment: &Segment<'_>, log: &mut Log) {
     let mut lsn = segment.base;
     loop {
@@ -262,9 +279,9 @@ fn past_segment(segment: &Segment<'_>, log: &mut Log) {
         log.fragments[usize::from(kind)] += 1;
         let next = after(lsn, kind, payload.len());
         let gap = &rest[7 + payload.len()..rest.len().min((next - lsn) as usize)];
-        assert!(gap.iter().all(|&byte| byte == 0), "zeros up to the next frame");
+        assert!(gap.iter().all(|&byte| byte == 0), "the padding up to the next frame must be zero");
         lsn = next;
     }
     let rest = segment.data.get((lsn - segment.base) as usize..).unwrap_or(&[]);
-    assert_dead("past segment", segment.epoch, rest, |at| lsn + at as u64);
+    assert_dead("old segment", segment.epoch, rest, |at| lsn + at as u64);
 }

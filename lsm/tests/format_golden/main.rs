@@ -1,15 +1,18 @@
-//! FORMAT.md is true: databases are decoded by a reader written from that document alone, byte by byte, and show what the
-//! engine shows. And what an earlier release wrote is read for ever: the golden databases.
+//! Checks the on-disk format against its specification, docs/internals/format.md.
 //!
-//! The modules follow the chapters of FORMAT.md and share nothing with the engine but the crates for checksums and
-//! compression.
+//! An independent reader, written only from the specification, decodes every byte of a database and
+//! must find the same contents as the engine. The golden databases in `tests/golden` were written
+//! by earlier releases, and every later release must be able to read them.
+//!
+//! The reader's modules follow the sections of the specification. They share nothing with the
+//! engine except the third-party crates for checksums, hashing and compression.
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
     clippy::disallowed_types,
     unreachable_pub,
     missing_docs,
-    reason = "a test"
+    reason = "test code"
 )]
 
 mod bytes;
@@ -42,12 +45,15 @@ use treering_lsm::{
     SortedFileWriter, WriteBatch, WriteOptions,
 };
 
-/// Files of a database directory by name.
+/// The files of a database directory, by name.
 pub type Files = BTreeMap<String, Vec<u8>>;
-/// What a database shows: keyspace name and key to value.
+/// The visible contents of a database: a map from (keyspace name, key) to value.
 type Contents = BTreeMap<(String, Vec<u8>), Vec<u8>>;
 
-/// An entry of a table, an operation of the log, or a range delete: from `key` to before `value`.
+/// A table entry, a WAL operation or a range delete.
+///
+/// `kind` is 0 for a delete, 1 for a put, 2 for a range delete and 3 for a merge operand. A range
+/// delete covers `key..value`, and an empty `value` means no upper bound.
 #[derive(Debug)]
 pub struct Entry {
     pub keyspace: u64,
@@ -57,39 +63,41 @@ pub struct Entry {
     pub value: Vec<u8>,
 }
 
-/// What a walk over a database found.
+/// The result of decoding a database with the independent reader.
 struct Found {
     contents: Contents,
     tables: Met,
     log: Log,
     ranges: Ranges,
-    /// Values that were made of operands.
+    /// The number of values computed from merge operands.
     merged: usize,
     manifest: Manifest,
     changes: Changes,
 }
 
-/// Of one key, newest first: each with the number up to which ranges have been applied to it.
+/// The versions of one key, newest first. Each is paired with the sequence number up to which range
+/// deletes have already been applied to its table.
 type Versions<'e> = BTreeMap<Reverse<u64>, (&'e Entry, u64)>;
 
-/// What was met of range deletes.
+/// Counts of the range deletes in a database, and of the entries that they cover.
 #[derive(Debug, Default)]
 struct Ranges {
     in_log: usize,
     in_manifest: usize,
-    /// Entries that one hides.
+    /// Entries hidden by a range delete.
     hidden: usize,
-    /// Entries that the manifest still names one over, and whose table says that it has been applied.
+    /// Entries that a range delete covers but does not hide, because it has already been applied to
+    /// their table or has been removed from the manifest.
     spared: usize,
 }
 
 impl Entry {
-    /// True for a range delete over `other` that is newer.
+    /// Returns true if this range delete is newer than `other` and contains its key.
     fn is_over(&self, other: &Entry) -> bool {
         self.sequence > other.sequence && self.meets(other)
     }
 
-    /// True for a range that holds the key of `other`.
+    /// Returns true if this range contains the key of `other`.
     fn meets(&self, other: &Entry) -> bool {
         self.keyspace == other.keyspace
             && self.key <= other.key
@@ -97,21 +105,23 @@ impl Entry {
     }
 }
 
-/// FORMAT.md, "The directory": walks every byte of every file. A database that was killed may hold tables that no manifest
-/// names any more (`strays`).
+/// Decodes and checks every byte of every file in a database directory.
+///
+/// `allow_orphans` permits tables and change files that the manifest does not reference, which a
+/// killed database may leave behind.
 fn walk(files: &Files, strays: bool) -> Found {
     let number = manifest::current(&files["CURRENT"]);
     let manifest_name = format!("MANIFEST-{number:06}");
-    let manifest = manifest::manifest(number, &files[&manifest_name]);
+    let manifest = manifest::decode(number, &files[&manifest_name]);
     let mut tables = Met::default();
     let mut entries = Vec::new();
     for (id, (keyspace, _level, info)) in &manifest.tables {
         assert!(*id < manifest.next_file && info.sequence_max <= manifest.last_sequence);
         let bytes = &files[&format!("{id:06}.sst")];
-        let of_table = table::table(*keyspace, info, bytes, &mut tables);
+        let of_table = table::decode(*keyspace, info, bytes, &mut tables);
         entries.extend(of_table.into_iter().map(|entry| (entry, info.applied)));
     }
-    let log = log::log(files, manifest.log_epoch, manifest.log_start, manifest.promised);
+    let log = log::decode(files, manifest.log_epoch, manifest.log_start, manifest.promised);
     let mut changes = Changes::default();
     for (name, bytes) in files {
         let number = name.split('.').next().and_then(|stem| stem.parse::<u64>().ok());
@@ -125,13 +135,13 @@ fn walk(files: &Files, strays: bool) -> Found {
                 if first <= manifest.changes_kept {
                     changes::change_file(first, bytes, &mut changes);
                 } else {
-                    assert!(strays, "{name} was written by a flush that came to its end");
+                    assert!(strays, "{name} is an orphaned change file from an unfinished flush");
                 }
             }
             name => assert!(
                 name.ends_with(".sst")
                     && (strays || manifest.tables.contains_key(&number.unwrap())),
-                "{name} belongs to nothing"
+                "{name} is an orphaned or unknown file"
             ),
         }
     }
@@ -181,7 +191,7 @@ fn walk(files: &Files, strays: bool) -> Found {
         if operands.is_empty() && base.is_none() {
             continue;
         }
-        // The only operator that these databases name sets the operands behind the value.
+        // These databases use only the "append" operator, which concatenates operands to the value.
         assert!(operands.is_empty() || operator == "append");
         merged += usize::from(!operands.is_empty());
         let parts: Vec<&[u8]> = base.into_iter().chain(operands.into_iter().rev()).collect();
@@ -194,7 +204,7 @@ fn walk(files: &Files, strays: bool) -> Found {
     Found { contents, tables, log, ranges, merged, manifest, changes }
 }
 
-/// What the engine shows, by scan and by point reads.
+/// Returns the contents as read by the engine, checking that scans and point gets agree.
 fn engine_contents(db: &Db) -> Contents {
     let mut contents = Contents::new();
     for name in db.keyspace_names() {
@@ -213,7 +223,7 @@ fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
 }
 
-/// Names of the golden databases.
+/// Returns the sorted names of the golden databases.
 fn versions() -> Vec<String> {
     let names = std::fs::read_dir(golden()).unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -231,7 +241,7 @@ fn golden_files(version: &str) -> Files {
     read.collect()
 }
 
-/// The text beside a golden database is what it shows.
+/// Asserts that `contents` matches the `.txt` file that accompanies the golden database.
 fn assert_described(version: &str, contents: &Contents) {
     let text = std::fs::read_to_string(golden().join(format!("{version}.txt"))).unwrap();
     let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
@@ -246,7 +256,7 @@ fn assert_described(version: &str, contents: &Contents) {
     assert_eq!(shown.collect::<Vec<_>>(), lines);
 }
 
-/// Promise: what a release wrote, every later one reads.
+/// Every release must be able to read the files written by earlier releases.
 #[test]
 fn golden_databases_open_and_show_what_they_held() {
     assert_eq!(versions(), ["v1", "v1-later"]);
@@ -273,7 +283,7 @@ fn golden_databases_open_and_show_what_they_held() {
     }
 }
 
-/// Promise: FORMAT.md says all there is to know about the bytes.
+/// The format specification must be sufficient to decode a database.
 #[test]
 fn a_reader_made_from_the_document_reads_the_golden_database() {
     let found = walk(&golden_files("v1"), false);
@@ -282,26 +292,27 @@ fn a_reader_made_from_the_document_reads_the_golden_database() {
         found.tables;
     assert!(blocks_by_compression.iter().all(|&count| count > 0), "{blocks_by_compression:?}");
     assert!(filters.iter().all(|&count| count > 0), "{filters:?}");
-    assert!(versions > 0 && tombstones > 0 && sequence_zero > 0, "{versions} {tombstones}");
+    assert!(versions > 0 && tombstones > 0 && sequence_zero > 0, "too little coverage: {versions} older versions, {tombstones} tombstones");
     let [_, full, first, _, last, mark, ..] = found.log.fragments;
     assert!(full > 0 && first > 0 && last > 0 && mark > 0, "{:?}", found.log.fragments);
     assert!(found.log.promise > 0 && found.log.promise < found.log.end);
     assert!(found.log.entries.iter().any(|entry| entry.keyspace == 2));
 }
 
-/// The reader overlooks nothing: it refuses every flipped byte of every table, of the manifest and of change files.
+/// The independent reader ignores no byte: it rejects a bit flip in any byte of a table, the
+/// manifest or a change file.
 #[test]
 fn no_byte_of_a_table_or_manifest_is_left_out_of_the_document() {
     for version in versions() {
         let files = golden_files(&version);
         let number = manifest::current(&files["CURRENT"]);
         let bytes = &files[&format!("MANIFEST-{number:06}")];
-        let read = |bytes: &[u8]| drop(manifest::manifest(number, bytes));
-        let described = manifest::manifest(number, bytes);
+        let read = |bytes: &[u8]| drop(manifest::decode(number, bytes));
+        let described = manifest::decode(number, bytes);
         let mut flips = assert_every_flip_is_refused("MANIFEST", bytes, read);
         for (id, (keyspace, _, info)) in &described.tables {
             let read =
-                |bytes: &[u8]| drop(table::table(*keyspace, info, bytes, &mut Met::default()));
+                |bytes: &[u8]| drop(table::decode(*keyspace, info, bytes, &mut Met::default()));
             let name = format!("{id:06}.sst");
             flips += assert_every_flip_is_refused(&name, &files[&name], read);
         }
@@ -320,12 +331,12 @@ fn assert_every_flip_is_refused(name: &str, bytes: &[u8], read: impl Fn(&[u8])) 
         let mut damaged = bytes.to_vec();
         damaged[at] ^= 1 << (at % 8);
         let outcome = quietly(|| read(&damaged));
-        assert!(outcome.is_err(), "{name}: byte {at} is of no concern");
+        assert!(outcome.is_err(), "{name}: a bit flip in byte {at} was not detected");
     }
     bytes.len()
 }
 
-/// Catches a panic without its message.
+/// Runs `body` and catches any panic without printing its message.
 fn quietly(body: impl FnOnce()) -> std::thread::Result<()> {
     thread_local!(static QUIET: Cell<bool> = const { Cell::new(false) });
     static HOOK: Once = Once::new();
@@ -352,17 +363,18 @@ fn files_of(disk: &SimDisk) -> Files {
     disk.list(directory).unwrap().into_iter().map(read).collect()
 }
 
-/// What was met in random databases beside entries and ranges.
+/// Counts of the other format features that the random databases cover.
 #[derive(Debug, Default)]
 struct More {
     expired: usize,
     merged: usize,
     dropped: usize,
     ingested: usize,
-    /// Edits that changed options, and manifests with a keyspace whose time to live came later.
+    /// The number of edits that changed keyspace options. `expires_late` counts the manifests with
+    /// a keyspace whose TTL was set after its creation.
     changed: usize,
     expires_late: usize,
-    /// Of change files, by kind.
+    /// Change file frame counts, indexed by kind.
     frames: [usize; 5],
 }
 
@@ -372,7 +384,7 @@ fn appending() -> KeyspaceOptions {
     options
 }
 
-fn brief() -> KeyspaceOptions {
+fn short_ttl_options() -> KeyspaceOptions {
     let mut options = tiny_options().default_keyspace;
     options.ttl = brief_ttl();
     options
@@ -382,7 +394,7 @@ fn brief_ttl() -> Option<Duration> {
     Some(Duration::from_secs(3))
 }
 
-/// Takes in a file of a few puts and deletes.
+/// Ingests an SST file with a few puts and deletes, and applies them to `model`.
 fn ingest(db: &Db, disk: &SimDisk, random: &mut Random, model: &mut Contents) {
     let (handle, path) = (Arc::new(disk.clone()) as Arc<dyn Disk>, Path::new("/file"));
     let mut writer = SortedFileWriter::create_on(&handle, path, &other_options()).unwrap();
@@ -402,7 +414,7 @@ fn ingest(db: &Db, disk: &SimDisk, random: &mut Random, model: &mut Contents) {
     disk.remove(path).unwrap();
 }
 
-/// Random databases, killed at random moments.
+/// Decodes random databases, both after a process kill at a random point and after a clean close.
 #[test]
 fn a_reader_made_from_the_document_reads_random_databases() {
     let mut met = Met::default();
@@ -423,7 +435,7 @@ fn a_reader_made_from_the_document_reads_random_databases() {
             let db = Db::open_in(environment, "/db", options.clone()).unwrap();
             if life == 0 {
                 db.create_keyspace("other", appending()).unwrap();
-                db.create_keyspace("brief", brief()).unwrap();
+                db.create_keyspace("brief", short_ttl_options()).unwrap();
             }
             let passing = format!("life {life}");
             let passing = db.create_keyspace(&passing, other_options()).unwrap();
@@ -468,7 +480,8 @@ fn a_reader_made_from_the_document_reads_random_databases() {
                         keyspaces[0].set_guard_keys(&guards[..random.below(3) as usize]).unwrap();
                     }
                     6 => {
-                        // Alone a value of any size goes to the log; a large batch does not.
+                        // A single put of any size is written to the WAL, whereas a large batch
+                        // bypasses it.
                         let key = format!("key{:03}", random.below(400)).into_bytes();
                         let value = vec![b'v'; random.below(90_000) as usize];
                         let place = &keyspaces[random.below(2) as usize];
@@ -486,7 +499,7 @@ fn a_reader_made_from_the_document_reads_random_databases() {
                             let place = (keyspace.name(), key.clone().into_bytes());
                             match random.below(40) {
                                 0 => {
-                                    // Up to ten keys, now and then all behind.
+                                    // Delete up to 10 keys, or occasionally all keys from here on.
                                     let digits = if random.one_in(20) { 0 } else { 5 };
                                     let last = format!("{}~", &key[..digits]);
                                     let range = key.as_bytes()..last.as_bytes();
@@ -515,12 +528,12 @@ fn a_reader_made_from_the_document_reads_random_databases() {
                 db.drop_keyspace(&passing.name()).unwrap();
             }
             let found = walk(&files_of(&disk.after_kill()), true);
-            assert_eq!(found.contents, engine_contents(&db), "seed {seed} life {life}");
+            assert_eq!(found.contents, engine_contents(&db), "seed {seed} session {life}");
             let is_modelled =
                 |(place, _): &(&(String, Vec<u8>), _)| ["default", "other"].contains(&&place.0[..]);
             assert!(
                 found.contents.iter().filter(is_modelled).eq(&model),
-                "seed {seed} life {life}"
+                "seed {seed} session {life}"
             );
             let of_brief = |range: &&Entry| range.keyspace == u64::from(brief.id().0);
             more.expired += found.manifest.ranges.iter().filter(of_brief).count();
@@ -543,8 +556,8 @@ fn a_reader_made_from_the_document_reads_random_databases() {
             drop((keyspaces, passing, brief));
             db.close().unwrap();
             let closed = walk(&files_of(&disk), false);
-            assert_eq!(closed.contents, found.contents, "seed {seed} life {life}");
-            assert_eq!(closed.log.promise, closed.log.end, "closing promises everything");
+            assert_eq!(closed.contents, found.contents, "seed {seed} session {life}");
+            assert_eq!(closed.log.promise, closed.log.end, "the entire WAL should be durable after close");
         }
     }
     assert!(met.versions > 0 && met.prefixes > 0, "{met:?}");
@@ -556,7 +569,7 @@ fn a_reader_made_from_the_document_reads_random_databases() {
     assert!(more.ingested > 0 && more.frames[1..4].iter().all(|&count| count > 0), "{more:?}");
 }
 
-/// An index above a megabyte is cut into partitions: long keys make one quickly.
+/// An index larger than 1 MiB is partitioned. Long keys reach that size with few entries.
 #[test]
 fn a_reader_made_from_the_document_reads_an_index_in_partitions() {
     let disk = SimDisk::new(1);
@@ -572,7 +585,7 @@ fn a_reader_made_from_the_document_reads_an_index_in_partitions() {
     }
     db.flush().unwrap();
     let found = walk(&files_of(&disk.after_kill()), false);
-    assert!(found.tables.partitions > 10, "{} partitions", found.tables.partitions);
+    assert!(found.tables.partitions > 10, "only {} index partitions", found.tables.partitions);
     assert_eq!(found.contents, engine_contents(&db));
     assert_eq!(found.contents.len(), 40);
 }

@@ -1,10 +1,10 @@
-//! FORMAT.md, "CURRENT" and "MANIFEST".
+//! Decodes the CURRENT file and the manifest, as specified in docs/internals/format.md.
 
 use crate::Entry;
 use crate::bytes::{Walk, crc};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// "Table info": what manifest and properties say of a table.
+/// The metadata of a table, which is stored both in the manifest and in the table's properties.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct TableInfo {
     pub table_id: u64,
@@ -18,8 +18,10 @@ pub struct TableInfo {
     pub raw_value_bytes: u64,
     pub smallest: Vec<u8>,
     pub largest: Vec<u8>,
+    /// Range deletes up to this sequence number have already been applied to the table.
     pub applied: u64,
-    /// Made as, sequence.
+    /// For an ingested table: the id with which its file was created, and its assigned sequence
+    /// number.
     pub ingested: Option<(u64, u64)>,
 }
 
@@ -31,7 +33,7 @@ pub fn table_info(walk: &mut Walk<'_>) -> TableInfo {
     let [sequence_max, raw_key_bytes, raw_value_bytes] = [number(), number(), number()];
     let smallest = body.prefixed().to_vec();
     let largest = body.prefixed().to_vec();
-    // Tables of the first release end here.
+    // The remaining fields are optional. Tables written by the first release omit them.
     let applied = if body.at == body.bytes.len() { 0 } else { body.varint() };
     let is_ingested = body.at < body.bytes.len();
     let ingested = is_ingested.then(|| (body.varint(), body.varint()));
@@ -59,15 +61,15 @@ pub struct KeyspaceInfo {
     pub block_bytes: u64,
     pub compression: Vec<u8>,
     pub filter: [u8; 2],
-    /// Empty for none.
+    /// The name of the merge operator, or an empty string if there is none.
     pub operator: String,
 }
 
-/// What all edits together say.
+/// The state that results from applying all edits in a manifest.
 #[derive(Debug, Default)]
 pub struct Manifest {
     pub keyspaces: BTreeMap<u64, KeyspaceInfo>,
-    /// By table number: keyspace, level, description.
+    /// The keyspace id, level and metadata of each table, by table number.
     pub tables: BTreeMap<u64, (u64, u8, TableInfo)>,
     pub next_file: u64,
     pub last_sequence: u64,
@@ -77,21 +79,24 @@ pub struct Manifest {
     pub dropped: BTreeSet<u64>,
     pub guards: BTreeMap<u64, Vec<Vec<u8>>>,
     pub ranges: Vec<Entry>,
-    /// What is forgotten of the ranges before: how many these are, keys, and up to which number.
+    /// Removals of range deletes that no table needs any more. Each has the length of `ranges` at
+    /// the time of the removal, and the key range and highest sequence number that it removes.
     pub forgotten: Vec<(usize, Entry)>,
-    /// Time marks: milliseconds, sequence number.
+    /// Time marks, as (milliseconds since the Unix epoch, last sequence number written by then).
     pub marks: Vec<(u64, u64)>,
-    /// Change files that begin up to this number count.
+    /// A change file is valid only if its first sequence number is at most this value.
     pub changes_kept: u64,
-    /// Which items were met, and whether a time to live was.
+    /// The tags of all items decoded.
     pub items: BTreeSet<u64>,
+    /// Whether any keyspace has had a TTL.
     pub has_ttl: bool,
-    /// Whether a keyspace got its time to live after it was made, and how often options changed.
+    /// Whether a keyspace's TTL was set after the keyspace was created.
     pub expires_late: bool,
+    /// The number of times that a keyspace's options changed.
     pub changed: usize,
 }
 
-/// The number of the manifest in force.
+/// Decodes the CURRENT file and returns the number of the current manifest.
 pub fn current(bytes: &[u8]) -> u64 {
     let text = std::str::from_utf8(bytes).unwrap();
     let (said, rest) = text.rsplit_once(' ').unwrap();
@@ -103,7 +108,8 @@ pub fn current(bytes: &[u8]) -> u64 {
     name.strip_prefix("MANIFEST-").unwrap().parse().unwrap()
 }
 
-pub fn manifest(number: u64, bytes: &[u8]) -> Manifest {
+/// Decodes and checks the manifest with the file number `number`.
+pub fn decode(number: u64, bytes: &[u8]) -> Manifest {
     let mut walk = Walk::new("MANIFEST", bytes);
     assert_eq!(walk.take(8), b"TreeMANI");
     assert_eq!(walk.u32(), 1);
@@ -121,14 +127,14 @@ pub fn manifest(number: u64, bytes: &[u8]) -> Manifest {
         let length = walk.u32() as usize;
         let kind = walk.u8();
         let says = walk.u64();
-        assert!(says >= durable && says <= offset as u64, "durable only rises, up to here");
+        assert!(says >= durable && says <= offset as u64, "the durable offset must not decrease or exceed the record's offset");
         durable = says;
         let payload = walk.take(length);
         assert_eq!(sum, crc(number, offset as u64, &[&bytes[offset + 4..walk.at]]));
         match kind {
             1 => edit(payload, &mut manifest),
-            2 => assert!(length == 0 && says == offset as u64, "a mark says: all before me"),
-            other => panic!("record type {other}"),
+            2 => assert!(length == 0 && says == offset as u64, "a mark must be empty, and its durable offset must equal its own offset"),
+            other => panic!("unknown record type {other}"),
         }
         edits += usize::from(kind == 1);
     }
@@ -154,25 +160,25 @@ fn edit(payload: &[u8], manifest: &mut Manifest) {
                 let block_bytes = item.varint();
                 let compression = item.take(7).to_vec();
                 let filter = [item.u8(), item.u8()];
-                assert!((16 << 10..=1 << 30).contains(&item.varint()), "table bytes");
-                assert!(item.varint() >= 16 << 10, "level base bytes");
-                assert!((2..=100).contains(&item.varint()), "level fanout");
-                assert!((1..=64).contains(&item.varint()), "level-0 tables");
+                assert!((16 << 10..=1 << 30).contains(&item.varint()), "table_bytes is out of range");
+                assert!(item.varint() >= 16 << 10, "level_base_bytes is out of range");
+                assert!((2..=100).contains(&item.varint()), "level_fanout is out of range");
+                assert!((1..=64).contains(&item.varint()), "level0_tables is out of range");
                 let mut operator = String::new();
                 if item.at < item.bytes.len() {
                     operator = String::from_utf8(item.prefixed().to_vec()).unwrap();
-                    assert!(operator.len() <= 256, "merge operator");
+                    assert!(operator.len() <= 256, "the merge operator name is too long");
                 }
                 if item.at < item.bytes.len() {
                     let ttl = item.varint();
                     manifest.has_ttl |= ttl > 0;
-                    assert!(ttl >= 1000 || ttl == 0 && item.at < item.bytes.len(), "time to live");
+                    assert!(ttl >= 1000 || ttl == 0 && item.at < item.bytes.len(), "the TTL is out of range");
                 }
                 if item.at < item.bytes.len() {
                     let bytes = item.varint();
                     let is_possible = (1..=256).contains(&bytes) && filter[0] > 0;
                     let is_none = bytes == 0 && item.at < item.bytes.len();
-                    assert!(is_possible || is_none, "bytes of prefixes");
+                    assert!(is_possible || is_none, "prefix_bytes is invalid");
                 }
                 if item.at < item.bytes.len() {
                     manifest.expires_late |= item.varint() > 0;
@@ -192,19 +198,20 @@ fn edit(payload: &[u8], manifest: &mut Manifest) {
             }
             6 => {
                 let (keyspace, level, number) = (item.varint(), item.u8(), item.varint());
-                // An edit that moves a table adds it first and removes it from its old level after.
+                // A trivial move adds the table to its new level before removing it from the old
+                // one.
                 match manifest.tables.get(&number) {
                     Some((of, at, _)) if (*of, *at) == (keyspace, level) => {
                         manifest.tables.remove(&number);
                     }
-                    found => assert!(found.is_some(), "table {number} is removed, never added"),
+                    found => assert!(found.is_some(), "table {number} is removed but was never added"),
                 }
             }
             7 => manifest.promised = item.varint(),
             8 | 10 => {
                 let (keyspace, sequence) = (item.varint(), item.varint());
                 let [key, value] = [(); 2].map(|()| item.prefixed().to_vec());
-                assert!(value.is_empty() || key < value, "a range ends behind its start");
+                assert!(value.is_empty() || key < value, "a range must end after its start");
                 let range = Entry { keyspace, key, sequence, kind: 2, value };
                 match tag {
                     8 => manifest.ranges.push(range),
@@ -215,7 +222,7 @@ fn edit(payload: &[u8], manifest: &mut Manifest) {
             12 => {
                 let id = item.varint();
                 let is_known = manifest.keyspaces.contains_key(&id);
-                assert!(id > 0 && is_known && manifest.dropped.insert(id), "dropped once");
+                assert!(id > 0 && is_known && manifest.dropped.insert(id), "only an existing, non-default keyspace can be dropped, and only once");
                 manifest.tables.retain(|_, (of, ..)| *of != id);
                 manifest.ranges.retain(|range| range.keyspace != id);
             }
@@ -226,7 +233,7 @@ fn edit(payload: &[u8], manifest: &mut Manifest) {
                     keys.push(item.prefixed().to_vec());
                 }
                 assert!(keys.iter().all(|key| !key.is_empty()));
-                assert!(keys.windows(2).all(|pair| pair[0] < pair[1]), "guard keys ascend");
+                assert!(keys.windows(2).all(|pair| pair[0] < pair[1]), "guard keys must ascend");
                 manifest.guards.insert(keyspace, keys);
             }
             14 => {
@@ -234,7 +241,7 @@ fn edit(payload: &[u8], manifest: &mut Manifest) {
                 assert!(manifest.keyspaces.contains_key(&keyspace) && sequence > 0);
             }
             9 => manifest.marks.push((item.varint(), item.varint())),
-            other => panic!("item tag {other}"),
+            other => panic!("unknown item tag {other}"),
         }
         item.end();
     }

@@ -1,4 +1,5 @@
-//! FORMAT.md, "Tables": frame, data block, filter, index, properties, footer.
+//! Decodes tables (SST files) as specified in docs/internals/format.md: block framing, data blocks,
+//! filter, index, properties and footer.
 
 use crate::Entry;
 use crate::bytes::{Walk, common, crc, head};
@@ -6,12 +7,12 @@ use crate::filter::check_filter;
 use crate::manifest::{TableInfo, table_info};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What was met while walking tables.
+/// Counts of the format features found in the tables decoded so far.
 #[derive(Debug, Default)]
 pub struct Met {
     pub blocks_by_compression: [usize; 3],
     pub filters: [usize; 3],
-    /// Prefixes in filters.
+    /// The number of key prefixes stored in filters.
     pub prefixes: usize,
     pub partitions: usize,
     pub versions: usize,
@@ -45,7 +46,7 @@ fn footer(id: u64, bytes: &[u8]) -> Footer {
     Footer { partitioned: levels == 2, filter, index, properties, data_end, tail }
 }
 
-/// "Frame": the payload, uncompressed, and how it was stored.
+/// Verifies the checksum of a stored block. Returns its compression type and uncompressed payload.
 fn frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
     let (covered, sum) = stored.split_at(stored.len() - 4);
     assert_eq!(u32::from_le_bytes(sum.try_into().unwrap()), crc(id, offset as u64, &[covered]));
@@ -59,10 +60,10 @@ fn frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
     let raw = match kind[0] {
         1 => lz4::block::decompress(packed, Some(length as i32)).unwrap(),
         2 => zstd::bulk::decompress(packed, length).unwrap(),
-        other => panic!("compression {other}"),
+        other => panic!("unknown compression type {other}"),
     };
     assert_eq!(raw.len(), length);
-    assert!(payload.len() <= length - length / 8, "kept only where it saves an eighth");
+    assert!(payload.len() <= length - length / 8, "a block may be stored compressed only if that saves at least 12.5%");
     (kind[0], raw)
 }
 
@@ -70,7 +71,7 @@ pub fn hash(key: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(key)
 }
 
-/// "Data block". Returns key, tag as (sequence, kind), value.
+/// Decodes a data block. Returns each entry as (key, sequence number, kind, value).
 fn data_block(bytes: &[u8]) -> Vec<(Vec<u8>, u64, u8, Vec<u8>)> {
     let mut walk = Walk::new("block footer", &bytes[bytes.len() - 32..]);
     let tag_min = walk.u64();
@@ -122,7 +123,7 @@ fn data_block(bytes: &[u8]) -> Vec<(Vec<u8>, u64, u8, Vec<u8>)> {
     entries
 }
 
-/// "Index": separator, offset and end of each block.
+/// Decodes an index block. Returns the separator key, start offset and end offset of each block.
 fn index(bytes: &[u8]) -> Vec<(Vec<u8>, usize, usize)> {
     let mut walk = Walk::new("index footer", &bytes[bytes.len() - 8..]);
     let (count, prefix_length) = (walk.u32() as usize, walk.u32() as usize);
@@ -157,7 +158,7 @@ fn properties(bytes: &[u8]) -> Properties {
         match tag {
             1 => info = Some(table_info(&mut value)),
             2..=14 => drop(numbers.insert(tag, value.varint())),
-            other => panic!("property {other}"),
+            other => panic!("unknown property tag {other}"),
         }
         value.end();
     }
@@ -166,18 +167,19 @@ fn properties(bytes: &[u8]) -> Properties {
     Properties { info: info.unwrap(), numbers }
 }
 
-/// Walks a whole table and compares it with what the manifest says of it.
-pub fn table(keyspace: u64, expected: &TableInfo, bytes: &[u8], met: &mut Met) -> Vec<Entry> {
-    // What the checksums of the file were made with, and what is added to the sequence numbers in it.
+/// Decodes a whole table, checks it against its metadata in the manifest, and returns its entries.
+pub fn decode(keyspace: u64, expected: &TableInfo, bytes: &[u8], met: &mut Met) -> Vec<Entry> {
+    // An ingested table keeps the id with which its checksums were computed, and its assigned
+    // sequence number is added to those in the file.
     let (id, raised) = expected.ingested.unwrap_or((expected.table_id, 0));
     let footer = footer(id, bytes);
     let part = |(offset, length): (usize, usize)| {
         let (kind, payload) = frame(id, offset, &bytes[offset..offset + length]);
-        assert_eq!(kind, 0, "the tail is never compressed");
+        assert_eq!(kind, 0, "the filter, index and properties must not be compressed");
         payload
     };
 
-    // The parts, front to back: data, partitions, zeros, filter, index, properties, footer.
+    // File layout: data blocks, index partitions, zero padding, filter, index, properties, footer.
     let mut at = footer.data_end;
     let mut blocks = Vec::new();
     let top = index(&part(footer.index));
@@ -206,20 +208,20 @@ pub fn table(keyspace: u64, expected: &TableInfo, bytes: &[u8], met: &mut Met) -
     let (mut largest, mut raw, mut end_before) = (0, 0, 0);
     let mut last: Option<(Vec<u8>, u64)> = None;
     for (number, (separator, offset, end)) in blocks.iter().enumerate() {
-        assert_eq!(*offset, end_before, "blocks follow one another");
+        assert_eq!(*offset, end_before, "data blocks must be contiguous");
         end_before = *end;
         let (kind, block) = frame(id, *offset, &bytes[*offset..*end]);
         met.blocks_by_compression[usize::from(kind)] += 1;
         largest = largest.max(block.len());
         raw += block.len();
         let rows = data_block(&block);
-        assert!(number == 0 || blocks[number - 1].0 < rows[0].0, "separator below the next block");
-        assert!(*separator >= rows[rows.len() - 1].0, "separator not below its block");
+        assert!(number == 0 || blocks[number - 1].0 < rows[0].0, "a separator must be less than the next block's first key");
+        assert!(*separator >= rows[rows.len() - 1].0, "a separator must not be less than its block's last key");
         for (key, sequence, kind, value) in rows {
-            assert!(raised == 0 || sequence == 0, "an ingested entry with a number of its own");
+            assert!(raised == 0 || sequence == 0, "an ingested entry must have sequence number 0");
             let sequence = sequence + raised;
             if let Some((before, newer)) = &last {
-                assert!(*before < key || *before == key && *newer > sequence, "order of entries");
+                assert!(*before < key || *before == key && *newer > sequence, "entries are out of order");
                 met.versions += usize::from(*before == key);
             }
             met.tombstones += usize::from(kind == 0);
@@ -249,7 +251,7 @@ pub fn table(keyspace: u64, expected: &TableInfo, bytes: &[u8], met: &mut Met) -
         met.filters[0] += 1;
     }
 
-    // What the table and the manifest say of it is true.
+    // Recompute the metadata from the entries, and compare it with the manifest and the properties.
     let count = |predicate: fn(&Entry) -> bool| entries.iter().filter(|e| predicate(e)).count();
     let found = TableInfo {
         table_id: expected.table_id,
@@ -263,14 +265,14 @@ pub fn table(keyspace: u64, expected: &TableInfo, bytes: &[u8], met: &mut Met) -
         raw_value_bytes: entries.iter().map(|entry| entry.value.len() as u64).sum(),
         smallest: keys[0].to_vec(),
         largest: keys[keys.len() - 1].to_vec(),
-        // Nothing in the entries tells.
+        // These fields cannot be derived from the entries.
         applied: expected.applied,
         ingested: expected.ingested,
     };
     assert_eq!(found, *expected);
     let mut told = TableInfo { file_bytes: found.tail_offset, ..found };
     if told.ingested.take().is_some() {
-        // The file knows nothing of that.
+        // An ingested file is not rewritten, so its properties predate the ingest.
         told = TableInfo { table_id: id, sequence_min: 0, sequence_max: 0, ..told };
         told.applied = properties.info.applied;
     }
