@@ -1,7 +1,8 @@
-//! A server whose `Get` looks nowhere: what gRPC itself costs, to hold a node against.
+//! A gRPC server whose `Get` returns a constant, as a baseline for the cost of gRPC itself.
 //!
-//! `cargo run --release -p treering-server --example empty [IP:PORT]`, then `kv_bench --target calls --workload c --loaded` against it and against a node. It serves as a node does: threads with a runtime and connections
-//! of their own.
+//! Run `cargo run --release -p treering-server --example empty [IP:PORT]`. Then run `kv_bench
+//! --target calls --workload c --loaded` against it and against a real node, and compare. It uses
+//! the same threading model as a node: each thread has its own runtime and connections.
 
 use bytes::Bytes;
 use std::net::SocketAddr;
@@ -21,11 +22,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 type Failure = Box<dyn std::error::Error>;
 
-/// Always finds the same.
+/// A `Kv` service that returns the same value for every key.
 struct Empty;
 
 fn not_here<T>() -> Result<Response<T>, Status> {
-    Err(Status::unimplemented("this server only has Get"))
+    Err(Status::unimplemented("this server implements only Get"))
 }
 
 #[tonic::async_trait]
@@ -87,7 +88,7 @@ fn main() -> Result<(), Failure> {
         })?;
         threads.push(deal.recv()?);
     }
-    println!("an empty Get at {address}");
+    println!("serving a constant Get on {address}");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         accept::accept(accept::listen(address).await?, threads).await;

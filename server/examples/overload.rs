@@ -7,8 +7,8 @@
 //!
 //! The phases are: the peak, with a bounded number of puts in flight; 3 and 10 times that rate; and
 //! no limit at all. Each starts on a new cluster, because compaction costs more as the data grows,
-//! and is followed by 3 s at a fifth of the peak. Puts that back-pressure keeps the client from
-//! sending are counted as held back.
+//! and is followed by 3 s at 20% of the peak. Puts that back-pressure keeps the client from sending
+//! are counted as held back.
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 
@@ -120,7 +120,7 @@ struct Phase {
     value: Bytes,
     sent_count: Cell<u64>,
     outcomes: RefCell<BTreeMap<String, u64>>,
-    /// Of the puts that succeeded before `end`.
+    /// The latencies of the puts that succeeded before `end`.
     latencies: RefCell<Vec<Duration>>,
 }
 
@@ -173,7 +173,7 @@ async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, pace: Pace) -
                 Some(Outcome::Error(error)) => Some(error.reason().as_str_name()),
                 _ => None,
             };
-            let sent = sent.borrow_mut().remove(&response.id).ok_or("an unknown response")?;
+            let sent = sent.borrow_mut().remove(&response.id).ok_or("received a response with an unknown ID")?;
             phase.record(sent, error.map(|it| it.trim_start_matches("ERROR_REASON_").to_owned()));
         }
         Ok(())

@@ -1,6 +1,7 @@
-//! An operation with everything that is tried for it.
+//! Executes operations: route lookup, stream management, retries and hedged reads.
 //!
-//! What is seldom waited for (routes, a new stream, a second question) is boxed: a future is as large as all that it may wait for, and is moved several times for each operation.
+//! Futures that are rarely awaited (a route lookup, opening a stream, a hedged read) are boxed. A
+//! future is as large as everything that it may await, and it is moved several times per operation.
 
 use super::nodes::{Node, Nodes};
 use super::once::{Making, find_or_make};
@@ -23,70 +24,75 @@ use tokio::time::timeout_at;
 use tonic::transport::Channel;
 use tonic_types::StatusExt;
 
-/// A node that does not answer a write for so long is passed over.
+/// The base timeout of one attempt, after which the client tries the next node.
 const TRY: Duration = Duration::from_secs(1);
-/// Routes are asked for again after so long; what they say wrongly costs a hop, not an error.
+/// How long a routing table is cached. A stale route costs an extra hop, not an error.
 const ROUTES_LAST: Duration = Duration::from_secs(10);
-/// They are not asked for sooner, whatever turns out to be wrong.
+/// The minimum time between two refreshes of a routing table, even if it is known to be wrong.
 const ROUTES_LAST_AT_LEAST: Duration = Duration::from_secs(1);
-/// At most one read in so many is asked for twice.
+/// At most 1 in this many reads is hedged.
 const HEDGE_EACH: usize = 10;
-/// Time to reach a node.
+/// The timeout of a `Route` call to one node, including the time to connect.
 const CONNECT: Duration = Duration::from_secs(1);
-/// Time to open a stream: less than a try has, so that whoever waits for it hears why there is none.
+/// The timeout for opening a stream. It is shorter than [`ATTEMPT_TIMEOUT`], so that waiting
+/// operations receive the connection error instead of timing out.
 const OPEN: Duration = Duration::from_millis(800);
-/// A node that was not reached is not tried again for so long: whoever comes meanwhile goes on to the next one at once.
+/// How long a failure to open a stream is cached. Meanwhile, operations skip the node immediately.
 const REOPEN: Duration = Duration::from_millis(100);
-/// Largest operation: beside it a message has an id and the time that is left.
+/// The maximum encoded size of an operation. It leaves room for the request ID and the options that
+/// the client adds.
 const OPERATION_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 1024;
 
 type Known<T> = Mutex<BTreeMap<String, T>>;
 
+/// The state that all clones of a `Client` share.
 pub(super) struct Inner {
     seeds: Vec<String>,
     options: Options,
     clock: Clock,
-    /// The cluster that the first answer came from: another one may stand at an old address one day. 0 before.
+    /// The cluster ID from the first routing table, or 0 before that. Requests carry it, because
+    /// another cluster may later take over a node's address.
     cluster: AtomicU64,
     nodes: Nodes,
-    /// By keyspace, and when they were asked for.
+    /// The routing table of each keyspace, and when it was last requested.
     routes: Known<(Duration, Arc<Routes>)>,
-    /// By keyspace: one task at a time asks for the first ones.
+    /// For each keyspace, ensures that only one task at a time fetches the initial routing table.
     finding: Known<Arc<Making<Error>>>,
-    /// By address.
+    /// The open streams to each address.
     pipes: Known<Vec<Arc<Pipe>>>,
-    /// By address: one task at a time opens streams there.
+    /// For each address, ensures that only one task at a time opens a stream.
     opening: Known<Arc<Making<Failed>>>,
     channels: Known<Channel>,
-    /// Name of the next write, from a random one on; `None` if there was no chance to be had, and the nodes give the names.
+    /// The operation ID of the next write, counting up from a random value. It is `None` if the OS
+    /// provided no random number; writes then carry the ID 0 and are not deduplicated.
     next_operation: Option<AtomicU64>,
     turn: AtomicUsize,
     reads: AtomicUsize,
-    /// How many of them were asked for twice.
+    /// The number of reads that were hedged.
     hedges: AtomicUsize,
 }
 
-/// What one try came to, if it was not the end.
+/// The failure of one attempt of an operation.
 #[derive(Clone, Debug)]
 enum Failed {
-    /// A node said why, and when to come again.
+    /// The node returned an error, which includes a retry delay if it is retryable.
     Told(crate::proto::Error),
-    /// It was not reached: nothing was sent.
+    /// The node could not be reached, so the request was not sent.
     Lost(String),
-    /// It was asked, and no answer came.
+    /// The request may have been sent, but no response arrived.
     Silent(String),
-    /// A node of another cluster is there now.
+    /// The address now belongs to a node of another cluster.
     Moved(String),
 }
 
-/// What a node has said of its refusal; `None` if what has answered is no node.
+/// Returns the error reason in `status`, or `None` if the status did not come from a Treering node.
 fn reason(status: &tonic::Status) -> Option<ErrorReason> {
     let info = status.get_details_error_info()?;
     ErrorReason::from_str_name(&format!("ERROR_REASON_{}", info.reason))
 }
 
 impl Failed {
-    /// True if a write may have been made, or may still be.
+    /// Returns true if a write may have been applied, or may still be.
     fn is_open(&self) -> bool {
         match self {
             Failed::Told(error) => {
@@ -97,12 +103,14 @@ impl Failed {
         }
     }
 
-    /// True if trying again does not help.
+    /// Returns true if a retry cannot succeed.
     fn is_final(&self) -> bool {
         matches!(self, Failed::Told(error) if error.retry_after_ms == 0)
     }
 
-    /// What the caller is told at the end. If an earlier try of a write got no answer, that a later one was refused does not say that it was not made.
+    /// Converts the last attempt's failure to the error for the caller. If an earlier attempt of a
+    /// write may have been applied, a later rejection does not prove otherwise, so it is reported
+    /// as an unknown outcome.
     fn into_error_after(self, was_tried: bool) -> Error {
         let is_last_word = |error: &crate::proto::Error| {
             matches!(error.reason(), ErrorReason::Forgotten | ErrorReason::Invalid)
@@ -110,7 +118,7 @@ impl Failed {
         match self {
             Failed::Told(error) if was_tried && !is_last_word(&error) => {
                 let message = format!(
-                    "an earlier try got no answer, so the write may have been made; the last one: {}",
+                    "the write may or may not have been applied, because the outcome of an earlier attempt is unknown; the last attempt failed with: {}",
                     error.message
                 );
                 Error::Refused { reason: ErrorReason::UnknownOutcome, message }
@@ -154,7 +162,8 @@ impl Inner {
     pub(super) async fn connect(seeds: Vec<String>, options: Options) -> Result<Inner, Error> {
         let inner = Inner::new(seeds, options);
         match inner.find_routes("").await {
-            // Somebody answers; the token may be for other keyspaces than the default one.
+            // A node responded. The default keyspace may have been dropped, or the token may be
+            // restricted to other keyspaces.
             Ok(_) | Err(Error::Refused { reason: ErrorReason::NoSuchKeyspace, .. }) => Ok(inner),
             Err(Error::Refused { reason: ErrorReason::NotAllowed, .. })
                 if inner.options.token.is_some() =>
@@ -169,7 +178,7 @@ impl Inner {
         self.options.dialer.dial(address).map_err(|error| Failed::Lost(error.to_string()))
     }
 
-    /// A connection for calls of their own; it lasts.
+    /// Returns the cached channel to `address` for calls that do not use a `Pipe`.
     fn channel(&self, address: &str) -> Result<Channel, Failed> {
         if let Some(channel) = self.channels.lock().get(address) {
             return Ok(channel.clone());
@@ -179,14 +188,15 @@ impl Inner {
         Ok(channel)
     }
 
-    /// Asks the first node that answers where a keyspace lives.
+    /// Fetches and caches the routing table of a keyspace from the first node that responds. Tries
+    /// the nodes of the previous table, then the seeds.
     async fn find_routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
         let old = self.routes.lock().get(keyspace).map(|(_, routes)| Arc::clone(routes));
         let nodes = old.iter().flat_map(|routes| &routes.nodes).map(|node| &node.address);
-        // Not always the same first: it may be the one that is gone.
+        // Rotate the starting node, so that a dead node is not always tried first.
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) % nodes.clone().count().max(1);
         let known = nodes.clone().skip(turn).chain(nodes.take(turn));
-        let mut last = Failed::Lost("no address was given".to_owned());
+        let mut last = Failed::Lost("no node address was specified".to_owned());
         for address in known.chain(&self.seeds) {
             let channel = match self.channel(address) {
                 Ok(channel) => channel,
@@ -200,7 +210,7 @@ impl Inner {
             match tokio::time::timeout(CONNECT, client.route(request)).await {
                 Ok(Ok(response)) => {
                     let mut routes = Routes::new(response.into_inner(), &self.nodes);
-                    // The first one counts.
+                    // Only the first cluster ID is kept.
                     let (new, order) = (routes.cluster, Ordering::Relaxed);
                     let _ = self.cluster.compare_exchange(0, new, order, order);
                     let mut known = self.routes.lock();
@@ -230,14 +240,14 @@ impl Inner {
                     _ => last = lost(address, &status),
                 },
                 Err(_) => {
-                    last = Failed::Lost(format!("{address}: no answer in {} s", CONNECT.as_secs()));
+                    last = Failed::Lost(format!("{address}: no response within {} s", CONNECT.as_secs()));
                 }
             }
         }
         Err(last.into_error())
     }
 
-    /// A request as every node wants it.
+    /// Wraps `message` in a request with the access token and cluster ID headers.
     fn request<T>(&self, message: T) -> Result<tonic::Request<T>, Error> {
         with_headers(message, &self.options, self.cluster.load(Ordering::Relaxed))
     }
@@ -247,7 +257,7 @@ impl Inner {
         match known {
             Some((at, routes)) if self.clock.elapsed() < at + ROUTES_LAST => Ok(routes),
             Some((_, old)) => {
-                // Others go on with the old ones meanwhile.
+                // Renew the timestamp, so that other tasks use the old table during the refresh.
                 let entry = (self.clock.elapsed(), Arc::clone(&old));
                 self.routes.lock().insert(keyspace.to_owned(), entry);
                 let patience = self.options.timeout / 4;
@@ -258,16 +268,18 @@ impl Inner {
         }
     }
 
-    /// One task asks for all that begin at once: thousands of calls on one connection would break it.
+    /// Fetches the initial routing table once for all concurrent callers. Thousands of simultaneous
+    /// calls would break the connection.
     async fn find_first_routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
         let finding = Arc::clone(self.finding.lock().entry(keyspace.to_owned()).or_default());
         let find = || self.routes.lock().get(keyspace).map(|(_, routes)| Arc::clone(routes));
-        // A keyspace may be made as soon as somebody has heard that there is none.
+        // Do not cache errors: the caller may create a missing keyspace and retry immediately.
         let memory = Duration::ZERO;
         find_or_make(&finding, self.clock, memory, find, self.find_routes(keyspace)).await
     }
 
-    /// Looks anew where a keyspace lives, once for all who find out that it is not there any more.
+    /// Refreshes a routing table that turned out to be wrong. This is rate-limited, so that many
+    /// operations that notice it together cause one lookup.
     async fn renew_routes(&self, keyspace: &str) {
         let now = self.clock.elapsed();
         let is_old = |entry: &mut (Duration, Arc<Routes>)| {
@@ -278,17 +290,18 @@ impl Inner {
             is_old
         };
         if self.routes.lock().get_mut(keyspace).is_none_or(is_old) {
-            // The old ones are better than none.
+            // On failure, keep using the old table.
             let _ = self.find_routes(keyspace).await;
         }
     }
 
-    /// A stream to a node. Each has a connection of its own, so that the server can spread them over its threads.
+    /// Returns a stream to a node, opening one if necessary. Each stream has its own connection, so
+    /// that the server can spread them over its threads.
     async fn pipe(&self, address: &str) -> Result<Arc<Pipe>, Failed> {
         if let Some(pipe) = self.open_pipe(address) {
             return Ok(pipe);
         }
-        // One after the other: what hundreds of tasks open at once would be hundreds of streams.
+        // Open streams one at a time. Otherwise hundreds of concurrent tasks would open one each.
         let opening = Arc::clone(self.opening.lock().entry(address.to_owned()).or_default());
         let find = || self.open_pipe(address);
         Box::pin(find_or_make(&opening, self.clock, REOPEN, find, self.open(address))).await
@@ -298,13 +311,15 @@ impl Inner {
         let cluster = self.cluster.load(Ordering::Relaxed);
         let opening = Pipe::open(self.dial(address)?, &self.options, cluster);
         let opened = tokio::time::timeout(OPEN, opening).await;
-        let opened = opened.map_err(|_| Failed::Lost(format!("{address}: no connection")))?;
+        let opened = opened.map_err(|_| Failed::Lost(format!("{address}: timed out connecting")))?;
         let pipe = Arc::new(opened.map_err(|status| lost(address, &status))?);
         self.pipes.lock().entry(address.to_owned()).or_default().push(Arc::clone(&pipe));
         Ok(pipe)
     }
 
-    /// One of the streams to a node, once there are as many as there should be: the same one until that has enough to do, so that what is sent at once travels in one packet.
+    /// Picks one of the streams to a node, or returns `None` if fewer than `Options::streams` are
+    /// open. The same stream is picked until it is busy, so that concurrent requests share a
+    /// packet.
     fn open_pipe(&self, address: &str) -> Option<Arc<Pipe>> {
         let mut pipes = self.pipes.lock();
         let pipes = pipes.get_mut(address)?;
@@ -317,7 +332,9 @@ impl Inner {
             .cloned()
     }
 
-    /// `tried_since`: when a write was begun that was tried before.
+    /// Makes one attempt on `node`, and records the outcome in the node's health state.
+    ///
+    /// `first_attempt_at` is the start time of a write whose earlier attempt may have been applied.
     async fn try_once(
         &self,
         node: &Node,
@@ -347,14 +364,14 @@ impl Inner {
         tried_since: Option<Duration>,
     ) -> Result<Outcome, Failed> {
         let pipe = self.pipe(address).await?;
-        // Opening a stream may have taken its time.
+        // Compute the age only now, because opening the stream may have taken a while.
         if let (Some(began), Some(options)) = (tried_since, write_options(&mut operation)) {
             options.age_ms = (self.clock.elapsed() - began).as_millis() as u32 + 1;
         }
         match pipe.call(operation).await {
             Ok(Outcome::Error(error)) => Err(Failed::Told(error)),
             Ok(outcome) => Ok(outcome),
-            Err(_) => Err(Failed::Silent(format!("{address}: the connection broke"))),
+            Err(_) => Err(Failed::Silent(format!("{address}: the connection was lost"))),
         }
     }
 
@@ -362,7 +379,8 @@ impl Inner {
         self.next_operation.as_ref().map_or(0, |next| next.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Carries out an operation on a key.
+    /// Executes an operation on `key`, with retries, until it succeeds, fails permanently or times
+    /// out.
     pub(super) async fn call(
         &self,
         keyspace: &str,
@@ -371,12 +389,13 @@ impl Inner {
     ) -> Result<Outcome, Error> {
         let (bytes, bytes_max) = (operation.encoded_len(), OPERATION_BYTES_MAX);
         if bytes > bytes_max {
-            // The node would break the stream, and with it what others have on it.
+            // The node would close the stream, which would also fail the other operations on it.
             return Err(Error::TooLarge { bytes, bytes_max });
         }
         let began = self.clock.elapsed();
         let until = began + self.options.timeout;
-        // The clock is read again only after a wait: reading it was a seventh of what a read cost the client.
+        // Read the clock again only after a wait: that takes about 15% of the client's time per
+        // read.
         let known = self.routes.lock().get(keyspace).cloned();
         let (routes, mut now) = match known {
             Some((at, routes)) if began < at + ROUTES_LAST => (routes, began),
@@ -387,10 +406,11 @@ impl Inner {
             options.after = routes.told.load(Ordering::Relaxed);
         }
         let nodes = routes.of(key, began);
-        // A large value takes its time on the way: a microsecond for each byte.
+        // Allow 1 µs per byte for the transfer of a large value.
         let write_patience = TRY + Duration::from_micros(bytes as u64);
-        let mut last = Failed::Lost("no node is known".to_owned());
-        // What was refused is no earlier try: of a write that was tried before a node must remember whether it was made, which it cannot for ever.
+        let mut last = Failed::Lost("the routing table has no nodes".to_owned());
+        // True once an attempt of a write has had an unknown outcome. Rejected attempts do not
+        // count: a write marked as a retry can fail for being outside the deduplication window.
         let mut was_tried = false;
         for round in 0.. {
             let left = until.saturating_sub(now);
@@ -403,7 +423,7 @@ impl Inner {
                 None => set_read_timeout(&mut operation, left),
             }
             let is_read = matches!(operation, Operation::Get(_));
-            // How large what is read is nobody knows before: each try has twice the time of the last.
+            // The size of a read's response is unknown, so its timeout doubles with each attempt.
             let patience = match is_read {
                 true => left.min(TRY * (1 << round.min(10))),
                 false => left.min(write_patience),
@@ -415,7 +435,7 @@ impl Inner {
                     self.hedge(trying, next, &operation, now, patience).await
                 }
                 _ => timeout_at(self.clock.at(now + patience), trying).await.unwrap_or_else(|_| {
-                    Err(Failed::Silent(format!("{}: no answer", node.address)))
+                    Err(Failed::Silent(format!("{}: the request timed out", node.address)))
                 }),
             };
             last = match tried {
@@ -430,10 +450,11 @@ impl Inner {
             };
             was_tried |= !is_read && last.is_open();
             if let Failed::Moved(_) = last {
-                // For those who come later; the other nodes of the old ones are as good now.
+                // This benefits later operations. This one continues with the old table's other
+                // nodes.
                 Box::pin(self.renew_routes(keyspace)).await;
             }
-            // Another node can be asked at once; once all were, it is better to wait.
+            // Try the next node immediately. Back off only once all nodes have been tried.
             let pause = match &last {
                 Failed::Told(error) if round + 1 >= nodes.len() => error.retry_after_ms,
                 Failed::Lost(_) | Failed::Silent(_) | Failed::Moved(_)
@@ -451,7 +472,7 @@ impl Inner {
         Err(last.into_error_after(was_tried))
     }
 
-    /// All pages of a scan from one node; each has its time.
+    /// Reads all pages of a scan from one node. The timeout applies to each page.
     async fn scan_at(
         &self,
         routes: &Routes,
@@ -461,7 +482,7 @@ impl Inner {
         let request = self.request(scan)?;
         let channel = self.channel(node).map_err(Failed::into_error)?;
         let mut client = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let late = |_| Error::Unreachable(format!("{node}: no answer in time"));
+        let late = |_| Error::Unreachable(format!("{node}: the scan timed out"));
         let lost = |status: tonic::Status| {
             let message = format!("{node}: {}", status.message());
             match reason(&status) {
@@ -484,14 +505,14 @@ impl Inner {
         }
     }
 
-    /// All pages of a scan, from the first node that gives them all.
+    /// Returns all entries of a scan from the first node that completes it.
     pub(super) async fn scan(
         &self,
         keyspace: &str,
         scan: ScanRequest,
     ) -> Result<Vec<ScannedEntry>, Error> {
         let routes = self.routes(keyspace).await?;
-        let mut last = Error::Unreachable("no node is known".to_owned());
+        let mut last = Error::Unreachable("the routing table has no nodes".to_owned());
         for node in routes.of(&scan.key, self.clock.elapsed()) {
             let working = node.begin(self.clock, self.clock.elapsed(), self.options.timeout, false);
             match self.scan_at(&routes, &node.address, scan.clone()).await {
@@ -510,7 +531,10 @@ impl Inner {
         Err(last)
     }
 
-    /// Waits for a read; if that takes long, another node is asked, too. Of many slow reads only one in ten is: a cluster that is slow because it has too much to do must not get more.
+    /// Waits for a read, and also sends it to `next` if it takes longer than `Options::hedge`.
+    ///
+    /// Hedging is limited to 1 in [`READS_PER_HEDGE`] reads, so that it adds little load to a
+    /// cluster that is slow because it is overloaded.
     async fn hedge(
         &self,
         mut trying: Pin<&mut impl Future<Output = Result<Outcome, Failed>>>,
@@ -524,7 +548,7 @@ impl Inner {
         if let Ok(tried) = timeout_at(alone_until, &mut trying).await {
             return tried;
         }
-        let late = || Err(Failed::Silent("no answer in time".to_owned()));
+        let late = || Err(Failed::Silent("the read timed out".to_owned()));
         if self.hedges.load(Ordering::Relaxed) * HEDGE_EACH > self.reads.load(Ordering::Relaxed) {
             return tokio::time::timeout(patience, trying).await.unwrap_or_else(|_| late());
         }
@@ -547,7 +571,7 @@ impl Inner {
     }
 }
 
-/// Why a call did not get through to a node.
+/// Converts the status of a failed `Route` call, or of a stream that failed to open.
 fn lost(address: &str, status: &tonic::Status) -> Failed {
     let why = format!("{address}: {}", status.message());
     match reason(status) {
@@ -560,7 +584,7 @@ fn refused(error: crate::proto::Error) -> Error {
     Error::Refused { reason: error.reason(), message: error.message }
 }
 
-/// Of what was written or found.
+/// Returns the timestamp of the write or of the entry that was read, or 0 for an error.
 fn time(outcome: &Outcome) -> u64 {
     match outcome {
         Outcome::Found(found) => found.time,
@@ -608,7 +632,7 @@ mod tests {
         let inner = Inner::new(Vec::new(), Options::default());
         let hanging = Arc::clone(inner.opening.lock().entry("hangs".to_owned()).or_default());
         let _opening = hanging.lock().await;
-        // Nobody listens there any more.
+        // The listener is dropped immediately, so connections to this address are refused.
         let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let opened = inner.pipe(&closed.to_string()).await;
         assert!(matches!(opened, Err(Failed::Lost(_))));

@@ -1,4 +1,7 @@
-//! Floor 3: the client for Rust programs.
+//! The Rust client for Treering, a distributed key-value database.
+//!
+//! Connect a [`Client`] to a cluster, then read and write through a [`Keyspace`]. The client
+//! requires a Tokio runtime with timers and I/O enabled.
 //!
 //! ```no_run
 //! # async fn run() -> Result<(), treering_client::Error> {
@@ -10,18 +13,46 @@
 //! let oak = trees.get("oak").await?;
 //! assert_eq!(oak.value(), Some(&b"600 years"[..]));
 //!
-//! // Replaces what was read, and nothing that somebody else has written since.
+//! // Replaces only the values that were read. A concurrent write is kept as a sibling.
 //! trees.replace("oak", &oak, "700 years").await?;
 //!
-//! let quickly = trees.at(Level::One);
-//! quickly.delete("oak").await?;
+//! let one_replica = trees.at(Level::One);
+//! one_replica.delete("oak").await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! All operations go over a few long streams (`Pipe`), which costs the server the less the more of them travel together, so many tasks should share one client; clones are the same client. It knows where
-//! keys live and asks a node that has them. What failed is tried again, on other nodes, until the time is up: a write bears an operation id, so that it is made once however often it was tried. A read that takes
-//! long is asked for a second time elsewhere, and the first answer counts.
+//! # Data model
+//!
+//! An entry is identified by a partition key, which determines its replicas, and an optional sort
+//! key, which orders the entries of a partition. [`Keyspace::get`], [`Keyspace::put`] and
+//! [`Keyspace::delete`] use an empty sort key. Use [`Keyspace::get_sorted`], [`Keyspace::write`]
+//! and [`Keyspace::scan`] for partitions with several entries.
+//!
+//! Unless the keyspace uses last-writer-wins, concurrent writes to an entry are all kept, as
+//! *siblings*. [`Entry::values`] returns them, and [`Keyspace::replace`] replaces them with a
+//! merged value.
+//!
+//! # Consistency and durability
+//!
+//! By default, operations use [`Level::Quorum`], and replicas sync a write to disk before they
+//! acknowledge it. See [`Keyspace::at`] and [`Keyspace::unsynced`].
+//!
+//! # Routing and retries
+//!
+//! The client caches the routing table of each keyspace and sends each request directly to a
+//! replica of its key. It retries a failed operation on other nodes until [`Options::timeout`]
+//! expires. Each write carries an operation ID, which the cluster uses to deduplicate these
+//! retries. A slow read is *hedged*: it is also sent to a second node, and the first successful
+//! response wins.
+//!
+//! A write that returns an error may still have been applied. See [`Error`](enum@Error).
+//!
+//! # Sharing a client
+//!
+//! Share one client among all tasks; clones are cheap and use the same connections. Operations are
+//! multiplexed over a few long-lived gRPC streams per node, and cost the server less when many are
+//! in flight on the same stream.
 
 mod call;
 mod clock;
@@ -53,19 +84,23 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a client may be told apart from the addresses.
+/// Options for [`Client::connect_with`]. Start from [`Options::default`] and set the fields you
+/// need.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// How it reaches the nodes: TLS, and its own certificate.
+    /// The TLS configuration, including the client certificate. The default is plaintext.
     pub dialer: Dialer,
-    /// Its token, where the nodes want one.
+    /// The access token, if the cluster requires one.
     pub token: Option<String>,
-    /// How long an operation may take, with everything that is tried. Default 5 s.
+    /// The time limit of an operation, including its retries. For a scan, it applies to each page.
+    /// The default is 5 s.
     pub timeout: Duration,
-    /// After so long without an answer a read is asked for elsewhere, too. Default 30 ms.
+    /// The delay after which a pending read is also sent to a second node. At most about 10% of
+    /// reads are hedged. The default is 30 ms.
     pub hedge: Duration,
-    /// Streams to each node. One carries a few hundred thousand operations a second; the server spreads them over its cores. Default 2.
+    /// The number of streams to each node. One stream carries a few hundred thousand operations per
+    /// second, and the server spreads the streams over its cores. The default is 2.
     pub streams: usize,
 }
 
@@ -81,32 +116,39 @@ impl Default for Options {
     }
 }
 
-/// Why an operation ended without what was wanted.
+/// The error of an operation, returned after the client has stopped retrying.
+///
+/// A write may have been applied despite [`Error::Unreachable`], or [`Error::Refused`] with the
+/// reason [`ErrorReason::UnknownOutcome`] or [`ErrorReason::Forgotten`]. Read the key to find out.
+/// Calling the method again is a new write, which is not deduplicated against the first.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A node has said so, and trying again does not help, or the time is up.
+    /// A node returned an error that is not retryable, or the timeout expired after a retryable
+    /// one.
     #[error("{message}")]
     Refused {
-        /// Why, for programs. With [`ErrorReason::UnknownOutcome`] a write may or may not have been made.
+        /// The machine-readable cause. [`ErrorReason::UnknownOutcome`] is not a rejection: the
+        /// write may or may not have been applied.
         reason: ErrorReason,
-        /// Why, for people.
+        /// A description for people. Programs should match on `reason`.
         message: String,
     },
-    /// It takes more bytes than a message may have, and was not sent: make several of it.
-    #[error("the request takes {bytes} bytes; at most {bytes_max} are possible")]
+    /// The request exceeds the gRPC message size limit and was not sent. Split it into several.
+    #[error("the request has {bytes} bytes, and the limit is {bytes_max}; split it into smaller requests")]
     TooLarge {
-        /// So many.
+        /// The encoded size of the request.
         bytes: usize,
-        /// So many are possible.
+        /// The maximum encoded size.
         bytes_max: usize,
     },
-    /// No node could be reached in time; if it was a write, it may or may not have been made.
-    #[error("no node answered in time: {0}")]
+    /// No node responded before the timeout. A write may or may not have been applied. The string
+    /// describes the last failed attempt.
+    #[error("no node responded in time: {0}")]
     Unreachable(String),
 }
 
-/// A connection to a cluster.
+/// A connection to a cluster. Clones share their streams and routing tables.
 #[derive(Clone)]
 pub struct Client(Arc<call::Inner>);
 
@@ -117,20 +159,26 @@ impl std::fmt::Debug for Client {
 }
 
 impl Client {
-    /// Connects to a cluster of which these are some nodes.
+    /// Connects to a cluster with the default [`Options`].
+    ///
+    /// `nodes` holds the client addresses (`HOST:PORT`) of one or more nodes. They are tried in
+    /// order, and the client discovers the other nodes from the first that responds.
     ///
     /// # Errors
-    /// [`Error::Unreachable`] if none of them answers.
+    /// Returns [`Error::Unreachable`] if no node responds, and [`Error::Refused`] if the cluster
+    /// requires an access token.
     pub async fn connect(
         nodes: impl IntoIterator<Item = impl Into<String>>,
     ) -> Result<Client, Error> {
         Client::connect_with(nodes, Options::default()).await
     }
 
-    /// Connects in a way of one's own.
+    /// Connects to a cluster like [`Client::connect`], with the given options.
     ///
     /// # Errors
-    /// As [`Client::connect`]; [`Error::Refused`] if the token is not known.
+    /// Returns [`Error::Unreachable`] if no node responds, and [`Error::Refused`] if the cluster
+    /// requires an access token and `options` has none. An invalid token is not detected here:
+    /// operations then fail with [`ErrorReason::NotAllowed`].
     pub async fn connect_with(
         nodes: impl IntoIterator<Item = impl Into<String>>,
         options: Options,
@@ -139,13 +187,17 @@ impl Client {
         Ok(Client(Arc::new(call::Inner::connect(nodes, options).await?)))
     }
 
-    /// A keyspace of the cluster. Nothing is asked for yet.
+    /// Returns a handle to a keyspace, with level `QUORUM` and synced writes.
+    ///
+    /// This sends no request. If the keyspace does not exist, operations fail with
+    /// [`ErrorReason::NoSuchKeyspace`].
     pub fn keyspace(&self, name: &str) -> Keyspace {
         Keyspace { client: self.clone(), name: name.into(), level: Level::Quorum, is_synced: true }
     }
 }
 
-/// A keyspace, and how it is written to and read.
+/// A handle to a keyspace, with the consistency level and durability mode for its operations. It is
+/// cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Keyspace {
     client: Client,
@@ -154,53 +206,57 @@ pub struct Keyspace {
     is_synced: bool,
 }
 
-/// What was found under a key.
+/// The result of a read: the values of an entry, and their causal context.
 #[derive(Clone, Debug, Default)]
 pub struct Entry(GetResponse);
 
 impl Entry {
-    /// The latest value; `None` if there is none.
+    /// Returns the newest value, or `None` if the entry was deleted, has expired or was never
+    /// written. Use [`Entry::values`] to detect siblings.
     pub fn value(&self) -> Option<&[u8]> {
         self.0.values.first().map(|value| &value.value[..])
     }
 
-    /// All values: more than one were written without knowing of each other. The latest is first.
+    /// Returns all values, newest first. There are several (siblings) after concurrent writes.
     pub fn values(&self) -> &[Value] {
         &self.0.values
     }
 
-    /// What [`Keyspace::replace`] replaces.
+    /// Returns the opaque causal context, which identifies the values that were read. A write that
+    /// carries it replaces exactly those values; see [`Keyspace::replace`] and [`Mutation`].
     pub fn context(&self) -> &Bytes {
         &self.0.context
     }
 }
 
-/// Who has a write.
+/// The acknowledgement of a write: how many replicas have it, and how many have synced it to disk.
 pub type Receipt = WriteResponse;
 
 impl Keyspace {
-    /// The same with another consistency level; the usual one is `QUORUM`.
+    /// Returns a handle that uses the given consistency level. The default is [`Level::Quorum`].
     pub fn at(&self, level: Level) -> Keyspace {
         Keyspace { level, ..self.clone() }
     }
 
-    /// The same, but a write counts on a replica once it survives the death of the process there, not only once it survives a loss of power.
+    /// Returns a handle whose writes the replicas acknowledge without syncing them to disk. Such a
+    /// write survives a process crash, but can be lost in a power failure.
     pub fn unsynced(&self) -> Keyspace {
         Keyspace { is_synced: false, ..self.clone() }
     }
 
-    /// The values of a key.
+    /// Reads the entry of `key` that has an empty sort key. A missing entry is not an error: the
+    /// result has no values.
     ///
     /// # Errors
-    /// [`Error`], after everything was tried.
+    /// Fails on an error that is not retryable, or when the timeout expires.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Entry, Error> {
         self.get_sorted(key, Bytes::new()).await
     }
 
-    /// The values of one entry of a key that has several.
+    /// Reads the entry with partition key `key` and sort key `sort`.
     ///
     /// # Errors
-    /// [`Error`], after everything was tried.
+    /// See [`Keyspace::get`].
     pub async fn get_sorted(
         &self,
         key: impl Into<Bytes>,
@@ -215,10 +271,11 @@ impl Keyspace {
         }
     }
 
-    /// Writes a value in place of whatever is there.
+    /// Writes a value, replacing the current values of `key`.
     ///
     /// # Errors
-    /// [`Error`], after everything was tried.
+    /// Fails on an error that is not retryable, or when the timeout expires. The write may have
+    /// been applied nevertheless; see [`Error`](enum@Error).
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -227,10 +284,14 @@ impl Keyspace {
         self.write_one(key.into(), Some(value.into()), None).await
     }
 
-    /// Writes a value in place of what was read; what others have written since stays beside it.
+    /// Writes a value that replaces the values in `read`, an earlier result of [`Keyspace::get`]
+    /// for the same key.
+    ///
+    /// This is not a compare-and-set. Values written since that read do not make it fail; they are
+    /// kept as siblings, unless the keyspace uses last-writer-wins.
     ///
     /// # Errors
-    /// [`Error`], after everything was tried.
+    /// See [`Keyspace::put`].
     pub async fn replace(
         &self,
         key: impl Into<Bytes>,
@@ -240,18 +301,20 @@ impl Keyspace {
         self.write_one(key.into(), Some(value.into()), Some(read.0.context.clone())).await
     }
 
-    /// Deletes whatever is there.
+    /// Deletes the entry of `key` that has an empty sort key. Other entries of the partition
+    /// remain.
     ///
     /// # Errors
-    /// [`Error`], after everything was tried.
+    /// See [`Keyspace::put`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Receipt, Error> {
         self.write_one(key.into(), None, None).await
     }
 
-    /// Writes several entries of one key: all of them or none.
+    /// Atomically applies up to 1,024 puts and deletes to the partition `key`. Each [`Mutation`]
+    /// has its own sort key, and optionally a causal context and a TTL.
     ///
     /// # Errors
-    /// [`Error`], after everything was tried.
+    /// See [`Keyspace::put`].
     pub async fn write(
         &self,
         key: impl Into<Bytes>,
@@ -262,10 +325,15 @@ impl Keyspace {
         self.written(&key, Operation::Write(write)).await
     }
 
-    /// The entries of a key in the order of their sort parts, from one on; at most `limit`, or all if it is 0.
+    /// Returns the entries of the partition `key` in sort key order, starting at `sort_from`
+    /// (inclusive). Returns at most `limit` entries, or all of them if `limit` is 0.
+    ///
+    /// If `key` and `sort_from` are empty, this scans the whole keyspace in token (key hash) order.
+    /// The entire result is buffered in memory.
     ///
     /// # Errors
-    /// [`Error`], after every node was asked.
+    /// If a node fails, the scan restarts on the next one. Returns the last error if all nodes
+    /// fail.
     pub async fn scan(
         &self,
         key: impl Into<Bytes>,
@@ -314,5 +382,5 @@ impl Keyspace {
 
 fn unexpected(outcome: &Outcome) -> Error {
     let reason = ErrorReason::Unspecified;
-    Error::Refused { reason, message: format!("an answer to another question: {outcome:?}") }
+    Error::Refused { reason, message: format!("the response does not match the type of the request: {outcome:?}") }
 }

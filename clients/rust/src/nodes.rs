@@ -1,9 +1,13 @@
-//! Whom this client asks first.
+//! Node selection: the order in which the client tries the replicas of a key.
 //!
-//! Of the nodes that have a key, a client asks the same one for as long as that one keeps up. What one client sends then reaches the cluster in one piece, which goes on to the other nodes in one piece, and so do the answers: with 64 writes in work
-//! on three nodes that takes a third less CPU than asking by turns. Each client has an order of its own, so many clients ask all nodes alike; one that has much in work fills one node after the other.
+//! The client prefers the same replica for as long as that node keeps up. Its requests then arrive
+//! in batches, which the node also replicates and responds to in batches. With 64 writes in flight
+//! on 3 nodes, this takes about 33% less CPU than round-robin. Each client ranks the nodes in its
+//! own random order, so clients spread evenly overall. A client with many requests in flight fills
+//! one node after another.
 //!
-//! A node that gives no answer is avoided, and after a while tried again by one operation; each time that this one fails, the while is twice as long.
+//! A node that does not respond is avoided for a backoff period, and then probed with a single
+//! operation. The backoff doubles each time the probe fails.
 
 use crate::clock::Clock;
 use parking_lot::Mutex;
@@ -13,53 +17,57 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// So many operations of this client keep a node as busy as it need be: those beyond go to the next one.
+/// The number of in-flight operations at which a node counts as busy. Further operations prefer the
+/// next node.
 const WORKING_COUNT: usize = 128;
-/// For so long a node is avoided at first.
+/// The initial backoff period.
 const PAUSE: Duration = Duration::from_secs(1);
-/// At most for so many times as long.
+/// The maximum number of times that the backoff doubles.
 const DOUBLING_COUNT_MAX: u32 = 5;
-/// An answer that took so long is there, but others may be quicker.
+/// A node whose response takes longer than this is avoided briefly, because others may be faster.
 const LATE: Duration = Duration::from_millis(300);
 
-/// A node, as this client has come to know it.
+/// The load and health of a node, as observed by this client.
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) address: String,
-    /// Its place in the order of this client.
+    /// The node's position in this client's order of preference; lower is better.
     rank: u64,
-    /// Operations that wait for its answer.
+    /// The number of this client's operations that are in flight on the node.
     working: AtomicUsize,
-    /// Until when others are asked first, in microseconds; 0 if its last answer was a good one.
+    /// The client clock time in microseconds until which other nodes are preferred, or 0 if the
+    /// node is healthy.
     avoided_until_us: AtomicU64,
-    /// How often it gave no answer since it last gave one; operations that failed together count as one.
+    /// The number of consecutive failures to respond. Operations that fail together count as one.
     failure_count: AtomicU32,
-    /// One of them was a write. That reads are answered then shows nothing: a node that reaches no other one may still read its own replica.
+    /// Whether one of those failures was a write. If so, only a response to a write restores the
+    /// node's health, because a node that is cut off from its peers can still read its own replica.
     has_failed_writing: AtomicBool,
 }
 
-/// An operation that waits for an answer of a node. Whoever waits no longer has had none.
+/// A guard for an operation that is in flight on a node. Dropping it without recording a response
+/// counts as a failure of the node, once `failure_threshold` has elapsed.
 pub(super) struct Working<'a> {
     node: &'a Node,
     clock: Clock,
     since: Duration,
-    /// Who stops waiting sooner says nothing about the node.
+    /// An operation that is cancelled sooner than this does not count against the node.
     patience: Duration,
     is_write: bool,
     is_answered: bool,
 }
 
 impl Working<'_> {
-    /// The node did what it was asked, or has refused it for good.
+    /// Records that the node executed the operation, or rejected it permanently.
     pub(super) fn praise(mut self) {
         self.is_answered = true;
-        // Mostly there is nothing to change, and nobody else's cache has to hear of it.
+        // Skip the stores in the common case, to avoid invalidating other cores' cache lines.
         if self.node.avoided_until_us.load(Ordering::Relaxed) != 0 {
             self.node.answered(self.is_write, 0);
         }
     }
 
-    /// The same, if it did not take too long for an operation on one key.
+    /// Records the success of a single-key operation. If it was slow, the node is avoided briefly.
     pub(super) fn praise_if_quick(self) {
         match self.clock.elapsed().saturating_sub(self.since) <= LATE {
             true => self.praise(),
@@ -67,14 +75,14 @@ impl Working<'_> {
         }
     }
 
-    /// The node has answered that it wants to be asked again later.
+    /// Records a response, but avoids the node for `backoff`.
     pub(super) fn put_off(mut self, pause: Duration) {
         self.is_answered = true;
         let until_us = (self.clock.elapsed() + pause).as_micros() as u64;
         self.node.answered(self.is_write, until_us);
     }
 
-    /// There will be no answer.
+    /// Records a failure, however little time has elapsed.
     pub(super) fn fail(mut self) {
         self.patience = Duration::ZERO;
     }
@@ -97,7 +105,7 @@ impl Drop for Working<'_> {
 }
 
 impl Node {
-    /// An operation is sent there, at the time `since`. If nobody waits for the answer any more after as long as `patience`, or longer, there was none.
+    /// Registers an operation that is sent to this node at the time `since`. See [`InFlight`].
     pub(super) fn begin(
         &self,
         clock: Clock,
@@ -117,7 +125,8 @@ impl Node {
         }
     }
 
-    /// The smaller, the better. If all are avoided, one that is only busy is better than one that gives no answer.
+    /// Returns the node's sort key (health, load, rank); lower is better. Among avoided nodes, one
+    /// that is only overloaded sorts before one that does not respond.
     fn burden(&self, now_us: u64) -> (u32, usize, u64) {
         let failure_count = match self.avoided_until_us.load(Ordering::Relaxed) > now_us {
             true => 1 + self.failure_count.load(Ordering::Relaxed),
@@ -126,7 +135,9 @@ impl Node {
         (failure_count, self.working.load(Ordering::Relaxed) / WORKING_COUNT, self.rank)
     }
 
-    /// True if nothing speaks against it, or its time has come to be tried again: by one operation, for the others would all wait with that one.
+    /// Returns true if the node is healthy, or if the caller has claimed the probe after its
+    /// backoff expired. Only one operation probes, because the others would all stall along with
+    /// it.
     fn may_be_first(&self, now: Duration) -> bool {
         let until_us = self.avoided_until_us.load(Ordering::Relaxed);
         if until_us == 0 {
@@ -143,16 +154,17 @@ impl Node {
     }
 }
 
-/// Until when a node is avoided that has given no answer so many times.
+/// Returns the end of the backoff period after `failure_count` consecutive failures.
 fn pause_until_us(now: Duration, failure_count: u32) -> u64 {
     let pause = PAUSE * (1 << (failure_count - 1).min(DOUBLING_COUNT_MAX));
     (now + pause).as_micros() as u64
 }
 
-/// Sorts nodes by whom to ask first; who sorts them then does.
+/// Sorts nodes in order of preference. This may claim the probe of the first node, so the caller
+/// must then send its operation there.
 pub(super) fn sort(nodes: &mut [&Arc<Node>], now: Duration) {
     let now_us = now.as_micros() as u64;
-    // Looked at once each: other operations change it meanwhile.
+    // Compute each key only once, because concurrent operations change it.
     nodes.sort_by_cached_key(|node| node.burden(now_us));
     if let [first, _, ..] = nodes
         && first.burden(now_us).0 == 0
@@ -162,7 +174,7 @@ pub(super) fn sort(nodes: &mut [&Arc<Node>], now: Duration) {
     }
 }
 
-/// All nodes that this client has heard of, by address.
+/// All nodes that this client knows, by address.
 #[derive(Debug)]
 pub(super) struct Nodes {
     seed: u64,
@@ -170,12 +182,12 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    /// Clients with other seeds ask in another order.
+    /// Creates an empty set. The seed determines the order of preference.
     pub(super) fn new(seed: u64) -> Nodes {
         Nodes { seed, known: Mutex::default() }
     }
 
-    /// The node at an address.
+    /// Returns the node at `address`, adding it if it is new.
     pub(super) fn at(&self, address: &str) -> Arc<Node> {
         let mut known = self.known.lock();
         if let Some(node) = known.get(address) {
@@ -202,10 +214,10 @@ mod tests {
 
     const NO_PATIENCE: Duration = Duration::ZERO;
     const PATIENCE: Duration = Duration::MAX;
-    /// When the clocks of these tests began.
+    /// The time at which the test's clock starts.
     const BEGIN: Duration = Duration::ZERO;
 
-    /// Three nodes in the order in which a client asks them.
+    /// Returns 3 nodes in order of preference.
     fn three(seed: u64) -> [Arc<Node>; 3] {
         let nodes = Nodes::new(seed);
         let mut all = ["a", "b", "c"].map(|address| nodes.at(address));
@@ -213,7 +225,7 @@ mod tests {
         all
     }
 
-    /// Whom the next operation asks.
+    /// Returns the index of the node that the next operation would try first.
     fn first(all: &[Arc<Node>; 3], now: Duration) -> usize {
         let mut order: Vec<&Arc<Node>> = all.iter().collect();
         sort(&mut order, now);
@@ -236,20 +248,20 @@ mod tests {
     #[test]
     fn a_node_without_answers_is_tried_by_one_operation_at_ever_longer_intervals() {
         let (all, clock) = (three(7), Clock::start());
-        // They fail together, which counts as once.
+        // Operations that fail together count as one failure.
         let together = [(); 9].map(|()| all[0].begin(clock, clock.elapsed(), NO_PATIENCE, true));
         drop(together);
         assert_eq!(first(&all, BEGIN), 1);
         let mut now = clock.elapsed() + PAUSE;
         for doubling in 1..10 {
             assert_eq!(first(&all, now), 0, "{doubling}");
-            assert_eq!(first(&all, now), 1, "somebody is trying it");
+            assert_eq!(first(&all, now), 1, "only one operation may probe the node");
             let pause = PAUSE * (1 << doubling.min(DOUBLING_COUNT_MAX));
             assert_eq!(first(&all, now + pause / 2), 1, "{doubling}");
             now += pause;
         }
         all[0].begin(clock, clock.elapsed(), PATIENCE, false).praise();
-        assert_eq!(first(&all, now - PAUSE), 1, "a read shows nothing");
+        assert_eq!(first(&all, now - PAUSE), 1, "a successful read must not clear a write failure");
         all[0].begin(clock, clock.elapsed(), PATIENCE, true).praise();
         assert_eq!([first(&all, now), first(&all, now)], [0, 0]);
     }
@@ -262,7 +274,7 @@ mod tests {
         assert_eq!(first(&all, BEGIN), 2);
         all[2].begin(clock, clock.elapsed(), PATIENCE, true).put_off(PAUSE);
         assert_eq!(first(&all, BEGIN), 1);
-        // Who waited for a moment only says nothing.
+        // An operation that is cancelled early does not count against the node.
         drop(all[1].begin(clock, clock.elapsed(), PATIENCE, true));
         assert_eq!(first(&all, BEGIN), 1);
     }

@@ -1,13 +1,17 @@
-//! What many tasks want at the same moment, made by one of them.
+//! Single-flight initialization: when many tasks need the same value, only one creates it.
 
 use crate::clock::Clock;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// Held by whoever makes it: when the last try failed, and why.
+/// The lock that the creating task holds. It stores the time and the error of the last attempt, if
+/// that failed.
 pub(super) type Making<E> = Mutex<Option<(Duration, E)>>;
 
-/// Finds something, or makes it. Why that failed is told to all who were waiting then, and to whoever comes within `memory`.
+/// Returns the value from `find`, or awaits `create` if there is none.
+///
+/// If creation fails, the tasks that were already waiting receive the same error, as do those that
+/// arrive within `error_ttl`.
 pub(super) async fn find_or_make<T, E: Clone>(
     making: &Making<E>,
     clock: Clock,

@@ -1,4 +1,5 @@
-//! One long stream to a node: operations go out with an id, answers come back by it.
+//! A long-lived `Kv.Pipe` gRPC stream to one node. It multiplexes operations, and matches each
+//! response to its request by ID.
 
 use super::{Error, Options};
 use crate::wire::MESSAGE_BYTES_MAX;
@@ -18,16 +19,18 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 use foldhash::HashMap;
 
-/// Operations that wait to be sent; whoever comes then waits too.
+/// The capacity of the send queue. Callers wait when it is full.
 const QUEUE_COUNT_MAX: usize = 4096;
-/// So many operations keep a stream as busy as it need be: those beyond take the next one.
+/// The total weight of pending operations at which a stream counts as busy. Further operations
+/// prefer the next stream.
 const BUSY_COUNT: usize = 256;
-/// An operation counts once more for so many bytes: small ones are not to wait behind large ones while another stream is idle.
+/// An operation weighs 1, plus 1 for each multiple of this size. The weight keeps small operations
+/// from waiting behind large ones while another stream is idle.
 const BURDEN_BYTES: usize = 4 << 10;
 
 type Waiting = Mutex<Option<Unanswered>>;
 
-/// Operations that were sent, each with what it counts for.
+/// The operations that await a response, with the weight of each and the total.
 #[derive(Default)]
 struct Unanswered {
     by_id: HashMap<u64, (oneshot::Sender<Outcome>, usize)>,
@@ -47,15 +50,15 @@ impl Unanswered {
     }
 }
 
-/// A stream. It is of no more use once it has broken.
+/// A stream to a node. Once it has broken, it must be replaced.
 pub(super) struct Pipe {
     requests: mpsc::Sender<PipeRequest>,
-    /// `None` once the stream has broken.
+    /// The pending operations, or `None` once the stream has broken.
     waiting: Arc<Waiting>,
     last_id: AtomicU64,
 }
 
-/// The stream has broken, and with it whatever was on its way.
+/// The error when the stream has broken. The outcome of its pending operations is unknown.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Broken;
 
@@ -77,14 +80,16 @@ impl Pipe {
         Ok(Pipe { requests, waiting, last_id: AtomicU64::new(0) })
     }
 
-    /// How many times as much it has to do as keeps it busy; `None` once it has broken.
+    /// Returns the pending weight in multiples of [`BUSY_WEIGHT`], rounded down, or `None` if the
+    /// stream has broken.
     pub(super) fn load(&self) -> Option<usize> {
         self.waiting.lock().as_ref().map(|waiting| waiting.burden / BUSY_COUNT)
     }
 
-    /// Sends an operation and waits for its answer. Who stops waiting leaves nothing behind but an answer that nobody takes.
+    /// Sends an operation and waits for its response. Cancel safe: the response is then discarded.
     pub(super) async fn call(&self, operation: Operation) -> Result<Outcome, Broken> {
-        // First: for what is never sent no answer comes.
+        // Reserve the queue slot first. If the caller were cancelled between registering the
+        // operation and sending it, no response would ever remove it from the pending set.
         let place = match self.requests.try_reserve() {
             Ok(place) => place,
             Err(_) => Box::pin(self.requests.reserve()).await.map_err(|_| Broken)?,
@@ -98,10 +103,11 @@ impl Pipe {
     }
 }
 
-/// The queue, of which all that is there is taken at once: one by one the runtime would cut it into packets of 128.
+/// The request stream, which drains the send queue in batches. If requests were received one by
+/// one, Tokio's cooperative scheduling would cut them into packets of 128.
 struct Requests {
     queue: mpsc::Receiver<PipeRequest>,
-    /// The next one last.
+    /// The current batch, in reverse order.
     taken: Vec<PipeRequest>,
 }
 
@@ -122,15 +128,16 @@ async fn deliver(mut answers: Streaming<PipeResponse>, waiting: Arc<Waiting>) {
     while let Ok(Some(PipeResponse { id, outcome })) = answers.message().await {
         let waits = waiting.lock().as_mut().and_then(|waiting| waiting.remove(id));
         if let (Some(waits), Some(outcome)) = (waits, outcome) {
-            // Who has gone away needs no answer.
+            // The send fails only if the caller was cancelled.
             let _ = waits.send(outcome);
         }
     }
-    // Everybody who waits hears that nothing will come.
+    // Dropping the senders fails all pending operations with `Broken`.
     waiting.lock().take();
 }
 
-/// A request with the client's token, for nodes of this cluster only; 0 if the client knows of none yet.
+/// Wraps `message` in a request with the access token and the cluster ID, which makes nodes of
+/// other clusters reject it. `cluster` is 0 if the ID is not known yet.
 pub(super) fn with_headers<T>(
     message: T,
     options: &Options,
@@ -142,7 +149,7 @@ pub(super) fn with_headers<T>(
     }
     if let Some(token) = &options.token {
         let bearer = format!("Bearer {token}").parse().map_err(|_| {
-            let message = "the token has characters that no token has".to_owned();
+            let message = "the access token contains invalid characters".to_owned();
             Error::Refused { reason: super::ErrorReason::NotAllowed, message }
         })?;
         request.metadata_mut().insert("authorization", bearer);

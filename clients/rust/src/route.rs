@@ -1,4 +1,5 @@
-//! Which nodes hold a key.
+//! The routing table, which maps a partition key to its replicas. A keyspace's hash range is
+//! divided into tablets, each with its own set of replicas.
 
 use super::nodes::{self, Node, Nodes};
 use crate::proto::RouteResponse;
@@ -7,16 +8,17 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Where the entries of a keyspace live.
+/// The routing table of one keyspace.
 #[derive(Debug, Default)]
 pub(super) struct Routes {
-    /// By tablet.
+    /// The replicas of each tablet.
     members: Vec<Vec<Arc<Node>>>,
-    /// All of the cluster.
+    /// All nodes of the cluster.
     pub(super) nodes: Vec<Arc<Node>>,
-    /// Of which cluster they are; 0 if the node did not say.
+    /// The cluster ID, or 0 if the node did not report one.
     pub(super) cluster: u64,
-    /// The latest time that the client was told of in this keyspace.
+    /// The largest timestamp that the client has received from this keyspace, for
+    /// `WriteOptions::after`. It is shared with the tables that replace this one.
     pub(super) told: Arc<AtomicU64>,
 }
 
@@ -30,7 +32,8 @@ impl Routes {
         Routes { members, nodes, cluster: response.cluster, told: Arc::default() }
     }
 
-    /// Whom to ask about a key, the best one first, then everyone else once.
+    /// Returns the nodes to try for `key`: its replicas in order of preference, then all other
+    /// nodes.
     pub(super) fn of(&self, key: &[u8], now: Duration) -> Vec<&Arc<Node>> {
         let members = self.members.get(tablet_of(key, self.members.len()));
         let mut nodes: Vec<&Arc<Node>> = members.into_iter().flatten().collect();

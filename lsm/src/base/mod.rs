@@ -1,4 +1,5 @@
-//! Floor 0: the words that every other floor speaks. Nothing here does I/O or starts a thread of its own.
+//! The lowest layer of the storage engine: keys, errors, options, encodings and other types that
+//! all other layers use. Nothing here does I/O or starts a thread.
 
 pub mod checksum;
 pub mod clock;

@@ -1,34 +1,34 @@
-//! The clocks of the process. Everyone else gets the time from here.
+//! The server's only source of time. All other modules read the time through [`Clock`].
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use treering_replication::engine::Now;
 
-/// A steady clock that began with the process, and the wall clock.
+/// A monotonic clock that starts at zero, together with the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     began: Instant,
 }
 
 impl Clock {
-    /// A clock that begins now.
-    #[allow(clippy::disallowed_methods, reason = "the one place that reads the clocks")]
+    /// Creates a clock whose monotonic time starts now.
+    #[allow(clippy::disallowed_methods, reason = "this is the only module that reads the system clocks")]
     pub fn start() -> Clock {
         Clock { began: Instant::now() }
     }
 
-    /// The time by both clocks.
-    #[allow(clippy::disallowed_methods, reason = "the one place that reads the clocks")]
+    /// Returns the current monotonic and wall-clock times.
+    #[allow(clippy::disallowed_methods, reason = "this is the only module that reads the system clocks")]
     pub fn now(&self) -> Now {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Now { steady_us: self.elapsed().as_micros() as u64 + 1, wall_us: wall.as_micros() as u64 }
     }
 
-    /// The moment at which [`Clock::elapsed`] says this, for a timer. No clock is read.
+    /// Converts a value of [`Clock::elapsed`] to a timer deadline, without reading the clock.
     pub fn at(&self, elapsed: Duration) -> tokio::time::Instant {
         (self.began + elapsed).into()
     }
 
-    /// How long the process has been running.
+    /// Returns the monotonic time since [`Clock::start`].
     pub fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }

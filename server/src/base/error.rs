@@ -1,61 +1,61 @@
-//! What can go wrong before a node serves, each with what to do about it.
+//! Errors in the configuration and startup of a node.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// The result of everything that happens before a node serves.
+/// A result with the server's [`Error`](enum@Error).
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Everything that keeps a node from serving.
+/// An error that prevents a node from starting or from continuing to serve.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A setting makes no sense.
+    /// A setting is invalid.
     #[error("{setting}: {detail}")]
     Setting {
-        /// Which.
+        /// The name of the setting, or the path of the file that contains it.
         setting: String,
-        /// What was given and what is possible.
+        /// What is wrong, and which values are valid.
         detail: String,
     },
     /// A file cannot be read or written.
     #[error("{}: {source}", path.display())]
     File {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// The address is taken, or not of this machine.
+    /// The node cannot listen on an address, typically because it is in use or is not local.
     #[error(
-        "cannot listen on {address}: {source}; another node may be running there: choose another port with --listen and --peer-listen of `treering serve`"
+        "cannot listen on {address}: {source}; another node may be running there, so choose other ports with the --listen and --peer-listen flags of `treering serve`"
     )]
     Listen {
-        /// Which.
+        /// The address to listen on.
         address: SocketAddr,
-        /// Why.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// The engine does not open.
-    #[error("the database in {}: {source}", path.display())]
+    /// The storage engine failed to open, read or write the node's database.
+    #[error("database error in {}: {source}", path.display())]
     Database {
-        /// Where.
+        /// The data directory.
         path: PathBuf,
-        /// Why.
+        /// The storage engine's error.
         source: treering_lsm::Error,
     },
-    /// The cluster does not take the node.
+    /// Any other failure, such as the cluster rejecting or removing the node.
     #[error("{0}")]
     Refused(String),
 }
 
 impl Error {
-    /// Makes what the system says into an error about this file.
+    /// Returns a function for `map_err` that wraps an I/O error in [`Error::File`] with `path`.
     pub fn file(path: &Path) -> impl Fn(std::io::Error) -> Error {
         move |source| Error::File { path: path.to_owned(), source }
     }
 
-    /// A setting that makes no sense.
+    /// Creates an [`Error::Setting`].
     pub fn setting(setting: impl Into<String>, detail: impl Into<String>) -> Error {
         Error::Setting { setting: setting.into(), detail: detail.into() }
     }

@@ -1,4 +1,4 @@
-//! Floor 1: messages, clocks, errors.
+//! The lowest layer of the server: protobuf types, the clock, errors and small utilities.
 
 pub mod clock;
 pub(crate) mod directory;

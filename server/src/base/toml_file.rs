@@ -16,7 +16,7 @@ pub(crate) fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T>
         Error::setting(format!("{}, line {line}", path.display()), message)
     };
     if let Some(offset) = undecodable_offset(&text) {
-        return Err(error_at(offset, "the text is not valid UTF-8: save the file as UTF-8"));
+        return Err(error_at(offset, "the text is not valid UTF-8; save the file as UTF-8"));
     }
     toml::from_str(&text).map_err(|error: toml::de::Error| match error.span() {
         Some(span) => error_at(span.start, error.message()),

@@ -1,4 +1,4 @@
-//! Floor 2: connections, both ways, and who may come in.
+//! The network layer: incoming and outgoing connections, peer links, TLS and access tokens.
 
 pub mod accept;
 pub mod dial;

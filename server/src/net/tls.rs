@@ -1,8 +1,12 @@
-//! Certificates of the node's own side, read again while it serves.
+//! The TLS configuration of the node's listeners, which can be reloaded while the node serves.
 //!
-//! Whoever comes in at the port for nodes may say anything in the name of any node. So where clients have certificates, those of nodes must have a name in common that the others lack: one authority may stand behind both, however many others are in between.
+//! Any caller that is accepted on the peer port can impersonate any node. So if clients also have
+//! certificates, all node certificates must share a name (`--tls-peer-name`) that no client
+//! certificate has. Checking the CA is not enough, because both kinds of certificate may chain to
+//! the same root, through any number of intermediates.
 //!
-//! Every new connection is under the certificates that were read last. They are read again when the process gets a SIGHUP, and when a file has changed; if they cannot be, the old ones stay and the log says why.
+//! Each new connection uses the most recently loaded certificates. The server reloads the files on
+//! SIGHUP and periodically. If that fails, it logs the error and keeps the previous certificates.
 
 use crate::base::error::{Error, Result};
 use crate::net::dial::read;
@@ -23,31 +27,32 @@ use tokio_rustls::rustls::{
     SignatureScheme,
 };
 
-/// Whose certificates are let in.
+/// The requirements on the certificates of connecting clients or peers (mutual TLS).
 #[derive(Clone, Debug)]
 pub struct Callers {
-    /// Who signs them.
+    /// A PEM file with the trusted CA certificates.
     pub authorities: PathBuf,
-    /// A name that each of them must have.
+    /// If set, a subject alternative name that each certificate must include.
     pub name: Option<String>,
 }
 
-/// The contents of the files, and the acceptor and client verifier made from them.
+/// The contents of the files, and the acceptor and client verifier built from them.
 type Loaded = (Vec<u8>, TlsAcceptor, Option<Arc<dyn ClientCertVerifier>>);
 
-/// Takes connections under TLS.
+/// The reloadable TLS configuration of one listener.
 pub struct Certificates {
     certificate: PathBuf,
     key: PathBuf,
-    /// Who must show a certificate; `None` if nobody needs one.
+    /// The requirements on callers' certificates, or `None` if callers need no certificate.
     callers: Option<Callers>,
     current: RwLock<Loaded>,
-    /// How often the files have changed.
+    /// The number of reloads that found changed files.
     version: AtomicU64,
 }
 
 impl Certificates {
-    /// Reads the files.
+    /// Loads a certificate chain and its private key from PEM files. If `callers` is set, mutual
+    /// TLS is required.
     pub fn load(certificate: &Path, key: &Path, callers: Option<Callers>) -> Result<Certificates> {
         let current = make(certificate, key, callers.as_ref())?;
         Ok(Certificates {
@@ -59,7 +64,7 @@ impl Certificates {
         })
     }
 
-    /// What the next connection is taken with.
+    /// Returns the acceptor for a new connection.
     pub fn acceptor(&self) -> TlsAcceptor {
         self.current.read().1.clone()
     }
@@ -76,7 +81,8 @@ impl Certificates {
         })
     }
 
-    /// Reads the files again; true if they have changed.
+    /// Reads the files again, and returns true if they have changed. On an error, the previous
+    /// configuration remains in use.
     pub fn reload(&self) -> Result<bool> {
         let new = make(&self.certificate, &self.key, self.callers.as_ref())?;
         let is_new = self.current.read().0 != new.0;
@@ -88,10 +94,11 @@ impl Certificates {
     }
 }
 
-/// The cryptography that tonic's clients have, too. The other one that there is would double the time of a first build.
+/// Returns the `ring` provider, which tonic's clients also use. Adding the alternative,
+/// `aws-lc-rs`, would double the time of a clean build.
 #[allow(
     deprecated,
-    reason = "it has no post-quantum algorithms, which nobody needs to fear between these nodes yet"
+    reason = "this provider lacks post-quantum algorithms, which node connections do not require yet"
 )]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(tokio_rustls::rustls::crypto::ring::default_provider())
@@ -103,7 +110,7 @@ fn make(certificate: &Path, key: &Path, callers: Option<&Callers>) -> Result<Loa
     let chain = certificates(certificate, &files)?;
     let key_bytes = read(key)?;
     let private = PrivateKeyDer::from_pem_slice(&key_bytes)
-        .map_err(|error| refuse(key, format!("no private key in PEM: {error}")))?;
+        .map_err(|error| refuse(key, format!("cannot read a PEM private key: {error}")))?;
     files.extend(key_bytes);
     let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -140,7 +147,7 @@ impl Callers {
     }
 }
 
-/// Lets in who has a certificate of the right authority with the right name in it.
+/// A verifier that accepts a certificate only if a trusted CA signed it and it includes `name`.
 #[derive(Debug)]
 struct Named {
     signed: Arc<dyn ClientCertVerifier>,
@@ -191,7 +198,7 @@ fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>
     let refuse = |detail: String| Error::setting(path.display().to_string(), detail);
     match all {
         Ok(all) if !all.is_empty() => Ok(all),
-        Ok(_) => Err(refuse("no certificate in PEM is in it".to_owned())),
-        Err(error) => Err(refuse(format!("no certificates in PEM: {error}"))),
+        Ok(_) => Err(refuse("the file contains no PEM certificate".to_owned())),
+        Err(error) => Err(refuse(format!("cannot parse the PEM certificates: {error}"))),
     }
 }

@@ -1,4 +1,4 @@
-//! Another cluster at an old address.
+//! Tests a node address that is taken over by a different cluster.
 
 use super::many::{block_on, three};
 use treering_server::client::{Client, Error, ErrorReason};
@@ -17,7 +17,7 @@ fn a_founder_that_has_lost_its_disk_gets_nothing_that_was_meant_for_the_old_clus
         }
         nodes[0].kill();
         nodes[0].wipe();
-        // It knows of no other, and begins a cluster of its own.
+        // Without its data and without `--join`, the node bootstraps a new cluster.
         nodes[0].begin();
         for number in 0..100 {
             let found = keys.get(format!("key{number}")).await.unwrap();
@@ -26,13 +26,13 @@ fn a_founder_that_has_lost_its_disk_gets_nothing_that_was_meant_for_the_old_clus
         }
         assert_eq!(nodes[0].say(&["scan"]), "");
 
-        // A client that knows of no other node is told.
+        // A client whose only seed is that node receives an error.
         match lonely.keyspace("forest").get("key1").await {
             Err(Error::Refused { reason: ErrorReason::OtherCluster, .. }) => {}
             other => panic!("{other:?}"),
         }
     });
-    // It was told to join at the address where another cluster is now, and has one of its own.
+    // This node's `--join` address now belongs to the new cluster. It must stay in the old one.
     nodes[1].kill();
     nodes[1].begin();
     assert_eq!(nodes[1].say(&["get", "key1"]).trim(), "new");

@@ -62,7 +62,7 @@ fn a_closed_pipe_changes_no_exit_code() {
     }
     let full = File::options().write(true).open("/dev/full").unwrap();
     let output = command(&node, &["status"]).stdout(full).output().unwrap();
-    assert_eq!(output.status.code(), Some(4), "other write errors are failures");
+    assert_eq!(output.status.code(), Some(4), "write errors other than a closed pipe must fail the command");
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn a_node_serves_with_closed_output() {
     let process = node.command().stdout(closed_pipe()).stderr(closed_pipe()).spawn().unwrap();
     node.process = Some(process);
     super::node::until("the node is ready", || {
-        assert!(node.process.as_mut().unwrap().try_wait().unwrap().is_none(), "it exited");
+        assert!(node.process.as_mut().unwrap().try_wait().unwrap().is_none(), "the node exited");
         node.ask(&["put", "oak", "600 years"]).status.success()
     });
     assert!(node.stop());

@@ -1,8 +1,9 @@
-//! Nodes on machines of their own, between which the wires are cut. Needs root, for the machines are network namespaces.
+//! Tests a network partition. Each node runs in its own network namespace, which requires root.
 
 use super::node::{Node, until};
 use super::wires::Wires;
 
+/// Reads `key` at `QUORUM`, and returns its sorted values and its causal context.
 fn values(node: &Node, key: &str) -> (Vec<String>, String) {
     let found: serde_json::Value =
         serde_json::from_str(&node.say(&["get", key, "--json", "--level", "quorum"])).unwrap();
@@ -27,15 +28,15 @@ fn both_sides_of_a_cut_write_and_nothing_is_lost() {
     let at_one = ["--level", "one"];
     third.say(&[&["put", "oak", "from the third"], &at_one[..]].concat());
     second.say(&[&["put", "oak", "from the second"], &at_one[..]].concat());
-    // More than half of the replicas are on this side.
+    // This side has a majority of the replicas, so a quorum write succeeds.
     first.say(&["delete", "elm"]);
-    until("the third knows that it is alone", || {
+    until("the third node detects that it is isolated", || {
         let output = third.ask(&["get", "ash"]);
         String::from_utf8(output.stderr).unwrap().contains("1 of 3 replicas")
     });
 
     wires.mend(2);
-    until("all see each other", || {
+    until("all nodes can reach each other", || {
         let read_all = ["get", "ash", "--level", "all"];
         [&first, &second, &third].iter().all(|node| node.ask(&read_all).status.success())
     });
@@ -48,7 +49,7 @@ fn both_sides_of_a_cut_write_and_nothing_is_lost() {
         assert_eq!(values(node, "ash").0, ["here"]);
         assert!(values(node, "elm").0.is_empty());
     }
-    until("the third hears of the deletion", || {
+    until("the delete reaches the third node", || {
         third.refuse(&["get", "elm", "--level", "one"]).contains("no value")
     });
 }

@@ -1,4 +1,4 @@
-//! A node that is asked to end under load.
+//! Tests the graceful shutdown of a node under load.
 
 use super::node::Node;
 use std::collections::BTreeSet;
@@ -31,7 +31,8 @@ fn nothing_acknowledged_is_lost_and_every_call_gets_an_answer() {
                             written.push(key);
                         }
                         Err(status) => {
-                            // Refused with a reason while it drains; after that the connection closes before it takes the call.
+                            // While the node drains, it rejects calls with a reason. Afterwards,
+                            // the connection closes before the call is accepted.
                             let is_closed = std::error::Error::source(&status).is_some();
                             assert!(!status.details().is_empty() || is_closed, "{status:?}");
                             return written;
@@ -51,6 +52,6 @@ fn nothing_acknowledged_is_lost_and_every_call_gets_an_answer() {
     let kept: BTreeSet<String> =
         kept.lines().map(|line| line.trim_end_matches(" = ring").to_owned()).collect();
     assert!(written.len() >= 100);
-    // Nor was anything written whose caller was told nothing.
+    // Every acknowledged write is stored, and no unacknowledged one is.
     assert_eq!(kept, written);
 }

@@ -1,4 +1,4 @@
-//! Programs in other languages.
+//! Tests the gRPC API from Python, with stubs generated from the `.proto` files.
 
 use super::node::Node;
 use std::path::Path;
@@ -10,7 +10,7 @@ fn python_reads_writes_and_finds_out_what_there_is() {
     let has_modules = Command::new("python3").args(["-c", modules]).output();
     if !has_modules.is_ok_and(|output| output.status.success()) {
         eprintln!(
-            "not run: python3 with grpcio, grpcio-tools, grpcio-reflection and grpcio-health-checking is not here"
+            "skipped: requires python3 with grpcio, grpcio-tools, grpcio-reflection and grpcio-health-checking"
         );
         return;
     }
@@ -26,7 +26,7 @@ fn python_reads_writes_and_finds_out_what_there_is() {
     assert!(generated.success());
     let node = Node::start(&[]);
     let run = Command::new("python3")
-        .arg(package.join("tests/cluster/foreign.py"))
+        .arg(package.join("tests/cluster/python_client.py"))
         .arg(&node.client)
         .env("PYTHONPATH", made.path())
         .output()

@@ -24,9 +24,10 @@ impl Volume {
         is_mounted.then(|| Volume(path.to_owned()))
     }
 
-    /// Leaves no free byte, and no ballast that the node could give up.
+    /// Fills the volume completely, and deletes the ballast file that the node could release for
+    /// space.
     fn fill(&self) {
-        // The node may have given it up already.
+        // The node may have deleted it already.
         let _ = std::fs::remove_file(self.0.join("BALLAST"));
         let mut file = std::fs::File::options();
         let mut file = file.create(true).append(true).open(self.0.join(FILLER)).unwrap();
@@ -44,7 +45,7 @@ impl Drop for Volume {
     }
 }
 
-/// Starts a node on a volume of its own. The volume comes first, so it is dropped first.
+/// Starts a node on its own volume. The volume comes first in the tuple, so it is dropped first.
 fn start_on_volume(flags: &[&str]) -> Option<(Volume, Node)> {
     let mut node = Node::new(flags);
     let volume = Volume::mount(node.data())?;
@@ -58,7 +59,7 @@ fn restart_full((volume, node): &mut (Volume, Node)) {
     node.begin();
 }
 
-/// Sends one put, without retries. An error is its reason and its message.
+/// Sends one put, without retries. On failure, returns the error's reason and message.
 fn put_once(node: &Node, keyspace: &str, key: &str) -> Result<(), (String, String)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -78,7 +79,7 @@ fn assert_reports_no_space(node: &Node, keyspace: &str) {
     let mut unknown_count = 0;
     until("a write fails with NO_SPACE", || {
         let Err((reason, message)) = put_once(node, keyspace, "big") else { return false };
-        // Peers that have just restarted may not have been heard from yet.
+        // Peers that have just restarted may still be marked as down.
         if reason == "UNAVAILABLE" {
             return false;
         }
@@ -116,7 +117,7 @@ fn single_node_restarts_on_a_full_disk_serves_reads_and_resumes() {
 
 #[test]
 fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
-    // The founder is among the full nodes, so the metadata group also loses its leader.
+    // The first node is one of the full ones, so the metadata group also loses its leader.
     let Some(mut first) = start_on_volume(&[]) else { return };
     let seed = first.1.peer.clone();
     let Some(mut second) = start_on_volume(&["--join", &seed]) else { return };

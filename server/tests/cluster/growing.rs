@@ -1,4 +1,4 @@
-//! A fourth node comes while clients read and write.
+//! Tests adding a fourth node while clients read and write.
 
 use super::many::three;
 use super::node::Node;
@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use treering_random::Random;
 use treering_server::client::Client;
 
-/// Each has keys of its own, so that it knows what they must hold.
+/// Each client has its own keys, so it knows which value each must hold.
 const CLIENT_COUNT: u64 = 8;
 const KEY_COUNT: u64 = 1000;
-/// A key that was written more often cannot always say whether a try without an answer was made: the client is told so, and must look.
+/// A record remembers the IDs of its last 8 replaced writes. With more writes per key, a retry
+/// could fail with `Forgotten` instead of being deduplicated.
 const WRITES_PER_KEY: i32 = 8;
 
 #[test]
@@ -28,7 +29,7 @@ fn a_fourth_node_takes_its_share_and_no_client_notices() {
             while !is_over.load(Ordering::Relaxed) || written.contains(&0) {
                 let at = chance.below(KEY_COUNT) as usize;
                 let key = format!("{number}/{at}");
-                // Half reads, half updates, as workload A of YCSB has them.
+                // 50% reads and 50% updates, as in YCSB workload A.
                 if written[at] == 0 || chance.below(2) == 0 && written[at] < WRITES_PER_KEY {
                     written[at] += 1;
                     keys.put(key, written[at].to_string()).await.unwrap();

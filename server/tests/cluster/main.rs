@@ -1,6 +1,7 @@
-//! Real processes on loopback: what an operator and a client see.
+//! End-to-end tests that run real `treering` processes, and use them as an operator or a client
+//! would. The `node` and `network` modules are the test harness.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests of processes")]
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "these tests control real processes")]
 
 mod anew;
 mod cli;

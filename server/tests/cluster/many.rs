@@ -1,4 +1,4 @@
-//! Three nodes, of which one dies.
+//! Tests a three-node cluster: node failure and replacement, write ordering and restores.
 
 use super::node::Node;
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use treering_server::base::wire::v1::kv_client::KvClient;
 use treering_server::base::wire::v1::{DeleteRequest, GetRequest, PutRequest, WriteOptions};
 use treering_server::client::Client;
 
-/// Three nodes with a replica of everything each.
+/// Starts 3 nodes, and waits until each has a replica of every tablet.
 pub(crate) fn three() -> [Node; 3] {
     let first = Node::start(&[]);
     let seed = first.peer.clone();
@@ -18,7 +18,8 @@ pub(crate) fn three() -> [Node; 3] {
     nodes
 }
 
-/// Waits until nothing moves, and looks whether each tablet is on three nodes. `last` is the node that came last: it knows of itself.
+/// Waits until rebalancing has finished, and asserts that each tablet has 3 replicas. `last` must
+/// be the node that joined last, whose metadata is certain to include all nodes.
 fn settle(last: &Node) {
     let status = last.status_at_rest();
     assert_eq!(status["nodes"].as_array().unwrap().len(), 3);
@@ -32,7 +33,7 @@ pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
 }
 
-/// Keys that are written: TREERING_KEYS, for a long run.
+/// Returns the number of keys to write. Set `TREERING_KEYS` for a longer run.
 fn key_count() -> usize {
     let text = std::env::var("TREERING_KEYS");
     text.map_or(3000, |text| text.parse().expect("TREERING_KEYS=NUMBER"))
@@ -42,7 +43,7 @@ fn key(number: usize) -> String {
     format!("key{number}")
 }
 
-/// Does something for each number, many at once.
+/// Runs `work` for each number below `count`, 32 at a time.
 async fn for_each<F: Future<Output = ()>>(count: usize, work: impl Fn(usize) -> F) {
     let next = Cell::new(0);
     let worker = || async {
@@ -80,7 +81,7 @@ fn nothing_acknowledged_is_lost_when_a_node_is_killed_and_when_it_has_lost_its_d
             }
             keys.put(key(number), number.to_string()).await.unwrap();
             is_written[number].set(true);
-            // One that was written before, perhaps before the node died.
+            // Read an earlier key, which may have been written before the node was killed.
             let earlier = number / 2;
             if is_written[earlier].get() {
                 let found = keys.get(key(earlier)).await.unwrap();
@@ -92,11 +93,11 @@ fn nothing_acknowledged_is_lost_when_a_node_is_killed_and_when_it_has_lost_its_d
         read_all(addresses.clone(), count).await;
     });
 
-    // Back, it hears what it has missed.
+    // After a restart, the node catches up on the writes that it missed.
     nodes[1].begin();
     nodes[0].say(&["compare", "--wait"]);
 
-    // Without its data it is a new node, which takes the old one's place.
+    // A node that has lost its data rejoins as a new node, which replaces the old one.
     nodes[2].kill();
     nodes[2].wipe();
     let seed = nodes[0].peer.clone();
@@ -117,7 +118,8 @@ fn nothing_acknowledged_is_lost_when_a_node_is_killed_and_when_it_has_lost_its_d
 
 #[test]
 fn the_last_word_is_the_one_that_is_read_whichever_nodes_were_asked() {
-    // Guards: a second write that is taken, in the same moment, by a node that has not heard of the first.
+    // Regression test: a write must supersede the client's previous one, even if its coordinator
+    // receives it immediately afterwards and has not seen the previous one yet.
     let nodes = three();
     block_on(async {
         let connect = |node: &Node| KvClient::connect(format!("http://{}", node.client));
@@ -125,7 +127,7 @@ fn the_last_word_is_the_one_that_is_read_whichever_nodes_were_asked() {
         let clients: Vec<_> = clients.into_iter().map(Result::unwrap).collect();
         let words = async |number: usize| {
             let (key, mut told) = (Bytes::from(key(number)), 0);
-            // Another node each time, which is told of the time that the client has heard of last.
+            // Use a different coordinator for each request, and pass it the last timestamp.
             let mut nodes = clients.iter().cycle().skip(number % 3).cloned();
             for word in [Some("one"), Some("two"), Some("three"), None] {
                 let options = WriteOptions { after: told, unsynced: true, ..Default::default() };
@@ -150,7 +152,7 @@ fn the_last_word_is_the_one_that_is_read_whichever_nodes_were_asked() {
                 }
             }
         };
-        // Few at a time: then the next write comes soonest.
+        // Low concurrency minimizes the gap between consecutive writes to a key.
         for number in (0..key_count()).step_by(3) {
             join_all((number..number + 3).map(&words)).await;
         }
@@ -165,7 +167,7 @@ fn a_node_of_a_cluster_does_not_go_on_from_a_copy() {
     let backup = elsewhere.path().join("monday").display().to_string();
     second.say(&["backup", &backup]);
     let checkpoint = second.say(&["checkpoint", "monday"]);
-    // Its own directory is none.
+    // The node's own data directory is not marked as a copy, so it still restarts.
     second.kill();
     second.begin();
     second.kill();

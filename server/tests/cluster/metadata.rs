@@ -1,4 +1,5 @@
-//! The metadata group: voters, limits, the cost of changes, distant nodes and stale state.
+//! Tests the metadata Raft group: voters, limits, the cost of changes, high-latency links and stale
+//! state.
 
 mod delay;
 
@@ -19,7 +20,7 @@ use treering_server::base::wire::v1::{
     StatusRequest, StatusResponse, StopMovesRequest,
 };
 
-/// Something that has not happened after this long never will.
+/// How long to wait for a condition before the test fails.
 const TIMEOUT: Duration = Duration::from_secs(150);
 const ROUND_TRIP: Duration = Duration::from_millis(500);
 
@@ -82,7 +83,7 @@ fn creation(name: &str, tablets: u32) -> CreateKeyspaceRequest {
 fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     until(what, || {
-        assert!(start.elapsed() < TIMEOUT, "timed out until {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
         holds() || {
             std::thread::sleep(Duration::from_millis(10));
             false
@@ -103,7 +104,7 @@ fn empty_cluster<const COUNT: usize>() -> [Node; COUNT] {
     let (seed, mut first) = (first.peer.clone(), Some(first));
     let nodes =
         [(); COUNT].map(|()| first.take().unwrap_or_else(|| Node::start(&["--join", &seed])));
-    eventually("all nodes vote", || direct.voters().len() == COUNT);
+    eventually("all nodes are voters", || direct.voters().len() == COUNT);
     nodes
 }
 
@@ -173,7 +174,7 @@ fn distant_node_installs_the_largest_state() {
     for _ in 0..12 {
         direct.runtime.block_on(futures_util::future::join_all((0..100).map(no_op)));
     }
-    // Of concurrent requests, only as many succeed as fit the limit.
+    // Of these concurrent requests, only those that fit within the tablet limit succeed.
     let create = |name| {
         let mut admin = direct.admin();
         async move { admin.create_keyspace(creation(name, 65536)).await }
@@ -222,7 +223,7 @@ fn distant_nodes_replicate_the_log_and_elect_a_leader() {
     }
     let (seed, began) = (first.peer.replace("127.0.0.1", delay::HOST), Instant::now());
     let others = [(); 2].map(|()| start(&["--join", &seed]));
-    eventually("all nodes vote", || direct.voters().len() == 3);
+    eventually("all nodes are voters", || direct.voters().len() == 3);
     let second = Direct::to(&others[0].0);
     // A change that commits after the joint configuration also commits that configuration.
     second.create("before", 1).unwrap();
@@ -239,7 +240,7 @@ fn distant_nodes_replicate_the_log_and_elect_a_leader() {
 #[test]
 fn rebalancing_cost_is_proportional_to_the_moves() {
     const KEYSPACE_COUNT: u64 = 20;
-    // The fourth node takes a quarter of the replicas.
+    // The fourth node takes 25% of the replicas.
     const MOVE_COUNT: u64 = KEYSPACE_COUNT * 32 * 3 / 4;
     let [mut first, _second, _third] = empty_cluster();
     let direct = Direct::to(&first);
@@ -287,7 +288,7 @@ fn restarted_node_never_serves_a_dropped_keyspace() {
         direct.drop_keyspace("reused");
     }
 
-    // Without any peer the node serves the state that it has.
+    // With no peer reachable, the node serves from its local metadata.
     direct.create("kept", 1).unwrap();
     first.say(&["put", "key", "value", "--keyspace", "kept", "--level", "all"]);
     for node in [&mut first, &mut second, &mut third] {
@@ -304,7 +305,7 @@ fn keyspace_changes_are_visible_on_every_node_when_they_return() {
     for round in 0..30 {
         let (creator, reader) = (&directs[round % 3], &directs[(round + 1 + round / 3) % 3]);
         creator.create("reused", 4).unwrap();
-        assert!(!reader.contains("reused", "key").unwrap(), "the dropped value is back");
+        assert!(!reader.contains("reused", "key").unwrap(), "a value of the dropped keyspace is visible");
         for direct in &directs {
             direct.put("reused", "key").unwrap();
         }

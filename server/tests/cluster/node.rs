@@ -1,4 +1,4 @@
-//! Nodes as processes, each with a directory of its own.
+//! The test harness: runs nodes as processes, each with a temporary data directory.
 
 use super::wires::Machine;
 use std::io::{BufRead, BufReader, Read};
@@ -7,16 +7,17 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use tempfile::TempDir;
 
-/// Looks after which something will not come any more: each takes ten milliseconds and more.
+/// The number of polls after which [`wait_until`] fails. A poll typically takes 10 ms or more.
 const LOOK_COUNT_MAX: u32 = 20_000;
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_treering");
 
-/// A port that nobody uses.
+/// Returns a loopback port that is currently unused.
 pub(crate) fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
-/// A node, running or not.
+/// A node's configuration and data directory, and its process if it is running. The process is
+/// killed on drop.
 pub(crate) struct Node {
     pub(crate) directory: TempDir,
     pub(crate) client: String,
@@ -24,12 +25,12 @@ pub(crate) struct Node {
     pub(crate) flags: Vec<String>,
     /// Environment variables of the server process.
     pub(crate) environment: Vec<(String, String)>,
-    /// The network namespace that it runs in, if it has one of its own.
+    /// The network namespace that the node runs in, if any.
     pub(crate) namespace: Option<String>,
     pub(crate) process: Option<Child>,
 }
 
-/// Runs the program to its end.
+/// Runs `treering` with `arguments` until it exits.
 pub(crate) fn run(arguments: &[&str]) -> Output {
     Command::new(PROGRAM).args(arguments).stdin(Stdio::null()).output().unwrap()
 }
@@ -67,7 +68,7 @@ impl Node {
         node
     }
 
-    /// The program, to be run where the node is.
+    /// Returns a command that runs `treering` in the node's network namespace, if it has one.
     pub(crate) fn program(&self) -> Command {
         // The variable selects another build, such as an optimised one or an earlier release.
         let program = std::env::var("TEST_PROGRAM").unwrap_or_else(|_| PROGRAM.to_owned());
@@ -77,7 +78,7 @@ impl Node {
         command
     }
 
-    /// From its next start on it has other addresses.
+    /// Assigns new client and peer addresses, for the node's next start.
     pub(crate) fn change_place(&mut self) {
         assert!(self.process.is_none());
         let places = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
@@ -103,10 +104,10 @@ impl Node {
         command
     }
 
-    /// Starts the process, which must end by itself; what it complained.
+    /// Starts the process, asserts that it exits with an error, and returns its stderr.
     pub(crate) fn begin_in_vain(&self) -> String {
         let output = self.command().output().unwrap();
-        assert!(!output.status.success(), "it should not have served");
+        assert!(!output.status.success(), "the node should have failed to start");
         String::from_utf8(output.stderr).unwrap()
     }
 
@@ -115,14 +116,14 @@ impl Node {
         self.begin_with(self.command());
     }
 
-    /// Like [`Node::begin`], with a customised [`Node::command`].
+    /// Like [`Node::launch`], with a customised [`Node::command`].
     pub(crate) fn begin_with(&mut self, mut command: Command) {
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap());
         let mut first = String::new();
         lines.read_line(&mut first).unwrap();
-        assert!(first.starts_with("treering node"), "it did not start: {first:?}");
-        // What it says later must go somewhere.
+        assert!(first.starts_with("treering node"), "the node did not start: {first:?}");
+        // Keep draining stdout, so that the process never blocks on a full pipe.
         std::thread::spawn(move || lines.read_to_end(&mut Vec::new()));
         self.process = Some(process);
     }
@@ -131,7 +132,7 @@ impl Node {
         self.process.as_ref().unwrap().id()
     }
 
-    /// kill -9.
+    /// Kills the process with SIGKILL, if it is running.
     pub(crate) fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             process.kill().unwrap();
@@ -139,7 +140,7 @@ impl Node {
         }
     }
 
-    /// SIGTERM; true if it ended well.
+    /// Stops the process with SIGTERM. Returns true if it exited successfully.
     pub(crate) fn stop(&mut self) -> bool {
         let mut process = self.process.take().unwrap();
         let killed = Command::new("kill").arg(process.id().to_string()).status().unwrap();
@@ -147,13 +148,13 @@ impl Node {
         process.wait().unwrap().success()
     }
 
-    /// Loses everything that it had.
+    /// Replaces the data directory with an empty one, to simulate a lost disk.
     pub(crate) fn wipe(&mut self) {
         assert!(self.process.is_none());
         self.directory = tempfile::tempdir().unwrap();
     }
 
-    /// Has a copy of these files from now on, and nothing else.
+    /// Replaces the data directory with a copy of `from`.
     pub(crate) fn restore(&mut self, from: &str) {
         assert!(self.process.is_none());
         let directory = tempfile::tempdir().unwrap();
@@ -167,14 +168,14 @@ impl Node {
         self.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     }
 
-    /// Runs a command of the program against this node, where the node is.
+    /// Runs a CLI command against this node, in the node's network namespace.
     pub(crate) fn ask(&self, arguments: &[&str]) -> Output {
         let mut command = self.program();
         command.args(arguments).args(["--node", &self.client]).stdin(Stdio::null());
         command.output().unwrap()
     }
 
-    /// Runs a command that must do what it should; what it printed.
+    /// Runs a CLI command, asserts that it succeeds, and returns its stdout.
     pub(crate) fn say(&self, arguments: &[&str]) -> String {
         let output = self.ask(arguments);
         let [out, err] =
@@ -183,14 +184,14 @@ impl Node {
         out
     }
 
-    /// Runs a command that must fail; what it complained.
+    /// Runs a CLI command, asserts that it fails, and returns its stderr.
     pub(crate) fn refuse(&self, arguments: &[&str]) -> String {
         let output = self.ask(arguments);
         assert!(!output.status.success(), "{arguments:?} should have failed");
         String::from_utf8(output.stderr).unwrap()
     }
 
-    /// The document of `status --json`, once no tablet is on the move.
+    /// Waits until rebalancing has finished, and returns the output of `status --json`.
     pub(crate) fn status_at_rest(&self) -> serde_json::Value {
         serde_json::from_str(&self.say(&["status", "--wait", "--json"])).unwrap()
     }
@@ -202,7 +203,8 @@ impl Drop for Node {
     }
 }
 
-/// Looks again and again, each time by real calls, for something that comes as sure as anything.
+/// Polls `condition` until it returns true. It does not sleep, so `condition` should make a real
+/// call. Panics after [`POLL_COUNT_MAX`] polls.
 pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    assert!((0..LOOK_COUNT_MAX).any(|_| holds()), "looked in vain until {what}");
+    assert!((0..LOOK_COUNT_MAX).any(|_| holds()), "gave up waiting until {what}");
 }

@@ -1,4 +1,4 @@
-//! One node, as somebody meets it first.
+//! Tests a single node through the CLI: restarts, error messages, checkpoints and backups.
 
 use super::node::{Node, run};
 
@@ -10,7 +10,7 @@ fn a_value_is_there_after_kill_and_after_a_quiet_end() {
     node.begin();
     assert_eq!(node.say(&["get", "oak"]), "600 years\n");
     node.say(&["put", "yew", "2000 years"]);
-    assert!(node.stop(), "SIGTERM is no failure");
+    assert!(node.stop(), "the node must exit successfully on SIGTERM");
     node.begin();
     assert_eq!(node.say(&["get", "yew"]), "2000 years\n");
     let mut lines: Vec<String> = node.say(&["scan"]).lines().map(str::to_owned).collect();
@@ -29,8 +29,9 @@ fn what_makes_no_sense_is_refused_with_what_would() {
     };
     refused(&["get", "oak", "-k", "forest"], "keyspace create");
     refused(&["put", "oak", "1", "--level", "all", "-k", "forest"], "keyspace create");
-    refused(&["put", "", "1"], "1 to 32768");
-    refused(&["put", &"k".repeat(40_000), "1"], "1 to 32768");
+    let key_limits = "must not be empty, and the limit for both together is 32768";
+    refused(&["put", "", "1"], key_limits);
+    refused(&["put", &"k".repeat(40_000), "1"], key_limits);
     refused(&["put", "oak", "1", "--level", "two"], "2");
     refused(&["keyspace", "create", "forest", "--factor", "3"], "nodes");
     refused(&["keyspace", "create", "forest", "--engine", "magic"], "quorum");
@@ -39,7 +40,7 @@ fn what_makes_no_sense_is_refused_with_what_would() {
     refused(&["node", "remove", "7"], "7");
     refused(&["checkpoint", "../elsewhere"], "letters");
 
-    // A second process gets neither the port nor the data.
+    // A second process can use neither the same port nor the same data directory.
     let data = node.data().to_str().unwrap();
     let second = run(&["serve", "--data", data, "--listen", &node.client]);
     let said = String::from_utf8(second.stderr).unwrap();
@@ -73,7 +74,7 @@ fn a_node_alone_goes_on_from_a_backup_that_came_over_the_wire() {
     let path = elsewhere.path().join("monday").display().to_string();
     node.say(&["put", "oak", "600 years"]);
     node.say(&["backup", &path]);
-    assert!(node.refuse(&["backup", &path]).contains("name a new one"));
+    assert!(node.refuse(&["backup", &path]).contains("already exists; choose a new directory name"));
     assert_eq!(node.data().join("checkpoints").read_dir().unwrap().count(), 0);
     node.kill();
     node.restore(&path);

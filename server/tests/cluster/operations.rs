@@ -150,7 +150,7 @@ fn change_and_loss_of_the_leader_are_logged_and_shown() {
     let mut third = Node::start(&["--join", &first.peer]);
     log.expect(&["metadata voters: 1, 2, 3"]);
     wait_for_status(&third, "voters: 1, 2, 3");
-    assert_eq!(log.count("keyspace \"default\""), 0, "history is not logged");
+    assert_eq!(log.count("keyspace \"default\""), 0, "changes from before the node joined must not be logged");
 
     first.kill();
     let leader = eventually(|| match status_json(&second)["leader"].as_u64().unwrap() {
@@ -365,7 +365,7 @@ fn backup_stream_ends_when_its_token_loses_the_right() {
         let error = loop {
             match stream.message().await {
                 Ok(piece) => {
-                    received_bytes += piece.expect("the backup completed").bytes.len() as u64
+                    received_bytes += piece.expect("the backup must not complete").bytes.len() as u64
                 }
                 Err(error) => break error,
             }
@@ -382,7 +382,7 @@ fn waiting_status_call_ends_when_its_token_is_revoked() {
     let root = |arguments: &[&str]| first.say(&[arguments, &["--token", "root"]].concat());
     root(&["keyspace", "drop", "default"]);
     root(&["keyspace", "create", "forest", "--factor", "1", "--tablets", "1"]);
-    // A move to a node that is down never ends.
+    // A tablet migration to a node that is down never finishes, so the status call keeps waiting.
     drop(Node::start(&["--join", &first.peer]));
     root(&["keyspace", "factor", "forest", "2"]);
     block_on(async {

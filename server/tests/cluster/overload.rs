@@ -20,7 +20,7 @@ use treering_server::base::wire::v1::{
 
 const MIB: usize = 1 << 20;
 const MEMORY: [&str; 4] = ["--memory", "256MiB", "--threads", "2"];
-/// 1.5 times the setting.
+/// 1.5 times the `--memory` setting.
 const PEAK_MIB_MAX: usize = 384;
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
@@ -68,7 +68,7 @@ fn incompressible(length: usize) -> Bytes {
 }
 
 fn put(key: impl ToString, value: &Bytes) -> PutRequest {
-    // A loaded test machine must not turn into unknown outcomes.
+    // A long timeout, so that a loaded test machine does not cause unknown outcomes.
     let options = Some(WriteOptions { timeout_ms: 30_000, ..WriteOptions::default() });
     PutRequest { key: key.to_string().into(), value: value.clone(), options, ..Default::default() }
 }

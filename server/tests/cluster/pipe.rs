@@ -1,4 +1,5 @@
-//! Calls that ask for much at once.
+//! Tests pipelined and batched calls: `Pipe`, `MultiGet` and the Rust client under high
+//! concurrency.
 
 use super::node::Node;
 use futures_util::future::join_all;
@@ -107,11 +108,12 @@ fn many_large_values_are_as_much_as_a_message_holds_and_the_rest_is_named() {
 
 #[test]
 fn whoever_is_far_ahead_of_the_node_is_held_up_and_not_cut_off() {
-    // Guards: HTTP/2 libraries close a connection on which thousands of small frames wait to be read.
+    // Regression test: the HTTP/2 library closes a connection that has thousands of unread small
+    // frames, so flow control must block the client first.
     let node = Node::start(&[]);
     block_on(async {
         let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
-        // Answers soon find no room, and then nothing more is read.
+        // A small window soon blocks the responses, and the node then stops reading requests.
         let endpoint = endpoint.initial_stream_window_size(65_535);
         let mut client = KvClient::new(endpoint.connect().await.unwrap());
         let count = 20_000;
@@ -119,7 +121,8 @@ fn whoever_is_far_ahead_of_the_node_is_held_up_and_not_cut_off() {
         let mut is_ready = false;
         let (sending, sent) = tokio::sync::oneshot::channel::<()>();
         let mut sending = Some(sending);
-        // Each message leaves in a frame of its own, as clients of other languages send them.
+        // Yield between messages, so that each gets its own frame, as with clients in other
+        // languages.
         let requests = futures_util::stream::poll_fn(move |context| {
             is_ready = !is_ready;
             if !is_ready {
@@ -135,7 +138,8 @@ fn whoever_is_far_ahead_of_the_node_is_held_up_and_not_cut_off() {
             Poll::Ready(Some(PipeRequest { id: next, operation: Some(Operation::Get(get)) }))
         });
         let mut answers = client.pipe(requests).await.unwrap().into_inner();
-        // Nobody takes an answer until all was sent, or the connection has ended: nothing is ever said here, but then the sender is gone.
+        // Read no response until all requests have been sent or the connection has closed. In both
+        // cases the sender is dropped without a message.
         assert!(sent.await.is_err());
         let mut answer_count = 0;
         while answers.message().await.unwrap().is_some() {
@@ -147,7 +151,8 @@ fn whoever_is_far_ahead_of_the_node_is_held_up_and_not_cut_off() {
 
 #[test]
 fn thousands_may_begin_at_once() {
-    // Guards: each of them asked where its key lives, all on one connection.
+    // Regression test: concurrent operations must share one route lookup, instead of each making
+    // its own call on the same connection.
     let node = Node::start(&[]);
     block_on(async {
         let client = Client::connect([node.client.clone()]).await.unwrap();
@@ -159,7 +164,7 @@ fn thousands_may_begin_at_once() {
 
 #[test]
 fn a_malformed_message_ends_the_stream_with_an_error_behind_the_answers_before_it() {
-    /// A `PipeRequest` whose put may be any bytes.
+    /// A `PipeRequest` whose `put` field can hold arbitrary bytes.
     #[derive(prost::Message)]
     struct Loose {
         #[prost(bytes = "vec", tag = "3")]
@@ -190,7 +195,8 @@ fn reads_that_come_together_each_get_their_own_answer() {
     block_on(async {
         let client = Client::connect([node.client.clone()]).await.unwrap();
         let keyspaces = ["default", "forest"].map(|name| client.keyspace(name));
-        // Of two keyspaces by turns; some are not there, and some too large to be answered at once.
+        // Alternate between two keyspaces. Some keys are missing, and some values are too large for
+        // the server's fast path for reads from memory.
         let place = |number: usize| (&keyspaces[number / 3 % 2], format!("{number}"));
         let value = |number: usize| {
             (!number.is_multiple_of(7)).then(|| vec![number as u8; number % 100 * 100])
@@ -201,7 +207,7 @@ fn reads_that_come_together_each_get_their_own_answer() {
         for (number, found) in found.iter().enumerate() {
             assert!(found.as_ref().unwrap().value() == value(number).as_deref(), "{number}");
         }
-        // The context that came with it replaces it.
+        // The causal context of a batched read is valid for replacing its value.
         keyspaces[0].replace("1", found[1].as_ref().unwrap(), "new").await.unwrap();
         assert_eq!(keyspaces[0].get("1").await.unwrap().values().len(), 1);
     });

@@ -31,7 +31,7 @@ async fn scans_and_pipes_end_with_their_permission() {
     let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
     let channel = endpoint.initial_stream_window_size(64 << 10).connect().await.unwrap();
     let mut client = KvClient::new(channel);
-    // One page each, and more than a scan reads ahead.
+    // Each entry fills a page, and there are more pages than a scan reads ahead.
     let entry_count = 8;
     for sort in 0..entry_count {
         let (sort, value) = (vec![sort].into(), vec![sort; 1 << 20].into());

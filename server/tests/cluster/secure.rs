@@ -1,4 +1,4 @@
-//! TLS, certificates of clients, tokens.
+//! Tests TLS, client certificates and access tokens.
 
 use super::node::{Node, run, until};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
-/// What the certificates of nodes have in common.
+/// The name that all node certificates include (`--tls-peer-name`).
 const PEER_NAME: &str = "node.treering";
 
-/// Somebody who signs certificates.
+/// A certificate authority.
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
@@ -26,12 +26,12 @@ impl Authority {
         Authority { issuer: Issuer::new(params, key), pem }
     }
 
-    /// Writes a certificate for this machine and its key; their paths.
+    /// Writes a certificate for 127.0.0.1 and its private key, and returns their paths.
     fn sign(&self, directory: &Path, name: &str) -> [String; 2] {
         self.sign_for(directory, name, &["127.0.0.1"])
     }
 
-    /// The same for a node.
+    /// Like [`Authority::sign`], for a node: the certificate also includes [`PEER_NAME`].
     fn sign_node(&self, directory: &Path, name: &str) -> [String; 2] {
         self.sign_for(directory, name, &["127.0.0.1", PEER_NAME])
     }
@@ -58,7 +58,8 @@ fn text(path: PathBuf) -> String {
     path.into_os_string().into_string().unwrap()
 }
 
-/// A node that wants certificates of clients and tokens, and what it takes to be let in.
+/// Starts a node that requires client certificates and tokens. Returns the node, its CA, the
+/// client's TLS flags and the secret of a token with write permission.
 fn guarded(directory: &TempDir) -> (Node, Authority, Vec<String>, String) {
     let home = directory.path();
     let authority = Authority::new();
@@ -100,7 +101,7 @@ fn who_shows_nothing_is_refused_and_who_shows_everything_is_served() {
     node.say(&[&put[..], &all].concat());
     assert_eq!(node.say(&[&["get", "oak"], &all[..]].concat()), "600 years\n");
     let said = node.refuse(&[&["keyspace", "create", "forest"], &all[..]].concat());
-    assert!(said.contains("no right to admin"), "{said}");
+    assert!(said.contains("lacks the required permission (admin)"), "{said}");
 }
 
 #[test]
@@ -137,7 +138,7 @@ fn nodes_under_tls_find_each_other_and_no_stranger_joins() {
     ];
     let stranger = run(&[&plain[..], &[data.path().to_str().unwrap()]].concat());
     let said = String::from_utf8(stranger.stderr).unwrap();
-    assert!(!stranger.status.success() && said.contains("no node could be joined"), "{said}");
+    assert!(!stranger.status.success() && said.contains("cannot join the cluster through any --join address"), "{said}");
 }
 
 #[test]
@@ -154,7 +155,7 @@ fn a_client_is_no_node_although_one_authority_has_signed_both() {
     let shown: Vec<&str> = shown.iter().map(String::as_str).collect();
     assert!(!ask(&shown[2..]));
 
-    // Who forgets the name is told.
+    // Without `--tls-peer-name`, the node refuses to start and names the missing flag.
     let data = tempfile::tempdir().unwrap();
     let flags = [
         ["--data", data.path().to_str().unwrap()],
@@ -222,7 +223,7 @@ fn new_certificates_count_without_a_restart() {
     let mut all: Vec<&str> = shown.iter().map(String::as_str).collect();
     all[1] = &ca;
     all.extend(["--token", &secret, "--node", &node.client]);
-    until("the node shows its new certificate", || {
+    until("the node presents its new certificate", || {
         run(&[&["put", "oak", "600 years"], &all[..]].concat()).status.success()
     });
 }

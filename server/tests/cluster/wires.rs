@@ -1,15 +1,17 @@
-//! Machines in network namespaces, with a wire from each to a switch.
+//! A virtual network for partition tests. Each machine is a network namespace, connected to a
+//! shared bridge by a veth pair.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// One of them: commands that run there, and its address.
+/// A simulated machine: its network namespace and IP address.
 #[derive(Clone, Debug)]
 pub(crate) struct Machine {
     pub(crate) namespace: String,
     pub(crate) address: String,
 }
 
+/// Machines connected by a bridge. Their namespaces are deleted on drop.
 pub(crate) struct Wires {
     switch: String,
     machines: Vec<Machine>,
@@ -21,7 +23,8 @@ fn ip(words: &str) -> bool {
 }
 
 impl Wires {
-    /// So many machines that reach each other. `None`, with a word about it, where namespaces cannot be made.
+    /// Creates `count` connected machines. Prints a notice and returns `None` if network namespaces
+    /// cannot be created.
     pub(crate) fn new(count: usize) -> Option<Wires> {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -30,7 +33,7 @@ impl Wires {
         let wires = Wires { switch: name(count), machines: (0..count).map(machine).collect() };
         let switch = &wires.switch;
         if !ip(&format!("netns add {switch}")) {
-            println!("not run: it needs `ip` and the right to make network namespaces");
+            println!("skipped: requires `ip` and permission to create network namespaces");
             return None;
         }
         let mut commands = vec![
@@ -56,7 +59,7 @@ impl Wires {
         &self.machines[at]
     }
 
-    /// Nothing reaches this machine, nor leaves it.
+    /// Disconnects a machine from the network, in both directions.
     pub(crate) fn cut(&self, at: usize) {
         assert!(ip(&format!("-n {} link set wire{at} down", self.switch)));
     }

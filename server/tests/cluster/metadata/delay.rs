@@ -1,4 +1,4 @@
-//! A TCP proxy on loopback that delays traffic, to stand in for a long-distance link.
+//! A TCP proxy on loopback that delays traffic, to simulate a long-distance link.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};

@@ -1,4 +1,7 @@
-"""What a program in another language does: code made from the .proto files, calls, reflection, a health check."""
+"""Checks the Kv, reflection and health services of the node at HOST:PORT (the only argument).
+
+The stubs generated from kv.proto must be on PYTHONPATH.
+"""
 
 import sys
 
@@ -21,12 +24,12 @@ pages = kv.Scan(kv_pb2.ScanRequest(key=b"yew", sort_from=b"1901"))
 assert [entry.sort for page in pages for entry in page.entries] == [b"1901", b"1902"]
 
 requests = [kv_pb2.PipeRequest(id=id, get=kv_pb2.GetRequest(key=b"oak")) for id in range(100)]
-answers = {answer.id: answer for answer in kv.Pipe(iter(requests))}
-assert len(answers) == 100 and answers[7].found.values[0].value == b"600 years"
+responses = {response.id: response for response in kv.Pipe(iter(requests))}
+assert len(responses) == 100 and responses[7].found.values[0].value == b"600 years"
 
 try:
     kv.Get(kv_pb2.GetRequest(keyspace="forest", key=b"oak"))
-    raise SystemExit("a keyspace that is not there was read")
+    raise SystemExit("reading a nonexistent keyspace should have failed")
 except grpc.RpcError as error:
     assert error.code() == grpc.StatusCode.NOT_FOUND and "keyspace create" in error.details(), error
 
