@@ -1,27 +1,22 @@
-//! Prints what replication costs on top of the store: the time that [`Node::step`] takes for a quorum write, on all replicas together, and how much slower local writes are for the sums of the Merkle trees.
-//!
-//! `cargo run --release -p treering-replication --features lsm --example cost [steps | sums] [ROUNDS]`
-//!
-//! The first part runs three nodes in one thread, on stores in memory that answer at once. Events are handled in waves: only a wave of steps is timed, never what the driver does between two of them. What happens on its
-//! own (heartbeats, sweeps, anti-entropy) is counted by itself. The second part writes to one node that is alone, on the engine, with and without the sums, by turns, into new databases.
-//!
-//! Times are those of the CPU, so that other processes disturb less; only throughput is by the wall clock. Allocations are the same in each run.
-//!
-//! Measured on guests with 2 cores; the middle (lowest to highest):
+//! Measures the cost of replication on top of the store.
 //!
 //! ```text
-//!                                        AMD EPYC, family 25     Intel Xeon at 2.0 GHz, an earlier commit
-//! steps of a quorum write, 64 at once    4.7 us (4.2 to 9.0)     13.0 us (12.5 to 14.8)
-//! their allocations                      12                      15
-//! writes with sums                       9 % fewer a second, 19 % more CPU; 41 rounds, single ones from 35 % more writes to 33 % fewer
+//! cargo run -r -p treering-replication --features lsm --example cost [steps | sums] [ROUNDS]
 //! ```
 //!
-//! Five runs of 41 and 61 rounds within two hours had 4.4 to 4.7 us in the middle on the EPYC; single rounds take up to 9 when the neighbours are busy. Caches decide it: guests share them, and a step looks at memory that others have used since.
+//! - `steps` measures the time in [`Node::step`] per quorum write, summed over all replicas. It
+//!   runs 3 nodes in one thread on in-memory stores. Events are handled in batches, and only the
+//!   nodes' steps are timed, not the driver. Background work (heartbeats, sweeps, anti-entropy) is
+//!   reported separately.
+//! - `sums` measures how much the Merkle leaf digests slow down local writes. It writes to a single
+//!   node on the LSM engine, alternately with and without digests, each time into a new database.
 //!
-//! The share of the sums is that of a whole node, protocols included. Of reading and writing records on the engine alone they take 24 % (10 to 41). Hashing a record counts on both sides; it is 2 % of the time of the thread that writes.
+//! Times are CPU times, to reduce noise from other processes. Only throughput uses the wall clock.
+//! Allocation counts are deterministic.
 //!
-//! For the sums a journal with rising keys beside sums in memory was tried, too: it costs the same, for it is one more entry as well.
-#![allow(clippy::disallowed_methods, reason = "an example measures; nothing depends on it")]
+//! The `sums` overhead is relative to a whole node, including the protocol. Both variants hash
+//! every record, so hashing is not part of the overhead.
+#![allow(clippy::disallowed_methods, reason = "the benchmark reads real clocks")]
 
 use bytes::Bytes;
 use mimalloc::MiMalloc;
@@ -47,18 +42,18 @@ use treering_replication::version::{Conflict, OperationId};
 type Failure = Box<dyn std::error::Error>;
 
 const VALUE_BYTES: usize = 100;
-/// Keys of the first part: each round writes all of them.
+/// The number of keys in the `steps` benchmark. Each round writes all of them.
 const KEY_COUNT: u64 = 20_000;
-/// Writes that are in work at once, by turns: what one step leaves for the next, in caches and in the allocator, depends on it.
+/// The numbers of concurrent writes to measure. Concurrency affects cache and allocator behaviour.
 const WAVES: [u64; 3] = [1, 8, 64];
-/// Simulated time that goes by for each write.
+/// The simulated time per write.
 const WRITE_US: u64 = 10;
-/// Keys of the second part: each half of a round writes all of them twice.
+/// The number of keys in the `sums` benchmark. Each variant writes all of them twice per round.
 const BATCH_COUNT: u64 = 250_007;
-/// A day in 2026.
+/// The wall clock at simulated time 0, a date in 2026.
 const WALL_MS: u64 = 1_790_000_000_000;
 
-/// The allocator of the server, which also counts what this thread asks it for: unlike times, that is the same in each run.
+/// Wraps the server's allocator to count allocations per thread.
 struct Counting;
 
 #[global_allocator]
@@ -68,44 +63,45 @@ thread_local! {
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
 }
 
-// SAFETY: everything is left to the allocator below; a counter that needs no memory and no destructor changes nothing about it.
+// SAFETY: All calls are forwarded to `MiMalloc`. The counter neither allocates nor has a
+// destructor.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
-        // SAFETY: what the caller has promised.
+        // SAFETY: The caller upholds the contract of `GlobalAlloc::alloc`.
         unsafe { MiMalloc.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        // SAFETY: what the caller has promised.
+        // SAFETY: The caller upholds the contract of `GlobalAlloc::dealloc`.
         unsafe { MiMalloc.dealloc(memory, layout) }
     }
 
     unsafe fn realloc(&self, memory: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
-        // SAFETY: what the caller has promised.
+        // SAFETY: The caller upholds the contract of `GlobalAlloc::realloc`.
         unsafe { MiMalloc.realloc(memory, layout, bytes) }
     }
 }
 
 fn key(number: u64) -> Key {
-    Key::new(format!("user{number:012}").as_bytes(), b"").expect("it is short")
+    Key::new(format!("user{number:012}").as_bytes(), b"").expect("a short key is valid")
 }
 
-/// Lowest, middle and highest of some figures.
+/// Formats samples as "median (minimum to maximum)".
 fn spread(mut figures: Vec<f64>) -> String {
     figures.sort_unstable_by(f64::total_cmp);
     let (first, last) = (figures[0], figures[figures.len() - 1]);
     format!("{:.2} ({first:.2} to {last:.2})", figures[figures.len() / 2])
 }
 
-/// What the CPU has done so far, for this thread or for all of the process.
+/// Returns the CPU time that the thread or process has used, depending on `clock`.
 fn cpu(clock: ClockId) -> Duration {
     let time = clock_gettime(clock);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// What looking at the clock of this thread takes by itself, in the middle.
+/// Returns the median cost of reading the thread's CPU clock.
 fn look() -> Duration {
     let mut looks: Vec<Duration> = (0..10_001)
         .map(|_| {
@@ -117,7 +113,7 @@ fn look() -> Duration {
     looks[looks.len() / 2]
 }
 
-/// Keeps records and nothing else, and copies them in and out as an engine does.
+/// An in-memory store that keeps only records. It copies values in and out, as a real store does.
 #[derive(Default)]
 struct Records(RefCell<HashMap<Bytes, Vec<u8>>>);
 
@@ -135,7 +131,7 @@ impl Records {
             if !records.contains_key(key) {
                 records.insert(Bytes::copy_from_slice(key), Vec::with_capacity(512));
             }
-            let record = records.get_mut(key).expect("it is there now");
+            let record = records.get_mut(key).expect("the key was inserted above");
             record.clear();
             record.extend_from_slice(value);
         }
@@ -158,33 +154,33 @@ impl Store for Records {
     }
 }
 
-/// An event for a node, and whether a write has led to it.
+/// A node index, whether a client write caused the event, and the event.
 type Happening = (usize, bool, Event);
 
 struct Machines<S> {
     nodes: Vec<Node>,
     stores: Vec<S>,
-    /// The stores are not told of the sums.
+    /// Whether to drop the Merkle digest updates from store calls.
     skips_sums: bool,
     key_count: u64,
     now_us: u64,
     next: Vec<Happening>,
-    /// Empty between two waves; kept for its memory, as a server does.
+    /// A buffer that is reused across batches, as in the server.
     actions: Vec<Action>,
     answered: u64,
-    /// Time of steps that belong to writes, and of the others.
+    /// The CPU time of steps caused by writes, and of background steps.
     taken: [Duration; 2],
     steps: [u64; 2],
-    /// By steps that belong to writes.
+    /// The allocations in steps caused by writes.
     allocations: u64,
-    /// What looking at the clock takes by itself.
+    /// The cost of reading the clock, which is subtracted from each measurement.
     look: Duration,
-    /// What making the requests has taken, by the wall clock and of the CPU.
+    /// The wall time and CPU time spent building requests.
     making: (Duration, Duration),
 }
 
 impl<S: Store> Machines<S> {
-    /// A node for each store; every key is on all of them.
+    /// Creates one node per store, and a keyspace that is replicated to all nodes.
     fn new(stores: Vec<S>, key_count: u64) -> Result<(Machines<S>, KeyspaceId), Failure> {
         let node_count = stores.len() as u64;
         let mut cluster = Cluster::default();
@@ -224,12 +220,12 @@ impl<S: Store> Machines<S> {
         Ok((machines, keyspace))
     }
 
-    /// Time goes by; then everything happens that follows from what is in `next`.
+    /// Advances time, then processes the queued events and all events that they cause.
     fn pass(&mut self, after_us: u64) {
         self.now_us += after_us;
         let is_due = |node: &Node| node.next_us().is_some_and(|next_us| next_us <= self.now_us);
         let due = self.nodes.iter().enumerate().filter(|(_, node)| is_due(node));
-        // First, so that no step of a write finds a timer that is due.
+        // Fire the timers first, so that their work is not charged to a write.
         let mut wave: Vec<Happening> = due.map(|(at, _)| (at, false, Event::Time)).collect();
         let now = Now { steady_us: self.now_us, wall_us: WALL_MS * 1000 + self.now_us };
         while !wave.is_empty() || !self.next.is_empty() {
@@ -242,7 +238,7 @@ impl<S: Store> Machines<S> {
                 if some.is_empty() {
                     continue;
                 }
-                // By step the node, and where its actions end.
+                // For each step, the node and the end index of its actions.
                 let mut done = Vec::with_capacity(some.len());
                 let mut actions = std::mem::take(&mut self.actions);
                 self.steps[usize::from(!is_write)] += some.len() as u64;
@@ -282,12 +278,13 @@ impl<S: Store> Machines<S> {
                 self.next.push((at, is_write, Event::Stored { ticket, reply }));
             }
             Action::Answer { answer: Answer::Written(_), .. } => self.answered += 1,
-            Action::Answer { answer, .. } => panic!("a write ended with {answer:?}"),
+            Action::Answer { answer, .. } => panic!("a write failed: {answer:?}"),
             Action::Propose(_) => {}
         }
     }
 
-    /// Writes every key once, in any order, `at_once` at a time; microseconds that a write takes, and those of what happens beside it.
+    /// Writes every key once in scattered order, `concurrency` at a time. Returns the microseconds
+    /// per write spent in write steps and in background steps.
     fn round(&mut self, keyspace: KeyspaceId, chance: &mut Chance, at_once: u64) -> [f64; 2] {
         (self.taken, self.steps, self.answered) = ([Duration::ZERO; 2], [0; 2], 0);
         self.allocations = 0;
@@ -297,7 +294,7 @@ impl<S: Store> Machines<S> {
             let began = (Instant::now(), cpu(ClockId::ThreadCPUTime));
             let numbers = from..(from + at_once).min(key_count);
             for number in numbers {
-                // 7919 has no divisor in common with the count, so each key comes once.
+                // 7919 is coprime to the key count, so each key occurs once.
                 let key = key((first + number * 7919) % key_count);
                 let value = Some(Bytes::from(vec![number as u8; VALUE_BYTES]));
                 let write = Write {
@@ -318,7 +315,7 @@ impl<S: Store> Machines<S> {
             self.making.1 += cpu(ClockId::ThreadCPUTime) - began.1;
             self.pass(at_once * WRITE_US);
         }
-        assert_eq!(self.answered, key_count, "every write has reached its level");
+        assert_eq!(self.answered, key_count, "every write must be acknowledged");
         self.taken.map(|taken| taken.as_secs_f64() * 1e6 / key_count as f64)
     }
 }
@@ -338,22 +335,23 @@ fn steps(rounds: usize) -> Result<(), Failure> {
         }
     }
     println!(
-        "steps of a quorum write, all replicas together, with mimalloc, in us: middle (lowest to highest)"
+        "step time per quorum write in us, summed over replicas, with mimalloc: median (min to max)"
     );
     for (at_once, figures) in WAVES.into_iter().zip(figures) {
-        println!("  {at_once:2} at once:   {}", spread(figures));
+        println!("  {at_once:2} in flight:    {}", spread(figures));
     }
-    println!("  background:   {}", spread(background));
-    println!("  steps a write: {:.2}", machines.steps[0] as f64 / KEY_COUNT as f64);
-    println!("  allocations:   {:.2}", machines.allocations as f64 / KEY_COUNT as f64);
+    println!("  background:      {}", spread(background));
+    println!("  steps per write: {:.2}", machines.steps[0] as f64 / KEY_COUNT as f64);
+    println!("  allocations:     {:.2}", machines.allocations as f64 / KEY_COUNT as f64);
     Ok(())
 }
 
-/// Writes to one node that is alone, on a new database: thousands a second, and microseconds of all CPUs for each, flushes and compactions included.
+/// Writes to a single node with a new database. Returns the throughput in thousands of writes per
+/// second, and the process's CPU microseconds per write, including flushes and compactions.
 fn write_locally(has_sums: bool, seed: u64) -> Result<[f64; 2], Failure> {
     let directory = std::env::temp_dir().join(format!("treering-cost-{}", std::process::id()));
     let mut options = Options::default();
-    // Small memtables, so that each run has a dozen flushes and some compactions.
+    // Use small memtables, so that each run has about 12 flushes and some compactions.
     options.write_buffer_bytes = Some(8 << 20);
     let store = LsmStore::new(Db::open(&directory, options)?, KeyspaceOptions::default());
     let (mut machines, keyspace) = Machines::new(vec![store], BATCH_COUNT)?;
@@ -372,10 +370,10 @@ fn write_locally(has_sums: bool, seed: u64) -> Result<[f64; 2], Failure> {
 }
 
 fn sums(rounds: usize) -> Result<(), Failure> {
-    // By round, then without and with sums.
+    // One entry per round: the results without and with digests.
     let mut figures = Vec::new();
     for round in 0..rounds {
-        // Who begins has the quieter disk: they take turns.
+        // Alternate the order, because the first run of a pair has an idle disk.
         let mut pair = [[0.0; 2]; 2];
         for has_sums in [round % 2 == 0, round % 2 != 0] {
             pair[usize::from(has_sums)] = write_locally(has_sums, round as u64)?;
@@ -383,17 +381,17 @@ fn sums(rounds: usize) -> Result<(), Failure> {
         figures.push(pair);
     }
     let column = |of: &dyn Fn(&[[f64; 2]; 2]) -> f64| spread(figures.iter().map(of).collect());
-    println!("writes to a node that is alone, on the engine: middle (lowest to highest)");
-    println!("  without sums, thousands a second: {}", column(&|it| it[0][0]));
-    println!("  with sums, thousands a second:    {}", column(&|it| it[1][0]));
+    println!("writes to a single node on the LSM engine: median (min to max)");
+    println!("  without digests, 1000 writes/s:   {}", column(&|it| it[0][0]));
+    println!("  with digests, 1000 writes/s:      {}", column(&|it| it[1][0]));
     println!(
-        "  less throughput, percent:         {}",
+        "  throughput loss, percent:         {}",
         column(&|it| 100.0 * (1.0 - it[1][0] / it[0][0]))
     );
-    println!("  without sums, us of CPU:          {}", column(&|it| it[0][1]));
-    println!("  with sums, us of CPU:             {}", column(&|it| it[1][1]));
+    println!("  without digests, CPU us/write:    {}", column(&|it| it[0][1]));
+    println!("  with digests, CPU us/write:       {}", column(&|it| it[1][1]));
     println!(
-        "  more CPU, percent:                {}",
+        "  CPU increase, percent:            {}",
         column(&|it| 100.0 * (it[1][1] / it[0][1] - 1.0))
     );
     Ok(())

@@ -1,9 +1,10 @@
-//! Prints a ring as an operator would see it, then what moves when nodes come and go, and how long placing took.
+//! Prints a sample replica placement. Then, for several cluster layouts and node changes, prints
+//! how many replicas must be copied and how long the placement takes to compute.
 //!
 //! `cargo run --release -p treering-replication --example ring`
 #![allow(
     clippy::disallowed_methods,
-    reason = "an example shows how long placing takes; nothing depends on it"
+    reason = "the example times the placement with a real clock"
 )]
 
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use treering_replication::placement::{Factor, Node, Placement, Request, Shares, 
 
 type Failure = Box<dyn std::error::Error>;
 
-/// A cluster with equal nodes, but for every fifth, which weighs twice as much.
+/// Returns `node_count` nodes. Every fifth node has twice the weight of the others.
 fn cluster(node_count: u64, datacenters: u64, racks: u64) -> Vec<Node> {
     let node = |id: u64| {
         let weight = if id % 5 == 4 { 200 } else { 100 };
@@ -24,7 +25,7 @@ fn cluster(node_count: u64, datacenters: u64, racks: u64) -> Vec<Node> {
     (0..node_count).map(node).collect()
 }
 
-/// What happens to a cluster.
+/// Returns the changes to simulate, each with its name and the resulting nodes.
 fn events(nodes: &[Node]) -> Vec<(&'static str, Vec<Node>)> {
     let last = nodes.len() - 1;
     let changed = |change: &dyn Fn(&mut Vec<Node>)| {
@@ -34,8 +35,8 @@ fn events(nodes: &[Node]) -> Vec<(&'static str, Vec<Node>)> {
     };
     let new = NodeId(1000);
     vec![
-        ("first", nodes.to_vec()),
-        ("nothing", nodes.to_vec()),
+        ("initial", nodes.to_vec()),
+        ("no change", nodes.to_vec()),
         ("join", changed(&|nodes| nodes.push(Node { id: new, ..nodes[last].clone() }))),
         ("leave", changed(&|nodes| drop(nodes.remove(last)))),
         ("drain", changed(&|nodes| nodes[last].weight = 0)),
@@ -45,7 +46,7 @@ fn events(nodes: &[Node]) -> Vec<(&'static str, Vec<Node>)> {
     ]
 }
 
-/// Replicas that the next placement has on nodes that did not hold them.
+/// Counts the replicas that `next` assigns to nodes that did not hold them before.
 fn copies(before: &Placement, next: &Placement) -> usize {
     let is_new = |(tablet, node): &(_, &NodeId)| !before.replicas(*tablet).contains(node);
     next.lists()
@@ -54,7 +55,8 @@ fn copies(before: &Placement, next: &Placement) -> usize {
         .count()
 }
 
-/// Replicas that must be copied whatever the algorithm: those that nodes lack, and those of nodes that may hold none.
+/// Returns a lower bound on the copies for any algorithm: the replicas that nodes lack of their
+/// shares, or the replicas on nodes whose share is 0, whichever is larger.
 fn copies_at_least(before: &Placement, nodes: &[Node], factor: &Factor) -> Result<u32, Failure> {
     let shares = Shares::of(before, nodes, factor)?.nodes;
     let lacking = shares.iter().map(|s| (s.ideal.floor() as u32).saturating_sub(s.replicas));
@@ -67,7 +69,7 @@ fn table(title: &str, nodes: &[Node], factor: &Factor, tablet_count: u32) -> Res
     println!("\n{title}: {} nodes, {tablet_count} tablets, {factor:?}", nodes.len());
     println!(
         "{:<12} {:>8} {:>8} {:>8} {:>8} {:>8}",
-        "event", "copies", "at least", "of all", "error", "ms"
+        "event", "copies", "minimum", "of total", "error", "ms"
     );
     let mut first: Option<Placement> = None;
     for (event, nodes) in events(nodes) {
@@ -95,13 +97,13 @@ fn main() -> Result<(), Failure> {
     let tablets = Tablets::new(256)?;
     let mut placement = place(&Request { nodes: &nodes, factor: &factor, tablets, holders: &[] })?;
     println!("{}", Shares::of(&placement, &nodes, &factor)?);
-    println!("dc0/r1 gets a new node, n6 drains; before anything has moved:");
+    println!("A new node joins dc0/r1 and n6 is drained. Before rebalancing:");
     nodes.push(Node::new(NodeId(7), 100, "dc0", "r1"));
     nodes[6].weight = 0;
     println!("{}", Shares::of(&placement, &nodes, &factor)?);
     let holders = &placement.holders();
     placement = place(&Request { nodes: &nodes, factor: &factor, tablets, holders })?;
-    println!("and after:");
+    println!("After rebalancing:");
     println!("{}", Shares::of(&placement, &nodes, &factor)?);
 
     let both = BTreeMap::from([("dc0".to_owned(), 3), ("dc1".to_owned(), 2)]);

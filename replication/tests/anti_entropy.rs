@@ -1,7 +1,8 @@
-//! What it costs to find out that replicas are equal, and to make them so: bytes between nodes, in proportion to what differs and not to what there is.
+//! The network cost of anti-entropy. Traffic must be proportional to the differences between
+//! replicas, not to the amount of data.
 //!
-//! TREERING_KEYS=1000000 takes ten times the usual number of keys.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! `TREERING_KEYS` sets the number of keys. The default is 100000.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -28,7 +29,7 @@ fn numbered(number: u64) -> Key {
     key(&format!("key {number:08}"), "")
 }
 
-/// A key that was written so many times.
+/// Returns the record of key `number` after `write_count` writes.
 fn record(number: u64, write_count: u64) -> Record {
     let mut record = Record::default();
     for write in 1..=write_count {
@@ -49,7 +50,7 @@ struct Replicas {
 }
 
 impl Replicas {
-    /// Replicas that all hold the same: every key was written twice.
+    /// Creates identical replicas in which every key was written twice.
     fn equal(node_count: u16, tablet_count: u32) -> Replicas {
         let mut mini = MiniCluster::new(make_engine, u64::from(node_count));
         let keyspace = mini.create("quorum", node_count, tablet_count);
@@ -67,7 +68,8 @@ impl Replicas {
         replicas
     }
 
-    /// What a replica stores when the number of writes of a key that it has seen changes: the record, and the difference of its leaf's sum.
+    /// Returns the store changes that take a key from `old_count` to `new_count` writes: the new
+    /// record, and the update to its Merkle leaf digest.
     fn changes(&self, number: u64, old_count: u64, new_count: u64) -> [Change; 2] {
         let (key, table) = (numbered(number), Table::Records(self.keyspace));
         let hash = |write_count| match write_count {
@@ -88,7 +90,7 @@ impl Replicas {
         let all = Span { start: Bytes::new(), end: None };
         match self.mini.nodes[&node].1.carry_out(&Call::Scan(table, all, usize::MAX)) {
             Ok(Reply::Page { entries, .. }) => entries.into_iter().collect(),
-            other => panic!("{other:?} is no page"),
+            other => panic!("expected a page, got {other:?}"),
         }
     }
 
@@ -98,7 +100,7 @@ impl Replicas {
         nodes.all(|node| self.table(*node, table) == first)
     }
 
-    /// What the engines of all nodes have counted.
+    /// Returns the sum of a gauge or counter over all nodes.
     fn gauge(&self, name: &str) -> u64 {
         let gauges = self.mini.nodes.values().flat_map(|(node, _)| node.gauges());
         gauges.flat_map(|it| it.1).filter(|gauge| gauge.0 == name).map(|gauge| gauge.1).sum()
@@ -115,11 +117,11 @@ fn equal_replicas_say_so_in_a_few_bytes() {
     let (round_count, bytes) = (rounds(&replicas), replicas.mini.message_bytes);
     replicas.mini.pass_time(10_000_000);
     let round_count = rounds(&replicas) - round_count;
-    assert!(round_count >= 16, "{round_count} rounds: not every tablet had its turn");
-    // Signs of life included.
+    assert!(round_count >= 16, "{round_count} rounds are too few to cover every tablet");
+    // This includes heartbeats.
     let bytes = (replicas.mini.message_bytes - bytes) / round_count;
-    println!("{bytes} bytes a round, of {round_count} rounds");
-    assert!(bytes < 10_000, "{bytes} bytes a round");
+    println!("{bytes} bytes per round over {round_count} rounds");
+    assert!(bytes < 10_000, "{bytes} bytes per round");
     assert_eq!(replicas.gauge("entries exchanged"), 0);
 }
 
@@ -132,7 +134,7 @@ fn a_hundred_keys_that_differ_do_not_send_the_others_on_their_way() {
         let step = key_count() / DIFFERENT_COUNT;
         let (mut changes, mut different_bytes) = (Vec::new(), 0);
         for at in 0..DIFFERENT_COUNT {
-            // It was never there, has missed a write, or has one that all others have missed.
+            // On this replica the key is missing, is 1 write behind, or is 1 write ahead.
             let write_count = [0, 1, 3][at as usize % 3];
             let newest = record(at * step, write_count.max(2)).encode();
             different_bytes += (numbered(at * step).stored().len() + newest.len()) as u64;
@@ -147,13 +149,13 @@ fn a_hundred_keys_that_differ_do_not_send_the_others_on_their_way() {
         let begin_us = replicas.mini.now_us;
         while !replicas.are_equal(sums) {
             replicas.mini.pass_time(100_000);
-            assert!(replicas.mini.now_us < begin_us + 60_000_000, "they do not become equal");
+            assert!(replicas.mini.now_us < begin_us + 60_000_000, "the replicas did not converge within 60 s");
         }
         let bytes = replicas.mini.message_bytes - before;
-        println!("{node_count} nodes: {bytes} bytes for {different_bytes} that differed");
-        assert!(bytes <= 3 * different_bytes + 1_000_000, "{bytes} for {different_bytes} bytes");
-        assert!(replicas.are_equal(records), "sums are equal and records are not");
+        println!("{node_count} nodes: sent {bytes} bytes to repair {different_bytes} bytes");
+        assert!(bytes <= 3 * different_bytes + 1_000_000, "sent {bytes} bytes to repair {different_bytes} bytes");
+        assert!(replicas.are_equal(records), "the digests match but the records differ");
         let newest = &replicas.table(NodeId(1), records)[numbered(2 * step).stored()];
-        assert_eq!(*newest, record(2 * step, 3).encode(), "the newest has won");
+        assert_eq!(*newest, record(2 * step, 3).encode(), "the newest version must win");
     }
 }

@@ -1,5 +1,5 @@
-//! Wall clocks that are wrong for a while.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! TTLs and write timestamps when some wall clocks are wrong.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -67,12 +67,13 @@ fn stored(mini: &MiniCluster, node: NodeId, keyspace: KeyspaceId) -> [bool; 2] {
 
 #[test]
 fn skewed_coordinator_or_replica_neither_hides_nor_revives_values() {
-    // With 3 replicas ONE is a direct read. With 1, QUORUM is too, and two nodes are no replicas.
+    // With 3 replicas, `ONE` is a direct read. With 1 replica, `QUORUM` is a direct read too, and
+    // the other 2 nodes are not replicas.
     for (replicas, offset_ms) in [(3, HOUR_MS), (3, -HOUR_MS), (1, HOUR_MS), (1, -HOUR_MS)] {
         let (mut mini, keyspace) = cluster_with_ttls(3, replicas);
         for skewed in 1..=3 {
             mini.clock_offsets_ms = [(NodeId(skewed), offset_ms)].into();
-            // Right after the jump, and after heartbeats have spread it.
+            // Check right after the jump, and again after heartbeats have reported it.
             for _ in 0..2 {
                 for node in 1..=3 {
                     assert_ttls_hold(&mut mini, node, keyspace, Level::ONE);
@@ -162,7 +163,7 @@ fn only_replica_with_a_clock_ahead_purges_only_expired_values() {
         let purge_us = 2 * u64::from(tablets.settings().retry_ms) * 1000 + 10 * SECOND_US;
         mini.clock_offsets_ms.insert(replica, HOUR_MS);
         if is_isolated {
-            // It starts with no other clock to compare its own with.
+            // Restart the replica in isolation, so that it has no other clock to compare with.
             let others: Vec<u64> = (1..=3).filter(|node| *node != replica.0).collect();
             mini.divide(&[replica.0], &others);
             restart(&mut mini, replica.0);
@@ -193,7 +194,8 @@ fn every_node_measures_the_skew_until_the_clock_is_corrected() {
 
 #[test]
 fn a_clock_that_was_set_right_lets_nobody_win_an_hour_longer() {
-    // Guards: what a node wrote while its clock was ahead, where that does no harm, dates what it writes afterwards, where the last writer wins.
+    // A timestamp from a fast clock is harmless in a keyspace with siblings. It must not advance
+    // the node's later timestamps in a last-writer-wins keyspace.
     let mut mini = MiniCluster::new(make_engine, 3);
     let siblings = mini.create("quorum", 3, 1);
     let settings = mini.cluster.keyspace(siblings).unwrap().settings().clone();
@@ -216,14 +218,14 @@ fn a_clock_that_was_set_right_lets_nobody_win_an_hour_longer() {
 
 #[test]
 fn a_node_whose_clock_is_off_dates_its_writes_by_the_others() {
-    // Guards: values from an hour ahead, which stand before whatever is written after them.
+    // A value timestamped 1 hour ahead would outrank the writes that follow it.
     let mut mini = MiniCluster::new(make_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     mini.pass_time(1_000_000);
     let tree = key("tree", "");
     for offset_ms in [HOUR_MS, -HOUR_MS] {
         mini.clock_offsets_ms.insert(NodeId(1), offset_ms);
-        // At once, and when it has heard what the others say to that.
+        // Check right after the jump, and again after heartbeats have been exchanged.
         for _ in 0..2 {
             let written = mini.ask(1, keyspace, write(vec![entry(&tree, None)], Level::ONE, false));
             let Answer::Written(receipt) = written else { panic!("{written:?}") };

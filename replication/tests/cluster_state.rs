@@ -1,5 +1,6 @@
-//! The cluster as a value: any commands, in any order, and what must hold after each of them.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests of the cluster state machine. They apply scripted and random commands, and check the
+//! invariants after each one.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use treering_replication::Error;
@@ -10,17 +11,17 @@ use treering_replication::placement::{Factor, Node, WEIGHT_MAX};
 use treering_replication::sim::Chance;
 use treering_replication::version::Conflict;
 
-/// Which members copied a tablet to the end in its latest move, by keyspace, tablet and the epoch of the move.
+/// The replicas that finished copying a tablet, by keyspace, tablet and epoch of the move.
 type Copied = BTreeMap<(KeyspaceId, TabletId, Epoch), BTreeSet<NodeId>>;
 
-/// A cluster that is looked at after each command.
+/// A cluster state whose invariants are checked after each command.
 #[derive(Default)]
 struct Watched {
     cluster: Cluster,
     copied: Copied,
     nodes: BTreeSet<NodeId>,
     keyspaces: BTreeSet<KeyspaceId>,
-    /// Changes of phase that were seen.
+    /// The tablet phase transitions observed so far.
     steps: BTreeSet<(u8, u8)>,
 }
 
@@ -42,11 +43,11 @@ impl Watched {
         let outcome = self.cluster.apply(command);
         match &outcome {
             Err(_) => {
-                assert_eq!(self.cluster, before, "{command:?} was refused and yet did something")
+                assert_eq!(self.cluster, before, "{command:?} was rejected but changed the state")
             }
-            Ok(Outcome::Node(id)) => assert!(self.nodes.insert(*id), "{id} was given out twice"),
+            Ok(Outcome::Node(id)) => assert!(self.nodes.insert(*id), "id {id} was assigned twice"),
             Ok(Outcome::Keyspace(id)) => {
-                assert!(self.keyspaces.insert(*id), "{id} was given out twice");
+                assert!(self.keyspaces.insert(*id), "id {id} was assigned twice");
             }
             Ok(Outcome::Done) => {}
         }
@@ -63,7 +64,7 @@ impl Watched {
         outcome
     }
 
-    /// Guards: a new member that lacks some write answers reads.
+    /// Checks that after a switch, no read quorum consists only of replicas that may lack a write.
     fn check_switch(&self, at: (KeyspaceId, TabletId), old: &Tablet, new: &Tablet, what: &str) {
         if new.phase() != Phase::Switched || old.members().since == new.members().since {
             return;
@@ -73,11 +74,11 @@ impl Watched {
         let [source, _] = new.members().write;
         for asked in majorities(new.members().read) {
             let is_told = asked.iter().any(has_all) || meets_majorities(&asked, &[source]);
-            assert!(is_told, "{what}; a read that asks {asked:?} may miss a write");
+            assert!(is_told, "{what}; a read from {asked:?} may miss a write");
         }
     }
 
-    /// What nodes that are there would report now.
+    /// Returns the progress reports that the nodes would send in the current state.
     fn reports(&self) -> Vec<Command> {
         let epoch = self.cluster.epoch();
         let adopted = self.cluster.nodes().map(|node| Command::Adopted { node: node.id, epoch });
@@ -92,7 +93,8 @@ impl Watched {
         reports
     }
 
-    /// Has reports arrive, in any order, some twice and some long after they were true, until nothing moves. Returns how many came too late to mean anything.
+    /// Applies progress reports in random order, including duplicate and stale ones, until no
+    /// tablet is moving. Returns the number of stale `Copied` reports.
     fn come_to_rest(&mut self, chance: &mut Chance) -> usize {
         let (mut said, mut late_count): (Vec<Command>, usize) = (Vec::new(), 0);
         for _ in 0..20_000 {
@@ -109,12 +111,12 @@ impl Watched {
             let before = is_late.then(|| self.cluster.clone());
             self.apply(&report).unwrap();
             if let Some(before) = before {
-                assert_eq!(self.cluster, before, "{report:?} came late or twice");
+                assert_eq!(self.cluster, before, "the stale or duplicate report {report:?} changed the state");
                 late_count += 1;
             }
             said.push(report);
         }
-        panic!("the cluster does not come to rest: {:?}", self.reports());
+        panic!("rebalancing did not finish; pending reports: {:?}", self.reports());
     }
 
     fn keyspace(&self) -> KeyspaceId {
@@ -126,7 +128,7 @@ impl Watched {
     }
 }
 
-/// Every smallest majority of a set.
+/// Returns every minimal majority of `set`.
 fn majorities(set: &[NodeId]) -> Vec<Vec<NodeId>> {
     let wanted = set.len() / 2 + 1;
     let subsets = (0u32..1 << set.len()).filter(|bits| bits.count_ones() as usize == wanted);
@@ -137,7 +139,7 @@ fn majorities(set: &[NodeId]) -> Vec<Vec<NodeId>> {
     subsets.map(members).collect()
 }
 
-/// True if no write that has a majority in each of the sets can have gone past all of these nodes.
+/// Returns true if `quorum` intersects every write that reached a majority of each write set.
 fn meets_majorities(asked: &[NodeId], write_sets: &[&[NodeId]]) -> bool {
     write_sets.iter().any(|set| {
         let others = set.iter().filter(|node| !asked.contains(node)).count();
@@ -145,15 +147,17 @@ fn meets_majorities(asked: &[NodeId], write_sets: &[&[NodeId]]) -> bool {
     })
 }
 
-/// Guards: coordinators that know different states of the cluster, one of which writes while the other reads.
+/// Checks that read and write quorums intersect even if one coordinator has the old state and the
+/// other has the new one. Also checks that the tablet's epoch advances exactly when its replicas
+/// change.
 fn check_members(before: &Cluster, after: &Cluster, old: &Tablet, new: &Tablet, what: &str) {
     let (old, new) = (old.members(), new.members());
     for (reads, writes) in [(new.read, old), (old.read, new), (new.read, new)] {
         let write_sets: Vec<&[NodeId]> = writes.write_sets().collect();
-        // Who is gone for good answers nobody.
+        // A removed node cannot be part of a read quorum.
         let can_answer = |asked: &Vec<NodeId>| asked.iter().all(|node| after.node(*node).is_some());
         for asked in majorities(reads).into_iter().filter(can_answer) {
-            assert!(meets_majorities(&asked, &write_sets), "{what}; a read may ask {asked:?}");
+            assert!(meets_majorities(&asked, &write_sets), "{what}; the read quorum {asked:?} may miss a write quorum");
         }
     }
     let sets = |members: treering_replication::cluster::Members<'_>| {
@@ -163,14 +167,14 @@ fn check_members(before: &Cluster, after: &Cluster, old: &Tablet, new: &Tablet, 
     if sets(old) == sets(new) {
         assert_eq!(
             old.since, new.since,
-            "{what}: those who know the old state are refused for nothing"
+            "{what}: the tablet's epoch changed although its replicas did not"
         );
     } else {
-        assert!(after.epoch() > before.epoch(), "{what}: nobody would hear of it");
+        assert!(after.epoch() > before.epoch(), "{what}: the replicas changed without a new cluster epoch");
         assert_eq!(
             new.since,
             after.epoch(),
-            "{what}: those who know the old state are not refused"
+            "{what}: requests from the old epoch would not be rejected"
         );
     }
 }
@@ -181,14 +185,14 @@ fn check_stopped(cluster: &Cluster) {
             let (goal, read) = (keyspace.goal().replicas(id), tablet.members().read);
             let is_gone = |node: &NodeId| cluster.node(*node).is_none();
             if read.iter().any(is_gone) {
-                assert!(!goal.iter().any(is_gone), "{id} stays with a dead member: {goal:?}");
-                assert!(read.iter().all(|node| is_gone(node) || goal.contains(node)), "{id} moves");
+                assert!(!goal.iter().any(is_gone), "the goal of {id} includes a dead replica: {goal:?}");
+                assert!(read.iter().all(|node| is_gone(node) || goal.contains(node)), "{id} moves away from a live replica");
                 continue;
             }
             let stays = tablet.phase() != Phase::Copying
                 && goal.len() == read.len()
                 && goal.iter().all(|node| read.contains(node));
-            assert!(stays, "{id} goes on to {goal:?}: {tablet:?}");
+            assert!(stays, "{id} keeps moving to {goal:?}: {tablet:?}");
         }
     }
 }
@@ -208,7 +212,7 @@ fn create(name: &str, factor: u16, tablets: u32) -> Command {
     })
 }
 
-/// Any command, some of which make no sense.
+/// Returns a random command, which may be invalid.
 fn draw(watched: &Watched, chance: &mut Chance) -> Command {
     let node = NodeId(1 + chance.below(watched.nodes.len() as u64 + 1));
     let keyspace = KeyspaceId(1 + chance.below(watched.keyspaces.len() as u64 + 1) as u32);
@@ -243,7 +247,7 @@ fn whatever_is_commanded_errors_change_nothing_and_readers_meet_writers() {
             } else if command == Command::StopMoves {
                 check_stopped(&watched.cluster);
             }
-            // Whoever begins anew from the bytes goes on as the others do, and gives out no old id either.
+            // Continue from the decoded state. It must behave identically and must not reuse ids.
             let decoded = Cluster::decode(&watched.cluster.encode()).unwrap();
             assert_eq!(decoded, watched.cluster, "seed {seed}");
             watched.cluster = decoded;
@@ -258,18 +262,18 @@ fn whatever_is_commanded_errors_change_nothing_and_readers_meet_writers() {
         "NodeHoldsData",
         "TooFewNodes",
     ];
-    assert_eq!(errors, expected.map(str::to_owned).into(), "each way to be refused was gone");
+    assert_eq!(errors, expected.map(str::to_owned).into(), "every kind of error must occur");
     for step in [(0, 1), (1, 0), (1, 2), (2, 0)] {
-        assert!(steps.contains(&step), "{steps:?}: no tablet made the step {step:?}");
+        assert!(steps.contains(&step), "no tablet made the phase transition {step:?}; observed {steps:?}");
     }
 }
 
 #[test]
 fn an_id_is_never_given_out_again_not_even_that_of_the_last_one() {
-    // Guards: a new node that is taken for the dead one whose writes are still about.
+    // A new node with a reused id could be confused with a dead node whose writes still exist.
     let mut watched = Watched::of(3, 1, 8);
     for _ in 0..3 {
-        let Ok(Outcome::Node(node)) = watched.apply(&add_node(0)) else { panic!("no node") };
+        let Ok(Outcome::Node(node)) = watched.apply(&add_node(0)) else { panic!("expected a new node") };
         watched.apply(&Command::RemoveNode { node, is_dead: false }).unwrap();
         watched.apply(&Command::DropKeyspace(watched.keyspace())).unwrap();
         watched.cluster = Cluster::decode(&watched.cluster.encode()).unwrap();
@@ -295,7 +299,7 @@ fn a_drained_node_ends_with_nothing_however_reports_arrive() {
         assert!(!watched.is_held_by(node), "seed {seed}");
         watched.apply(&Command::RemoveNode { node, is_dead: false }).unwrap();
     }
-    assert!(late_count > 100, "{late_count}: nothing came late");
+    assert!(late_count > 100, "only {late_count} reports were stale");
 }
 
 #[test]
@@ -332,11 +336,11 @@ fn every_factor_leads_to_every_other() {
 
 #[test]
 fn a_node_that_comes_and_goes_at_once_moves_next_to_nothing() {
-    // Guards: where tablets should have gone is taken for where they are.
+    // Placement must start from the tablets' current replicas, not from their previous goals.
     for factor in 1..=3 {
         let mut watched = Watched::of(4, factor, 256);
         let before = watched.cluster.keyspace(watched.keyspace()).unwrap().clone();
-        let Ok(Outcome::Node(node)) = watched.apply(&add_node(100)) else { panic!("no node") };
+        let Ok(Outcome::Node(node)) = watched.apply(&add_node(100)) else { panic!("expected a new node") };
         watched.apply(&Command::ChangeNode(Node::new(node, 0, "east", "a"))).unwrap();
         let after = watched.cluster.keyspace(watched.keyspace()).unwrap();
         let joins = |(id, tablet): (TabletId, &Tablet)| {
@@ -369,7 +373,8 @@ fn no_node_copies_more_than_a_few_tablets_at_a_time() {
 
 #[test]
 fn moves_that_are_stopped_half_way_go_nowhere_else() {
-    // Guards: some tablets have the new number of replicas, others the old one, and no list of members may be made of two.
+    // Midway through the change, some tablets have the new replica count and some the old one. A
+    // placement cannot mix the two, so the command must then be rejected.
     let (mut stopped_count, mut refused_count) = (0, 0);
     for seed in 0..50 {
         let mut chance = Chance::new(seed);
@@ -406,14 +411,14 @@ fn a_damaged_state_is_an_error_and_never_a_panic() {
         let mut damaged = bytes.clone();
         let at = chance.below(damaged.len() as u64) as usize;
         damaged[at] = chance.below(256) as u8;
-        // Guards: a flipped bit that drops a keyspace, and its data with it.
+        // An undetected bit flip could drop a keyspace and its data.
         assert!(damaged == bytes || Cluster::decode(&damaged).is_err(), "byte {at}");
     }
 }
 
 #[test]
 fn a_state_that_contradicts_itself_is_no_state() {
-    // Guards: a keyspace with fewer tablets than its settings say, of which one is looked up.
+    // If a keyspace had fewer tablets than its settings specify, a lookup would be out of bounds.
     let whole = Watched::of(4, 3, 8).cluster;
     let bytes = whole.encode();
     let mut other = Watched::default();
@@ -424,12 +429,13 @@ fn a_state_that_contradicts_itself_is_no_state() {
     let more = Settings { tablets: Tablets::new(16).unwrap(), ..settings };
     other.apply(&Command::CreateKeyspace(more)).unwrap();
     let other = other.cluster.encode();
-    // The two differ first where the number of tablets stands: the settings of one and the tablets of the other.
+    // The encodings first differ at the tablet count. Combine the count of one with the tablets of
+    // the other.
     let at = bytes.iter().zip(&other).position(|(a, b)| a != b).unwrap();
     assert_eq!((bytes[at], other[at]), (8, 16));
     let mut mixed = bytes.clone();
     mixed[at] = 16;
-    // With a checksum that is right.
+    // Recompute the checksum.
     mixed.truncate(bytes.len() - 8);
     let checksum = xxhash_rust::xxh3::xxh3_64(&mixed);
     mixed.extend_from_slice(&checksum.to_le_bytes());
@@ -461,7 +467,8 @@ fn stopped_moves_leave_no_tablet_with_a_dead_member() {
 
 #[test]
 fn after_stopped_moves_the_factor_is_what_tablets_have() {
-    // Guards: the next change of a node, which has all tablets go where the factor wants them.
+    // Otherwise the next node change would restart the moves toward the abandoned replication
+    // factor.
     let mut watched = Watched::of(6, 2, 8);
     let keyspace = watched.keyspace();
     let set = |factor| Command::SetFactor { keyspace, factor: Factor::Total(factor) };
@@ -478,7 +485,7 @@ fn after_stopped_moves_the_factor_is_what_tablets_have() {
 
 #[test]
 fn a_tablet_settles_when_no_datacenter_has_a_majority_that_serves_the_old_members() {
-    // Guards: a coordinator that has not heard of the move and reads a quorum of its own datacenter.
+    // A coordinator that has not learned of the move could read a local quorum of old replicas.
     let mut watched = Watched::default();
     for datacenter in ["east", "west"] {
         for _ in 0..4 {
@@ -511,7 +518,7 @@ fn a_tablet_settles_when_no_datacenter_has_a_majority_that_serves_the_old_member
     assert_eq!(
         tablet(&watched).phase(),
         Phase::Switched,
-        "two in the east serve who has not heard"
+        "2 old replicas in the east still form a local quorum"
     );
     watched.apply(&heard(east[1])).unwrap();
     assert_eq!(tablet(&watched).phase(), Phase::Settled);

@@ -1,5 +1,6 @@
-//! Levels that count datacenters: who counts, who is asked, and what they promise while members change.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! The datacenter-aware consistency levels: which replicas are contacted, which count toward a
+//! quorum, and what is guaranteed while replicas change.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -15,7 +16,7 @@ use treering_replication::store::Key;
 const WEST: [u64; 4] = [1, 2, 3, 4];
 const EAST: [u64; 4] = [5, 6, 7, 8];
 
-/// Four nodes in each of two datacenters, three of which hold a tablet.
+/// Returns a cluster with 4 nodes in each of 2 datacenters, and a keyspace with 3 replicas in each.
 fn two(tablets: u32) -> (MiniCluster, KeyspaceId) {
     let places = ["west", "west", "west", "west", "east", "east", "east", "east"];
     let mut mini = MiniCluster::in_datacenters(make_engine, &places);
@@ -34,7 +35,8 @@ fn get(key: &Key, level: Level) -> Request {
     read(What::Keys(vec![key.clone()]), level)
 }
 
-/// The members of the first tablet in a datacenter, and who is none.
+/// Returns the replicas of the first tablet in a datacenter, and the node there that is not a
+/// replica.
 fn sides(mini: &MiniCluster, keyspace: KeyspaceId, datacenter: [u64; 4]) -> (Vec<u64>, u64) {
     let tablet = mini.cluster.keyspace(keyspace).unwrap().tablet(TabletId(0));
     let members = tablet.members().read;
@@ -49,7 +51,8 @@ fn a_local_quorum_is_one_of_the_datacenter_that_was_asked_whoever_coordinates() 
     let keys: Vec<Key> = (0..60).map(|number| key(&format!("tree {number}"), "")).collect();
     for (number, key) in keys.iter().enumerate() {
         let node = EAST[number % 4];
-        // Between the datacenters only this node is heard, which may hold the key or not.
+        // Only this node, which may or may not be a replica of the key, can reach the other
+        // datacenter.
         mini.cut.clear();
         mini.held.clear();
         let others: Vec<u64> = EAST.into_iter().filter(|other| *other != node).collect();
@@ -73,7 +76,7 @@ fn a_local_quorum_asks_nobody_far_away() {
         let request = get(&key(&format!("tree {number}"), ""), Level::LocalQuorum);
         assert!(matches!(mini.ask(5, keyspace, request), Answer::Read(_)));
     }
-    assert_eq!(mini.held.len(), 0, "messages to the other datacenter");
+    assert_eq!(mini.held.len(), 0, "no message may go to the other datacenter");
 }
 
 #[test]
@@ -83,7 +86,7 @@ fn a_dead_member_does_not_fail_the_quorums_of_datacenters_until_it_is_replaced()
     mini.stop(NodeId(members[0]), true, 0);
     mini.command(&Command::RemoveNode { node: NodeId(members[0]), is_dead: true });
     mini.tell_all();
-    assert!(mini.cluster.is_moving(), "nobody has copied yet");
+    assert!(mini.cluster.is_moving(), "the dead replica must not have been replaced yet");
     let tree = key("tree", "");
     for level in [Level::EachQuorum, Level::LocalQuorum] {
         let answer = mini.ask(members[1], keyspace, put(&tree, "oak", level));
@@ -95,7 +98,8 @@ fn a_dead_member_does_not_fail_the_quorums_of_datacenters_until_it_is_replaced()
 
 #[test]
 fn a_new_member_has_what_a_local_quorum_had() {
-    // Guards: it copies from a majority of all members, most of them far away, who have not heard of the write yet.
+    // A majority of all replicas is not a sufficient source. It could consist of replicas, mostly
+    // remote, that have not received the write.
     let (mut mini, keyspace) = two(1);
     let (members, new) = sides(&mini, keyspace, EAST);
     let (writers, other) = (&members[..2], members[2]);

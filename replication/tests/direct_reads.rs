@@ -1,5 +1,8 @@
-//! Reads that a replica answers without its node: only what the node would have said, whatever comes between their beginning and their end.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Direct reads, which other threads serve from a replica's store without stepping the node.
+//!
+//! A direct read must return the same result as the node would, or fall back to the node. This must
+//! hold whatever happens between the start and the end of the read.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -13,7 +16,7 @@ use treering_replication::node::make_engine;
 use treering_replication::store::{Call, Key, Reply, StoreError, Table};
 use treering_replication::version::Seen;
 
-/// A read that has begun, as a thread beside the node has it.
+/// A direct read that has read the store but has not been validated yet.
 struct Begun {
     node: NodeId,
     reads: Arc<dyn DirectReads>,
@@ -39,7 +42,8 @@ fn begin(
     Some(Begun { node, reads, key, level, word, stored: stored.remove(0) })
 }
 
-/// The value that is answered, empty if there is none; `None` if the node is to be asked.
+/// Completes a direct read. Returns the value, which is empty if the key has none, or `None` if the
+/// read must fall back to the node.
 fn end(mini: &MiniCluster, begun: Begun) -> Option<String> {
     let Begun { node, reads, key, level, word, stored } = begun;
     let glance = reads.end(word, &key, level, stored.as_deref(), mini.wall_ms(node))?;
@@ -62,7 +66,7 @@ fn a_level_that_needs_others_is_left_to_the_node() {
         for (level, is_direct) in levels.into_iter().chain(others.map(|level| (level, false))) {
             let found = begin(&mini, 1, keyspace, &tree, level);
             let found = found.map(|begun| end(&mini, begun).unwrap());
-            assert_eq!(found.is_some(), is_direct, "{level:?} of {replicas}");
+            assert_eq!(found.is_some(), is_direct, "{level:?} with {replicas} replicas");
             assert!(found.is_none_or(|value| value == "oak"));
         }
     }
@@ -70,7 +74,7 @@ fn a_level_that_needs_others_is_left_to_the_node() {
 
 #[test]
 fn what_is_not_on_the_device_yet_is_left_to_the_node() {
-    // Guards: a value that somebody has seen goes with the power.
+    // A power failure could otherwise lose a value that a quorum read has returned.
     let mut mini = MiniCluster::new(make_engine, 1);
     let (tree, keyspace) = (key("tree", ""), mini.create("quorum", 1, 1));
     put(&mut mini, keyspace, &tree, "oak");
@@ -79,7 +83,7 @@ fn what_is_not_on_the_device_yet_is_left_to_the_node() {
     let begun = begin(&mini, 1, keyspace, &tree, Level::Quorum).unwrap();
     assert_eq!(end(&mini, begun), None);
     let begun = begin(&mini, 1, keyspace, &tree, Level::ONE).unwrap();
-    assert_eq!(end(&mini, begun).unwrap(), "elm", "ONE promises nothing");
+    assert_eq!(end(&mini, begun).unwrap(), "elm", "a read at ONE may return an unsynced value");
 }
 
 #[test]
@@ -92,13 +96,13 @@ fn a_tablet_that_leaves_meanwhile_is_not_taken_for_empty() {
     weigh(&mut mini, 2, 100);
     weigh(&mut mini, 1, 0);
     mini.pass_time(5_000_000);
-    // The old member has dropped it by now.
+    // The old replica has dropped the tablet by now.
     let late = Begun { stored: None, ..early };
     assert_eq!(end(&mini, late), None);
     assert!(begin(&mini, 1, keyspace, &tree, Level::ONE).is_none());
     let begun = begin(&mini, 2, keyspace, &tree, Level::Quorum).unwrap();
     assert_eq!(end(&mini, begun).unwrap(), "oak");
-    // It comes back: what was read before it left does not count again.
+    // A read that began before the tablet left must stay invalid after the tablet returns.
     let early = begin(&mini, 2, keyspace, &tree, Level::Quorum).unwrap();
     weigh(&mut mini, 1, 100);
     weigh(&mut mini, 2, 0);
@@ -120,13 +124,13 @@ fn a_replica_that_has_lost_its_records_answers_nobody() {
     let fails = |call: &Call| matches!(call, Call::Read(..)).then_some(StoreError::Damaged);
     mini.failing.insert(NodeId(1), fails);
     let read = Read::keys(vec![tree.clone()], Level::ONE);
-    let Answer::Read(page) = mini.ask(1, keyspace, read) else { panic!("two others have it") };
+    let Answer::Read(page) = mini.ask(1, keyspace, read) else { panic!("the other 2 replicas must serve the read") };
     assert_eq!(values(&page), [Some("oak")]);
     assert!(begin(&mini, 1, keyspace, &tree, Level::ONE).is_none());
     assert_eq!(end(&mini, early), None);
     mini.failing.clear();
     mini.pass_time(10_000_000);
-    let begun = begin(&mini, 1, keyspace, &tree, Level::ONE).expect("it has copied them");
+    let begun = begin(&mini, 1, keyspace, &tree, Level::ONE).expect("the replica must have been rebuilt");
     assert_eq!(end(&mini, begun).unwrap(), "oak");
 }
 

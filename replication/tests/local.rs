@@ -1,5 +1,5 @@
-//! The replication engine `local`: a map on each node, which no other node sees.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests of the `local` replication engine, which keeps a separate, unreplicated map on each node.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -47,7 +47,7 @@ fn what_was_put_is_there_until_it_is_deleted_and_on_no_other_node() {
     assert_eq!(get(&mut mini, 1, keyspace, &tree).as_deref(), Some("elm"), "the last write wins");
     assert_eq!(get(&mut mini, 1, keyspace, &ring), None);
     mini.pass_time(10_000_000);
-    assert_eq!(get(&mut mini, 2, keyspace, &tree), None, "it is no other node's business");
+    assert_eq!(get(&mut mini, 2, keyspace, &tree), None, "the write must not reach another node");
     mini.ask(1, keyspace, write(vec![entry(&tree, None)], Level::ONE, false));
     assert_eq!(get(&mut mini, 1, keyspace, &tree), None);
 }
@@ -92,11 +92,11 @@ fn what_it_lacks_is_refused_and_nothing_is_written() {
     let with_end = Entry { expires: Some(u64::MAX), ..plain() };
     for (entry, level, missing) in [
         (plain(), Level::Linearizable, "linearizable"),
-        (plain(), Level::LocalQuorum, "datacenters"),
-        (plain(), Level::EachQuorum, "datacenters"),
-        (plain(), Level::TWO, "one replica"),
+        (plain(), Level::LocalQuorum, "datacenter-aware"),
+        (plain(), Level::EachQuorum, "datacenter-aware"),
+        (plain(), Level::TWO, "has only 1"),
         (with_context, Level::ONE, "contexts"),
-        (with_end, Level::ONE, "time to live"),
+        (with_end, Level::ONE, "does not support TTLs"),
     ] {
         let refused = invalid(mini.ask(1, keyspace, write(vec![entry], level, false)));
         assert!(refused.contains("\"local\"") && refused.contains(missing), "{refused}");
@@ -111,7 +111,7 @@ fn what_it_lacks_is_refused_and_nothing_is_written() {
 
 #[test]
 fn a_node_can_leave_though_there_is_nothing_to_copy() {
-    // Guards: a tablet that waits for ever for somebody to say that he has it.
+    // A tablet move must not wait forever for a report that the copy is complete.
     let (mut mini, keyspace) = local(3);
     for node in [1, 2].map(NodeId) {
         mini.command(&Command::ChangeNode(Node::new(node, 0, "east", "a")));
@@ -135,7 +135,7 @@ fn a_receipt_counts_the_one_replica_and_its_device() {
     }
 }
 
-/// A disk that has gone.
+/// A store that fails every call.
 struct Broken;
 
 impl Store for Broken {
@@ -164,7 +164,7 @@ fn a_write_beyond_the_limits_is_refused_as_everywhere() {
         (vec![], "without entries"),
         (vec![put("tree"), put("ring")], "one partition"),
         (vec![put("tree"), put("tree")], "twice"),
-        (vec![large], "are possible"),
+        (vec![large], "bytes; the limit is"),
     ] {
         let refused = invalid(mini.ask(1, keyspace, write(entries, Level::ONE, false)));
         assert!(refused.contains(limit), "{refused}");
@@ -173,7 +173,8 @@ fn a_write_beyond_the_limits_is_refused_as_everywhere() {
 
 #[test]
 fn a_node_that_comes_back_alone_still_has_keyspace_and_data() {
-    // Guards: a death of the process loses nothing, synced or not; and nobody is there to tell what the keyspaces are.
+    // A process crash loses no writes, synced or not. With no peers, the node must recover its
+    // keyspaces from its own store.
     let (mut mini, keyspace) = local(1);
     let tree = key("tree", "");
     put(&mut mini, keyspace, &tree, "oak", false);
@@ -196,9 +197,9 @@ fn a_loss_of_power_takes_only_what_was_not_synced_and_that_from_its_end() {
         let kept = keys.iter().map(|key| get(&mut mini, 1, keyspace, key).is_some());
         let kept: Vec<bool> = kept.collect();
         let count = kept.iter().take_while(|is_kept| **is_kept).count();
-        assert!(count >= 3, "chance {chance}: the third was synced, and so were those before it");
-        assert!(!kept[count..].contains(&true), "chance {chance}: {kept:?}");
+        assert!(count >= 3, "seed {chance}: the synced third write and all earlier writes must survive");
+        assert!(!kept[count..].contains(&true), "seed {chance}: {kept:?}");
         kept_counts.insert(count);
     }
-    assert_eq!(kept_counts, (3..=6).collect(), "everything that can get lost did once");
+    assert_eq!(kept_counts, (3..=6).collect(), "every possible number of surviving writes must occur");
 }

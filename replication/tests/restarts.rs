@@ -1,5 +1,5 @@
-//! Processes that begin anew, and messages that were meant for the one before.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Process restarts: recovering saved state, and ignoring messages meant for the previous process.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -10,7 +10,7 @@ use treering_replication::engine::{Answer, Level};
 use treering_replication::node::make_engine;
 use treering_replication::store::{Call, Reply, Span, Table};
 
-/// Guards: a client is told that a write is there which no other replica has.
+/// A replayed acknowledgement must not count for a new write that no other replica has.
 #[test]
 fn an_answer_to_an_earlier_process_acknowledges_nothing() {
     let mut mini = MiniCluster::new(make_engine, 2);
@@ -31,7 +31,7 @@ fn an_answer_to_an_earlier_process_acknowledges_nothing() {
         mini.deliver(from, to, message);
     }
     let answer = mini.wait(asked);
-    assert!(matches!(answer, Answer::Refused(_)), "{answer:?}: the other one is away");
+    assert!(matches!(answer, Answer::Refused(_)), "{answer:?}: the other replica is down");
 }
 
 /// The store holds a checkpoint followed by deltas.
@@ -47,7 +47,7 @@ fn saved_cluster_state_is_restored_from_deltas() {
             let deltas = Call::Scan(Table::System, Span::prefix(b"cluster/"), usize::MAX);
             let Ok(Reply::Page { entries, .. }) = mini.nodes[&NodeId(1)].1.carry_out(&deltas)
             else {
-                panic!("the store cannot be read");
+                panic!("failed to scan the store");
             };
             delta_count += entries.len();
             mini.stop(NodeId(1), false, 0);

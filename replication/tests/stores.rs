@@ -1,5 +1,6 @@
-//! What every store promises of a conditional write: the one in memory and the engine.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! The `Store` contract for conditional writes and batched calls, on the in-memory store and the
+//! LSM store.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 use bytes::Bytes;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
@@ -13,7 +14,8 @@ fn put(key: &'static str, value: &'static str) -> Change {
     Change::Put(Table::Records(ID), key, value)
 }
 
-/// A step of two keys from these values on.
+/// Returns a write that applies `changes` only if the keys "one" and "two" have the values
+/// `expected`.
 fn step(from: [&str; 2], changes: Vec<Change>) -> Call {
     let keys = ["one", "two"].map(|key| Bytes::from_static(key.as_bytes())).into_iter().collect();
     let hashes = from.iter().map(|value| hash_of(value.as_bytes())).collect();
@@ -26,7 +28,8 @@ fn changes_only_what_it_is_said_to_hold(carry_out: impl Fn(&Call) -> Reply) {
         Reply::Values(values.iter().map(|it| it.map(value)).collect())
     };
     let next = || vec![put("one", "b"), put("two", "y"), Change::Add(ID, Leaf(3), 5)];
-    // Nothing is there, then another value, then what the step begins with.
+    // The write must not apply while the keys are missing or differ, and must apply once they
+    // match.
     assert_eq!(carry_out(&step(["a", "x"], next())), values([None, None]));
     let first = vec![put("one", "a"), put("two", "other")];
     assert_eq!(carry_out(&Call::Write { changes: first, is_synced: false }), Reply::Written);
@@ -35,7 +38,7 @@ fn changes_only_what_it_is_said_to_hold(carry_out: impl Fn(&Call) -> Reply) {
     assert_eq!(carry_out(&step(["a", "other"], next())), values([Some("b"), Some("y")]));
     let sum = Call::Read(Table::Sums(ID), [Leaf(3).stored()].into());
     let five = Bytes::copy_from_slice(&5_i64.to_le_bytes());
-    assert_eq!(carry_out(&sum), Reply::Values(vec![Some(five)]), "added once");
+    assert_eq!(carry_out(&sum), Reply::Values(vec![Some(five)]), "the digest update must be applied exactly once");
 }
 
 #[test]
@@ -60,7 +63,7 @@ fn the_engine_changes_only_what_it_is_said_to_hold() {
     let begun = open("begun");
     changes_only_what_it_is_said_to_hold(|call| match begun.begin(call) {
         Progress::Done(reply) => reply.unwrap(),
-        _ => panic!("all of it is in memory"),
+        _ => panic!("the call must complete immediately, because all data is in memory"),
     });
 }
 
@@ -76,7 +79,8 @@ fn calls_that_are_begun_together_end_as_if_one_followed_the_other() {
     let together = LsmStore::new(db, KeyspaceOptions::default());
     let singly = MemoryStores::default().open(NodeId(1));
     let (table, mut chance) = (Table::Records(ID), Chance::new(1));
-    // Runs of every kind, longer and shorter than what is carried out together; no key comes twice in one.
+    // Generate runs of each kind of call, both longer and shorter than a batch. No key repeats
+    // within a run.
     let mut calls = Vec::new();
     for run in 0..90 {
         for number in 0..=chance.below(100) {
@@ -100,7 +104,7 @@ fn calls_that_are_begun_together_end_as_if_one_followed_the_other() {
     let replies = || {
         together.begin_all(&calls).into_iter().map(|progress| match progress {
             Progress::Done(reply) => reply,
-            _ => panic!("all of it is in memory"),
+            _ => panic!("the call must complete immediately, because all data is in memory"),
         })
     };
     assert!(replies().eq(calls.iter().map(|call| singly.carry_out(call))));

@@ -1,5 +1,9 @@
-//! Records against true causality: every write carries the set of all writes that it has seen, and the siblings that remain must be those that nobody has seen.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests of `Record` and its encoding. The numbered guarantees are those in the `record` module.
+//!
+//! The main test compares records with an explicit model of causality, in which each write carries
+//! the set of all writes that it has seen. The surviving siblings must be exactly the writes that
+//! no other write has seen.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -31,7 +35,7 @@ fn join(record: &mut Record, other: &Record) {
     record.join(other, Conflict::Siblings, &Floor::NONE, &Floor::NONE);
 }
 
-/// A replica of one key, with what it has truly seen.
+/// A replica of one key, with the explicit set of writes that it has seen.
 #[derive(Clone, Default)]
 struct Replica {
     record: Record,
@@ -42,7 +46,7 @@ struct Replica {
 
 #[test]
 fn what_remains_is_what_nobody_has_seen() {
-    // Promises 1 and 2, against causality that is computed and not encoded.
+    // Guarantees 1 and 2.
     let mut siblings_max = 0;
     for seed in 0..3000 {
         let mut random = Random::new(seed);
@@ -72,11 +76,11 @@ fn what_remains_is_what_nobody_has_seen() {
                     writes.push((dot, history));
                 }
                 5 => {
-                    // All state is lost, and another life begins.
+                    // The replica loses all state and starts a new incarnation.
                     let birth = replicas[at].birth + 1;
                     let lost = std::mem::take(&mut replicas[at]);
                     replicas[at].birth = birth;
-                    // What only this one held is lost with it, so hand it on first.
+                    // Copy its data to another replica, so that no write is lost.
                     let next = (at + 1) % 3;
                     join(&mut replicas[next].record, &lost.record);
                     replicas[next].history.extend(lost.history);
@@ -89,7 +93,7 @@ fn what_remains_is_what_nobody_has_seen() {
             }
             siblings_max = siblings_max.max(replicas[at].record.siblings().len());
         }
-        // In any order, and twice.
+        // Merge in several orders, and merge each replica twice.
         let mut orders = [[0, 1, 2], [2, 0, 1], [1, 2, 0]].map(|order| {
             let mut record = Record::default();
             for at in order.iter().chain(&order) {
@@ -110,12 +114,13 @@ fn what_remains_is_what_nobody_has_seen() {
         }
         assert_eq!(orders[0].version_hash(b"k"), orders[1].version_hash(b"k"));
     }
-    assert!(siblings_max >= 4, "{siblings_max}: nothing was concurrent");
+    assert!(siblings_max >= 4, "at most {siblings_max} siblings occurred; the test needs more concurrency");
 }
 
 #[test]
 fn a_hundred_writers_who_take_turns_leave_two_values() {
-    // Promise 3: the interleaving that makes plain version vectors keep every value (Baquero and others, `sib.erl`).
+    // Guarantee 3. With plain version vectors, this interleaving keeps every value (Baquero et al.,
+    // `sib.erl`).
     let mut record = Record::default();
     let mut stale = [Seen::NOTHING, Seen::NOTHING];
     for counter in 1..=100 {
@@ -129,7 +134,7 @@ fn a_hundred_writers_who_take_turns_leave_two_values() {
 
 #[test]
 fn a_retry_through_another_replica_is_one_value() {
-    // Promise 4, also when the first try comes back after the second was replaced.
+    // Guarantee 4, including when the first attempt arrives after the second was replaced.
     let mut first = Record::default();
     first.put(
         Put { sibling: write(dot(1, 1, 1), 1, 77, Some(b"a")), seen: None },
@@ -142,7 +147,7 @@ fn a_retry_through_another_replica_is_one_value() {
     );
     let mut both = first.clone();
     join(&mut both, &second);
-    assert_eq!(both.live(0).len(), 1, "one value, whoever has named it");
+    assert_eq!(both.live(0).len(), 1, "both attempts must count as 1 value");
     assert_eq!(both.knows(OperationId(77)), Some(true));
 
     second.put(
@@ -154,7 +159,7 @@ fn a_retry_through_another_replica_is_one_value() {
     assert_eq!(
         dots(&second),
         [dot(2, 1, 2)],
-        "the old try does not come back beside the new value"
+        "the first attempt must not reappear as a sibling of the new value"
     );
     join(&mut both, &second);
     assert_eq!(dots(&both), dots(&second));
@@ -162,7 +167,8 @@ fn a_retry_through_another_replica_is_one_value() {
 
 #[test]
 fn a_value_that_was_tried_twice_is_replaced_as_one() {
-    // Guards: the client has seen the dot of one try, and its write is coordinated where only the other is known.
+    // The client has read the dot of one attempt, but the coordinator of its next write holds only
+    // the other.
     let put = |dot, value| {
         let mut record = Record::default();
         let sibling = write(dot, 1, 77, Some(value));
@@ -181,12 +187,12 @@ fn a_value_that_was_tried_twice_is_replaced_as_one() {
 fn operations_are_forgotten_one_by_one_and_never_the_living() {
     let mut record = Record::default();
     for counter in 1..=20u64 {
-        // What was replaced and is not remembered.
+        // The number of superseded operations that have been evicted.
         let gone = (counter - 1).saturating_sub(1 + SETTLED_COUNT_MAX as u64);
         let mut before = Floor::NONE;
         assert_eq!(record.may_have_forgotten(&before), gone > 0);
         before.raise(dot(1, 1, gone));
-        assert!(!record.may_have_forgotten(&before), "named before anybody had heard of it");
+        assert!(!record.may_have_forgotten(&before), "all evicted dots predate the first attempt");
         before = Floor::NONE;
         before.raise(dot(1, 1, gone.saturating_sub(1)));
         assert_eq!(record.may_have_forgotten(&before), gone > 0);
@@ -201,7 +207,8 @@ fn operations_are_forgotten_one_by_one_and_never_the_living() {
 
 #[test]
 fn what_was_tried_twice_is_remembered_longer_than_what_was_not() {
-    // Guards: the first try has named it, too, on a replica that is away while it is replaced again and again.
+    // The first attempt has its own dot, on a replica that is unreachable while the key is
+    // overwritten many times.
     let (mut away, mut record) = (Record::default(), Record::default());
     let sibling = write(dot(1, 1, 1), 1, 77, Some(b"old"));
     away.put(Put { sibling: sibling.clone(), seen: None }, Conflict::Siblings);
@@ -218,14 +225,15 @@ fn what_was_tried_twice_is_remembered_longer_than_what_was_not() {
     assert_eq!(dots(&record), [dot(2, 1, 49)]);
     assert!(record.awaits_names());
     later.settle_names(&floor);
-    assert!(!later.awaits_names(), "everybody has seen all names");
+    assert!(!later.awaits_names(), "all replicas have seen every dot of the operation");
     let bytes = Bytes::from(record.encode());
     assert_eq!(Record::decode(&bytes).unwrap(), record);
 }
 
 #[test]
 fn however_writes_are_tried_again_replicas_agree_and_something_stays() {
-    // Guards: writes that were tried twice and have replaced each other, each where the other's first try was, wiped each other out.
+    // Two retried writes can each replace the other's first attempt. The merge must not remove
+    // both.
     for seed in 0..40_000 {
         let mut random = Random::new(seed);
         let conflict = [Conflict::Siblings, Conflict::LastWriterWins][random.below(2) as usize];
@@ -249,7 +257,7 @@ fn however_writes_are_tried_again_replicas_agree_and_something_stays() {
                 records[at].put(Put { sibling, seen }, conflict);
                 sent.push(records[at].clone());
             }
-            // Messages come in any order, some late and some never.
+            // Messages may be reordered, delayed or lost.
             if random.below(2) == 0 && !sent.is_empty() {
                 let message = sent[random.below(sent.len() as u64) as usize].clone();
                 join(&mut records[random.below(3) as usize], &message);
@@ -264,7 +272,7 @@ fn however_writes_are_tried_again_replicas_agree_and_something_stays() {
                 }
             }
         }
-        assert!(!dots(&records[0]).is_empty(), "seed {seed} {conflict:?}: nothing is left");
+        assert!(!dots(&records[0]).is_empty(), "seed {seed} {conflict:?}: no sibling survived");
         for record in &records[1..] {
             assert!(record.is_same_version(&records[0]), "seed {seed} {conflict:?}: {records:#?}");
         }
@@ -293,7 +301,7 @@ fn the_last_writer_wins_whoever_joins_whom() {
 
 #[test]
 fn a_deleted_key_that_was_forgotten_does_not_come_back() {
-    // Guards the floors: an old copy is old news to one who holds nothing at all.
+    // The watermark lets a replica without any record recognize an old copy as obsolete.
     let mut old = Record::default();
     old.put(Put { sibling: write(dot(1, 1, 4), 4, 0, Some(b"v")), seen: None }, Conflict::Siblings);
     let mut deleted = old.clone();
@@ -303,17 +311,17 @@ fn a_deleted_key_that_was_forgotten_does_not_come_back() {
     floor.raise(dot(1, 2, 1));
     floor.raise(dot(2, 3, 1));
     assert!(deleted.can_be_forgotten(&floor, u64::MAX));
-    assert!(!old.can_be_forgotten(&floor, u64::MAX), "it lives");
+    assert!(!old.can_be_forgotten(&floor, u64::MAX), "a live value must not be purged");
 
-    // The copy arrives where the key was forgotten.
+    // The old copy reaches a replica that has purged the key.
     let mut forgotten = Record::default();
     forgotten.join(&old, Conflict::Siblings, &floor, &Floor::NONE);
     assert_eq!(dots(&forgotten), []);
-    // One who holds the copy hears from one who has forgotten.
+    // A replica with the old copy merges from one that has purged the key.
     let mut behind = old.clone();
     behind.join(&Record::default(), Conflict::Siblings, &Floor::NONE, &floor);
     assert_eq!(dots(&behind), []);
-    // The key was written again, by somebody who knows nothing of the old value.
+    // The key is written again by a coordinator that does not know the old value.
     let mut again = Record::default();
     again.put(
         Put { sibling: write(dot(3, 1, 1), 9, 0, Some(b"n")), seen: None },
@@ -386,16 +394,16 @@ fn a_write_replaces_what_is_earlier_beside_it_and_nothing_that_has_replaced_it()
     let operation = OperationId(1);
     let mut blind = Record::default();
     put(&mut blind, write(dot(1, 1, 1), 100, 1, Some(b"blind")), None);
-    // One replica holds an earlier and a later value beside it.
+    // One replica holds 2 siblings of the write: an earlier one and a later one.
     let mut held = blind.clone();
     put(&mut held, write(dot(2, 1, 1), 99, 2, Some(b"earlier")), Some(Seen::NOTHING));
     put(&mut held, write(dot(3, 1, 1), 101, 3, Some(b"later")), Some(Seen::NOTHING));
     let mut told = blind.clone();
     assert!(told.replace_earlier(operation, &held.without_values()));
-    assert!(!told.replace_earlier(operation, &held.without_values()), "once is enough");
+    assert!(!told.replace_earlier(operation, &held.without_values()), "a second call must change nothing");
     join(&mut held, &told);
     assert_eq!(dots(&held), [dot(1, 1, 1), dot(3, 1, 1)]);
-    // On another it was replaced, by one whose clock is behind.
+    // On another replica, a write from a node with a slow clock has replaced it.
     let mut held = blind.clone();
     put(&mut held, write(dot(2, 1, 1), 90, 2, Some(b"over it")), None);
     put(&mut held, write(dot(3, 1, 1), 91, 3, Some(b"beside")), Some(Seen::NOTHING));

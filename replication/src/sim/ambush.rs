@@ -1,9 +1,19 @@
-//! Faults at the worst moment.
+//! Targeted fault injection: faults that are timed to hit the protocol at its most vulnerable
+//! points.
 //!
-//! What comes at random seldom comes between an answer and the end of the work that it should have waited for, or between the two halves of a move. So some answers, above all those that rest on no replica more than they
-//! must, and some tablets that switch to new members, are followed by a fault that takes away what the others may not have yet; and then witnesses ask for the same key through other nodes.
+//! A random fault rarely falls between a premature response and the end of the work that the
+//! response should have waited for, or between two phases of a tablet move. This module therefore
+//! injects faults right after:
 //!
-//! On the way each answer is held against what the replicas store at that moment ([`Simulation::look_under`]): a client that happens to ask the right one next would see the same, but needs luck.
+//! - Some responses, especially those whose data is missing on some replicas. The fault removes a
+//!   copy that the response relied on.
+//! - Some switches of a tablet to its new replicas.
+//!
+//! Extra clients, the *witnesses*, then access the same key through other nodes.
+//!
+//! The module also checks responses directly against the replicas' stores
+//! ([`Simulation::check_replicas`]). A client could observe the same violations, but only if its
+//! next request happened to reach the right replica.
 
 use super::faults::Fault;
 use super::history::{Discipline, Operation};
@@ -15,28 +25,31 @@ use crate::store::{Call, Reply, Table};
 use crate::version::{Record, Seen};
 use std::collections::BTreeSet;
 
-/// Messages that are younger than this are lost with the process that has sent them.
+/// A targeted fault drops the coordinator's messages that would arrive within this time.
 const IN_FLIGHT_US: u64 = 1000;
 
-/// Clients that do nothing but look whether what another one was told is true.
+/// The number of witnesses: extra clients that only verify the responses that other clients
+/// received.
 pub(super) const WITNESSES: usize = 2;
 
-/// A client that was just answered.
+/// An operation that has just completed, and the state of its key's replicas.
 #[derive(Clone, Debug)]
 pub(super) struct Answered {
-    /// By whom.
+    /// The node that responded.
     pub(super) node: NodeId,
     pub(super) operation: Operation,
-    /// Members that have what the answer told of, as far as they run.
+    /// Running replicas that have all writes in the response's causal context.
     pub(super) holding: Vec<NodeId>,
-    /// Members that run and lack some of it.
+    /// Running replicas that lack some of those writes.
     pub(super) lacking: Vec<NodeId>,
-    /// Something goes wrong now.
+    /// Whether to inject a fault after this response.
     pub(super) is_struck: bool,
 }
 
 impl Simulation<'_> {
-    /// Finds out which members have everything that a client was told of, and whether these are as many as its level says. Of those that do not run nothing is known.
+    /// Determines which replicas have all writes in `seen`, and records a violation if they are too
+    /// few for the operation's consistency level. A replica that is down or corrupt cannot be
+    /// inspected, so it counts toward the level.
     fn look_under(&mut self, answered: &mut Answered, seen: &Seen) {
         let (discipline, number) = (answered.operation.discipline, answered.operation.key);
         let key = super::clients::key(discipline, number);
@@ -54,7 +67,8 @@ impl Simulation<'_> {
                 false => answered.lacking.push(node),
             }
         }
-        // Who knows older members counts these, rightly; so only what has begun since all knew the same ones is judged.
+        // A coordinator with an older cluster state legitimately counts the old replicas. Therefore
+        // check only operations that began after all nodes reached the current epoch.
         let epoch = self.cluster.epoch();
         let nodes = self.machines.values().filter_map(|machine| machine.node.as_ref());
         let mut epochs = nodes.map(|node| node.cluster().epoch());
@@ -71,7 +85,7 @@ impl Simulation<'_> {
             if !is_reached(level, set, datacenter, own, |node| !answered.lacking.contains(&node)) {
                 let at = self.now_us / 1000;
                 let what = format!(
-                    "{discipline:?} {number}: the answer of {} at {at} ms ({:?}) rests on too few of {set:?}: {:?} lack it",
+                    "{discipline:?} {number}: the response of {} at {at} ms ({:?}) is backed by too few of the replicas {set:?}: {:?} lack the data",
                     answered.node, answered.operation.outcome, answered.lacking
                 );
                 broken = Some(what);
@@ -80,7 +94,7 @@ impl Simulation<'_> {
         self.broken = self.broken.take().or(broken);
     }
 
-    /// A client was told of something that is there.
+    /// Checks a response that returned or wrote a value, and may schedule a targeted fault.
     pub(super) fn watch_answer(&mut self, client: usize, mut answered: Answered, seen: &Seen) {
         if !self.is_chaos || self.plan.ambushes == 0 {
             return;
@@ -88,7 +102,8 @@ impl Simulation<'_> {
         self.look_under(&mut answered, seen);
         let times = if answered.lacking.is_empty() { 1 } else { 10 };
         answered.is_struck = self.chance.in_thousand(times * self.plan.ambushes);
-        // While links are cut the witnesses go from one side to the other.
+        // While the responding node is partitioned, the witnesses keep reading from alternate
+        // sides.
         let is_cut = self.network.cut.iter().any(|(from, _)| *from == answered.node);
         let goes_on = client >= self.plan.clients && is_cut;
         if answered.is_struck || goes_on {
@@ -96,7 +111,8 @@ impl Simulation<'_> {
         }
     }
 
-    /// What an answer rested on breaks, as far as the plan has such faults; then others ask.
+    /// Injects the fault chosen for a response, if any, then has the idle witnesses read the key
+    /// through other nodes.
     pub(super) fn ambush(&mut self, answered: &Answered) {
         if !self.is_chaos {
             return;
@@ -130,7 +146,9 @@ impl Simulation<'_> {
         self.lose_in_flight(answered.node);
         let absent = answered.lacking.first().copied().filter(|_| self.chance.in_thousand(500));
         if let (Fault::Kill | Fault::PowerLoss, Some(absent)) = (fault, absent) {
-            // It lacks something, is away until deletions can be forgotten, and whoever knows what it has missed forgets that.
+            // Keep a replica that missed the write down until tombstones can be purged. Also
+            // restart the coordinator, so that it loses its in-memory record of what that replica
+            // missed.
             let retry_us = u64::from(self.plan.retry_ms) * 1000;
             let is_away_us = retry_us + 2_000_000 + self.chance.below(2_000_000);
             self.happen(is_away_us, Happening::Start(absent));
@@ -146,7 +164,7 @@ impl Simulation<'_> {
                 self.happen(lasts, Happening::Mend);
                 true
             }
-            // One has lost the record, and another one that has it is away.
+            // Corrupt the record on one replica, and crash another replica that has it.
             Fault::Damage => {
                 let key =
                     super::clients::key(answered.operation.discipline, answered.operation.key);
@@ -165,7 +183,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// What the node has sent last never left it.
+    /// Drops the messages from `node` that are about to be delivered.
     fn lose_in_flight(&mut self, node: NodeId) {
         let until = (self.now_us + IN_FLIGHT_US, 0);
         let lost = self.queue.range(..until);
@@ -176,7 +194,8 @@ impl Simulation<'_> {
         lost.iter().for_each(|at| drop(self.queue.remove(at)));
     }
 
-    /// A write was refused, and so must not be made any more; whatever the node has sent for it comes again.
+    /// Replays the requests that `node` forwarded, after it rejected a write. A rejected write must
+    /// not take effect later.
     pub(super) fn echo_refused(&mut self, node: NodeId) {
         if self.is_chaos && self.plan.faults.contains(&Fault::Echo) {
             for (after, (from, to, message)) in
@@ -187,7 +206,8 @@ impl Simulation<'_> {
         }
     }
 
-    /// After a command: who is to become a member hears once more what it was told when it was one before.
+    /// After a cluster change, replays old messages to each node that is joining a replica set.
+    /// They may date from an earlier time when the node was a replica.
     pub(super) fn ambush_join(&mut self) {
         if !self.is_chaos || !self.plan.faults.contains(&Fault::Echo) {
             return;
@@ -205,7 +225,9 @@ impl Simulation<'_> {
         }
     }
 
-    /// After a command: if a tablet has gone over to new members, those who leave it may be cut off, with some others, before they hear of it. Soon after somebody writes on the one side, and the witnesses look on the other.
+    /// After a cluster change that switches a tablet to its new replicas, may partition the
+    /// outgoing replicas and some other nodes away before they learn of the switch. One witness
+    /// then writes on the up-to-date side, and the witnesses read on both sides.
     pub(super) fn ambush_switch(&mut self, before: &Cluster) {
         if !self.is_chaos || !self.plan.faults.contains(&Fault::Partition) {
             return;
@@ -226,7 +248,7 @@ impl Simulation<'_> {
         let mut is_behind = |node: &NodeId| match (old.contains(node), new.contains(node)) {
             (true, false) => true,
             (false, true) => false,
-            // Every other one, so that both sides may have a majority.
+            // Alternate the replicas that stay, so that both sides can have a majority.
             (true, true) => {
                 kept += 1;
                 kept % 2 == 1
@@ -254,7 +276,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// A witness writes through one of these nodes, or reads.
+    /// Has a witness write or read `key` through one of `nodes`.
     pub(super) fn probe(&mut self, key: (Discipline, u64), nodes: Vec<NodeId>, writes: bool) {
         let witness = self.plan.clients + usize::from(!writes);
         if !self.is_chaos || self.clients[witness].is_some() {

@@ -1,17 +1,19 @@
-//! Whether what clients were told can be true.
+//! Consistency checkers for a history of client operations.
 //!
-//! Every value is written once, so a read says exactly which writes it has seen. [`values`] knows what each write has replaced, because clients replace only what they have read; [`register`] decides linearizability by the
-//! zones of Gibbons and Korach ("Testing Shared Memories", 1997), in the time that sorting takes.
+//! Every write has a unique value, so a read identifies exactly which writes it observed. Each
+//! [`WorkloadKind`] has its own checker. [`values`] knows what each write replaced, because clients
+//! replace only values that they have read. [`register`] checks linearizability without a search,
+//! using the zones of Gibbons and Korach ("Testing Shared Memories", 1997).
 
 use super::history::{Discipline, Operation, Outcome, WriteId};
 use crate::engine::Level;
 use crate::membership::SKEW_MAX_MS;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Checks a whole history. The error names the key and shows what happened to it.
+/// Checks the history of every key.
 ///
 /// # Errors
-/// The first promise that was broken.
+/// Describes the first violation, with the key and its history.
 pub fn check(history: &[Operation]) -> Result<(), String> {
     let mut keys: BTreeMap<(Discipline, u64), Vec<&Operation>> = BTreeMap::new();
     for operation in history {
@@ -40,9 +42,9 @@ fn line(operation: &Operation) -> String {
     };
     let what = match operation.write {
         Some(write) if operation.is_deletion => {
-            format!("delete {write} over {:?}", operation.saw)
+            format!("delete {write} replacing {:?}", operation.saw)
         }
-        Some(write) => format!("write {write} over {:?}", operation.saw),
+        Some(write) => format!("write {write} replacing {:?}", operation.saw),
         None => "read".to_owned(),
     };
     let (begin, end) = (ms(operation.begin_us), ms(operation.end_us));
@@ -52,7 +54,7 @@ fn line(operation: &Operation) -> String {
     )
 }
 
-/// Nothing is read that was not written before.
+/// Checks that every value read comes from a write that had begun and was not rejected.
 fn invented(operations: &[&Operation]) -> Result<(), String> {
     let writes: BTreeMap<WriteId, &&Operation> =
         operations.iter().filter_map(|it| Some((it.write?, it))).collect();
@@ -60,33 +62,35 @@ fn invented(operations: &[&Operation]) -> Result<(), String> {
         for value in read.found().into_iter().flatten() {
             match writes.get(value) {
                 Some(write) if write.begin_us > read.end_us => {
-                    return Err(format!("{value} was read before it was written"));
+                    return Err(format!("value {value} was read before it was written"));
                 }
                 Some(write) if matches!(write.outcome, Outcome::Refused(_)) => {
-                    return Err(format!("{value} was refused, and read"));
+                    return Err(format!("value {value} was read although its write was rejected"));
                 }
                 Some(write) if write.is_deletion => {
-                    return Err(format!("{value} is a deletion, and was read as a value"));
+                    return Err(format!("write {value} is a deletion but was read as a value"));
                 }
                 Some(_) => {}
-                None => return Err(format!("{value} was read and never written")),
+                None => return Err(format!("value {value} was read but never written")),
             }
         }
     }
     Ok(())
 }
 
-/// True if a replica that counted for `one` counts for every such read too, so that this meets whatever the other has written or shown.
+/// Returns true if the quorums of `one` and `read` must intersect, so that `read` observes whatever
+/// `one` wrote or returned.
 fn is_met(one: &Operation, read: &Operation) -> bool {
     match (one.level, read.level) {
         (Level::LocalQuorum, Level::LocalQuorum) => one.datacenter == read.datacenter,
-        // More than half of all may be few in one datacenter.
+        // A majority of all replicas can be a minority in one datacenter.
         (Level::LocalQuorum, Level::Quorum) | (Level::Quorum, Level::LocalQuorum) => false,
         _ => true,
     }
 }
 
-/// From when on each value must be seen by reads such as this one: its write was acknowledged, or a read that showed it has ended.
+/// Returns, for each value, the time from which reads with the level and datacenter of `read` must
+/// observe it. That is when its write was acknowledged or a read first returned it.
 fn known_to(read: &Operation, operations: &[&Operation]) -> BTreeMap<WriteId, u64> {
     let mut known: BTreeMap<WriteId, u64> = BTreeMap::new();
     for operation in operations.iter().filter(|it| is_met(it, read)) {
@@ -99,14 +103,18 @@ fn known_to(read: &Operation, operations: &[&Operation]) -> BTreeMap<WriteId, u6
     known
 }
 
-/// Quorum reads see every write that was acknowledged, or read, before they began, unless a write that had seen it replaced it; and nothing that was surely replaced. Of other datacenters they see what
-/// their level promises.
+/// Checks a key whose writes pass back causal contexts.
+///
+/// A quorum read must return every value that was acknowledged or read before it began, unless a
+/// write that had seen the value may have replaced it. It must not return a value that was
+/// definitely replaced. Across datacenters, these rules apply only to levels whose quorums
+/// intersect.
 ///
 /// # Errors
-/// Which read has seen too much or too little.
+/// Describes a read that returned a replaced value or missed a value.
 pub fn values(operations: &[&Operation]) -> Result<(), String> {
     let writes: Vec<&&Operation> = operations.iter().filter(|it| it.write.is_some()).collect();
-    // Alike for all reads of a level in a datacenter.
+    // A cache of `visibility_times`, which depends only on the read's level and datacenter.
     let mut known: Vec<((Level, usize), BTreeMap<WriteId, u64>)> = Vec::new();
     for read in operations {
         let Some(found) = read.found() else { continue };
@@ -117,7 +125,7 @@ pub fn values(operations: &[&Operation]) -> Result<(), String> {
             });
             if let Some(by) = replaced.and_then(|write| write.write) {
                 let at = read.begin_us / 1000;
-                return Err(format!("the read at {at} ms shows {value}, which {by} had replaced"));
+                return Err(format!("the read at {at} ms returned value {value}, which write {by} had replaced"));
             }
         }
         let kind = (read.level, read.datacenter);
@@ -139,14 +147,15 @@ pub fn values(operations: &[&Operation]) -> Result<(), String> {
             });
             if !may_be_gone {
                 let at = read.begin_us / 1000;
-                return Err(format!("the read at {at} ms lacks {value}, which nobody replaced"));
+                return Err(format!("the read at {at} ms is missing value {value}, which no write replaced"));
             }
         }
     }
     Ok(())
 }
 
-/// The time between the first end and the last beginning of all operations on one value.
+/// The interval between the earliest end and the latest start of all operations on one value. In a
+/// *forward* zone the earliest end comes first, so the register must hold the value throughout.
 struct Zone {
     value: WriteId,
     first_end: u64,
@@ -167,18 +176,20 @@ impl Zone {
     }
 }
 
-/// The key behaves as if there were one copy, which changes at one moment within each write. It is never deleted; before the first write it has no value.
+/// Checks that the key is a linearizable register: it behaves like a single copy, and each write
+/// takes effect at one instant between its start and its end. The key is initially empty and is
+/// never deleted.
 ///
 /// # Errors
-/// Two values that cannot have followed each other.
+/// Names two values that cannot be ordered.
 pub fn register(operations: &[&Operation]) -> Result<(), String> {
     let mut zones: BTreeMap<WriteId, Zone> = BTreeMap::new();
-    // Nothing (0) was written before all time.
+    // Value 0 represents the initial empty state, written at time 0.
     zones.insert(0, Zone { value: 0, first_end: 0, last_begin: 0 });
     for operation in operations {
         let value = match (&operation.outcome, operation.write) {
             (Outcome::Read(found), _) if found.len() > 1 => {
-                return Err(format!("a register with several values: {found:?}"));
+                return Err(format!("a read of a register returned several values: {found:?}"));
             }
             (Outcome::Read(found), _) => found.first().copied().unwrap_or(0),
             (Outcome::Refused(_), _) | (_, None) => continue,
@@ -189,30 +200,31 @@ pub fn register(operations: &[&Operation]) -> Result<(), String> {
         zone.first_end = zone.first_end.min(operation.end_us);
         zone.last_begin = zone.last_begin.max(operation.begin_us);
     }
-    // A write of which nobody ever heard may have been made never.
+    // A write that was neither acknowledged nor read may never have taken effect.
     let zones: Vec<Zone> = zones.into_values().filter(|zone| zone.first_end != u64::MAX).collect();
     let mut forward: Vec<&Zone> = zones.iter().filter(|zone| zone.is_forward()).collect();
     forward.sort_by_key(|zone| zone.low());
     for pair in forward.windows(2) {
         if pair[1].low() < pair[0].high() {
             let (a, b) = (pair[0].value, pair[1].value);
-            return Err(format!("{a} and {b} were both seen before and after each other"));
+            return Err(format!("values {a} and {b} were each observed both before and after the other"));
         }
     }
     for zone in zones.iter().filter(|zone| !zone.is_forward()) {
         let around = forward.iter().find(|it| it.low() < zone.low() && zone.high() < it.high());
         if let Some(around) = around {
             let (a, b) = (zone.value, around.value);
-            return Err(format!("{a} came and went while {b} was there all the time"));
+            return Err(format!("value {a} took effect during an interval in which the register must have held value {b}"));
         }
     }
     Ok(())
 }
 
-/// A write that replaces whatever is there replaces also what its client has written or read before, whichever replicas had that.
+/// Checks that a write without a causal context replaces every value that the same client wrote or
+/// read earlier, regardless of which replicas held those values.
 ///
 /// # Errors
-/// A read that shows it all the same.
+/// Describes a later read that still returned such a value.
 pub fn in_turn(operations: &[&Operation]) -> Result<(), String> {
     let writes = operations.iter().filter(|it| it.write.is_some() && it.is_acknowledged());
     for write in writes {
@@ -229,17 +241,18 @@ pub fn in_turn(operations: &[&Operation]) -> Result<(), String> {
             let found = read.found().into_iter().flatten();
             if let Some(old) = found.copied().find(|value| known.contains(value)) {
                 let (at, by) = (read.begin_us / 1000, write.write.unwrap_or(0));
-                return Err(format!("the read at {at} ms shows {old}, which {by} had replaced"));
+                return Err(format!("the read at {at} ms returned value {old}, which write {by} had replaced"));
             }
         }
     }
     Ok(())
 }
 
-/// Where each write replaces whatever is there, a value that was acknowledged is there until a write that did not end before it began.
+/// Checks a key whose writes have no causal context. An acknowledged value must stay visible unless
+/// a later or concurrent write may have replaced it.
 ///
 /// # Errors
-/// A read that lacks it.
+/// Describes a read that missed such a value.
 pub fn over(operations: &[&Operation]) -> Result<(), String> {
     let writes: Vec<&&Operation> = operations.iter().filter(|it| it.write.is_some()).collect();
     for read in operations {
@@ -255,32 +268,34 @@ pub fn over(operations: &[&Operation]) -> Result<(), String> {
             let Some(id) = value.write.filter(|id| !found.contains(id)) else { continue };
             if writes.iter().find(may_replace).is_none() {
                 let at = read.begin_us / 1000;
-                return Err(format!("the read at {at} ms lacks {id}, which nobody replaced"));
+                return Err(format!("the read at {at} ms is missing value {id}, which no write replaced"));
             }
         }
     }
     Ok(())
 }
 
-/// Clocks by which writes are taken are at most so far apart.
+/// The maximum difference between the clocks of two nodes that accept last-writer-wins writes.
 const CLOCKS_APART_US: u64 = 2 * SKEW_MAX_MS * 1000 + 200_000;
 
-/// The last writer wins: a write that was acknowledged wins over all that had ended long enough before it began, whatever the clocks did; and something is always there.
+/// Checks a last-writer-wins key. Despite clock faults, an acknowledged write must win over every
+/// write that ended more than the maximum clock difference before it began. After the first
+/// acknowledged write, the key must always have a value.
 ///
 /// # Errors
-/// A read that shows the earlier one.
+/// Describes a read that returned the older value or no value.
 pub fn last(operations: &[&Operation]) -> Result<(), String> {
     let write = |it: &&&Operation| it.write.is_some() && it.is_acknowledged();
     let writes: Vec<&&Operation> = operations.iter().filter(write).collect();
     for read in operations {
         let Some(found) = read.found() else { continue };
         let Some(value) = found.first() else {
-            // Nobody deletes here.
+            // This workload has no deletions.
             match writes.iter().find(|write| write.end_us < read.begin_us).and_then(|it| it.write) {
                 Some(lost) => {
                     let at = read.begin_us / 1000;
                     return Err(format!(
-                        "the read at {at} ms finds nothing, and {lost} was written"
+                        "the read at {at} ms returned no value, although write {lost} had been acknowledged"
                     ));
                 }
                 None => continue,
@@ -293,23 +308,24 @@ pub fn last(operations: &[&Operation]) -> Result<(), String> {
         if let Some(later) = later.and_then(|it| it.write) {
             let at = read.begin_us / 1000;
             return Err(format!(
-                "the read at {at} ms shows {value}, and {later} was written after it"
+                "the read at {at} ms returned value {value}, although the later write {later} had been acknowledged"
             ));
         }
     }
     Ok(())
 }
 
-/// At rest: every value that was added and acknowledged is there. `found` are the values by key.
+/// Checks that every acknowledged write to a [`WorkloadKind::Bag`] key survived. `found` holds the
+/// values of each key after the cluster converged.
 ///
 /// # Errors
-/// Which one is missing.
+/// Describes the lost write.
 pub fn bags(history: &[Operation], found: &BTreeMap<u64, BTreeSet<WriteId>>) -> Result<(), String> {
     let adds = history.iter().filter(|it| it.discipline == Discipline::Bag && it.is_acknowledged());
     for operation in adds {
         let Some(value) = operation.write else { continue };
         if !found.get(&operation.key).is_some_and(|values| values.contains(&value)) {
-            return Err(format!("bag {} has lost a value:\n{}", operation.key, line(operation)));
+            return Err(format!("bag {} lost an acknowledged value:\n{}", operation.key, line(operation)));
         }
     }
     Ok(())
@@ -359,13 +375,13 @@ mod tests {
         assert!(!is_register(&[pending.clone(), read(&[1], 20, 30), read(&[], 40, 50)]));
         assert!(is_register(&[pending, read(&[1], 20, 45), read(&[], 40, 50)]));
         let both = [write(1, 10, 20, &[]), write(2, 30, 40, &[])];
-        assert!(!is_register(&[&both[..], &[read(&[1], 50, 60)]].concat()), "an old value");
+        assert!(!is_register(&[&both[..], &[read(&[1], 50, 60)]].concat()), "stale read");
         assert!(is_register(&[&both[..], &[read(&[1], 35, 60)]].concat()));
         let three = [write(1, 10, 20, &[]), write(2, 12, 18, &[])];
         let reads = [read(&[1], 30, 40), read(&[2], 50, 60)];
         assert!(
             !is_register(&[&three[..], &reads, &[read(&[1], 70, 80)]].concat()),
-            "it comes back"
+            "an overwritten value reappeared"
         );
     }
 
@@ -381,7 +397,7 @@ mod tests {
         assert!(are_values(&[first.clone(), deletion.clone(), read(&[], 70, 80)]));
         assert!(!are_values(&[first, deletion, read(&[1], 70, 80)]), "revived");
         let unknown = write(3, 10, u64::MAX, &[]);
-        assert!(!are_values(&[unknown, read(&[3], 20, 30), read(&[], 40, 50)]), "not monotonic");
+        assert!(!are_values(&[unknown, read(&[3], 20, 30), read(&[], 40, 50)]), "non-monotonic reads");
     }
 
     #[test]
@@ -393,10 +409,10 @@ mod tests {
         let (first, second) = (write(1, 10, 20, &[]), write(2, 30, 40, &[]));
         let both = [first.clone(), second.clone()];
         assert!(check(&[&both[..], &[read(&[2], 50, 60)]].concat()).is_ok());
-        assert!(check(&[&both[..], &[read(&[1, 2], 50, 60)]].concat()).is_err(), "came back");
+        assert!(check(&[&both[..], &[read(&[1, 2], 50, 60)]].concat()).is_err(), "a replaced value reappeared");
         assert!(check(&[&both[..], &[read(&[], 50, 60)]].concat()).is_err(), "lost");
         let others = [first, Operation { client: 1, ..second }];
-        assert!(check(&[&others[..], &[read(&[1, 2], 50, 60)]].concat()).is_ok(), "clocks differ");
+        assert!(check(&[&others[..], &[read(&[1, 2], 50, 60)]].concat()).is_ok(), "another client's clock may differ");
     }
 
     #[test]
@@ -406,7 +422,7 @@ mod tests {
         let first = write(1, 10, 20, &[]);
         let here = at(local, 0, first.clone());
         assert!(!are_values(&[here.clone(), at(local, 0, read(&[], 30, 40))]), "lost");
-        assert!(are_values(&[here.clone(), at(local, 1, read(&[], 30, 40))]), "not there yet");
+        assert!(are_values(&[here.clone(), at(local, 1, read(&[], 30, 40))]), "the other datacenter may lag");
         assert!(are_values(&[here.clone(), at(Level::Quorum, 0, read(&[], 30, 40))]));
         assert!(!are_values(&[here, at(each, 1, read(&[], 30, 40))]));
         let everywhere = at(each, 0, first);
@@ -414,8 +430,8 @@ mod tests {
         let seen = at(local, 0, read(&[3], 20, 30));
         let unknown = at(each, 0, write(3, 10, u64::MAX, &[]));
         let there = at(local, 1, read(&[], 40, 50));
-        assert!(are_values(&[unknown.clone(), seen.clone(), there]), "seen elsewhere");
-        assert!(!are_values(&[unknown, seen, at(local, 0, read(&[], 40, 50))]), "not monotonic");
+        assert!(are_values(&[unknown.clone(), seen.clone(), there]), "the value was read only in another datacenter");
+        assert!(!are_values(&[unknown, seen, at(local, 0, read(&[], 40, 50))]), "non-monotonic reads");
         let second = at(each, 1, write(2, 50, 60, &[1]));
         let late = at(local, 0, read(&[1], 70, 80));
         assert!(!are_values(&[everywhere, second, late]), "revived");

@@ -1,4 +1,7 @@
-//! Clients: each asks one thing at a time of a node of its choice, gives up after a while, and sometimes tries an unknown write again elsewhere.
+//! Simulated clients, which generate the workload and record its history.
+//!
+//! Each client sends one request at a time to a random node and times out if no response arrives.
+//! It sometimes retries a write whose outcome is unknown, usually through another node.
 
 use super::ambush::Answered;
 use super::history::{Discipline, Operation, Outcome, WriteId};
@@ -15,21 +18,21 @@ use crate::version::{OperationId, Seen};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
-/// How long a client lets a node try.
+/// The timeout that clients set in their requests.
 const TIMEOUT_MS: u32 = 700;
-/// After so long it takes the node for dead.
+/// A client that has no response after this time assumes that the node is dead.
 const GIVE_UP_US: u64 = 900_000;
 
-/// What a client waits for.
+/// A client's in-flight request.
 #[derive(Clone, Debug)]
 pub(super) struct Waiting {
     pub(super) request: RequestId,
-    /// Who was asked.
+    /// The node that received the request.
     node: NodeId,
     operation: Operation,
-    /// The write, to be tried again.
+    /// The write, kept for a retry. `None` for a read.
     write: Option<Write>,
-    /// A read that is made to replace what it finds.
+    /// Whether this is the read of a read-modify-write.
     then_writes: bool,
     tries: u32,
 }
@@ -37,10 +40,10 @@ pub(super) struct Waiting {
 const _: () = assert!(VALUE_BYTES_MAX > 8);
 
 pub(super) fn key(discipline: Discipline, key: u64) -> Key {
-    Key::new(&partition(discipline, key), b"").expect("a short name is a key")
+    Key::new(&partition(discipline, key), b"").expect("a short partition key is valid")
 }
 
-/// What a key of this kind is written at.
+/// Returns the consistency level for writes of this workload.
 fn write_level(discipline: Discipline) -> Level {
     match discipline {
         Discipline::Register => Level::Linearizable,
@@ -62,7 +65,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// The client does the next thing.
+    /// Starts a random operation, if the client is idle and the fault phase has not ended.
     pub(super) fn client_acts(&mut self, client: usize) {
         if !self.is_chaos || self.clients[client].is_some() {
             return;
@@ -100,7 +103,7 @@ impl Simulation<'_> {
                 self.write(client, operation, None);
             }
             Discipline::Bag => {
-                // A node that is gone for good takes with it what only it had.
+                // A write at `ONE` may be lost if the plan destroys a node or corrupts its data.
                 let weak = if self.plan.loses_nodes() { Level::TWO } else { Level::ONE };
                 let level = if weak == Level::ONE && self.chance.in_thousand(300) {
                     Level::Any
@@ -124,7 +127,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// What a key of this kind is read at.
+    /// Chooses the consistency level for a read of this workload.
     pub(super) fn read_level(&mut self, discipline: Discipline) -> Level {
         match discipline {
             Discipline::Each if self.chance.in_thousand(700) => Level::LocalQuorum,
@@ -147,7 +150,8 @@ impl Simulation<'_> {
         self.clients[client] = Some(waiting);
     }
 
-    /// Writes a value that replaces nothing, or the register.
+    /// Writes without reading first. The write adds a sibling, or overwrites the key if it is a
+    /// register.
     pub(super) fn write_blindly(&mut self, client: usize, key: (Discipline, u64)) {
         let operation = Operation::begin(key.0, key.1, write_level(key.0), self.now_us);
         let seen = (key.0 != Discipline::Register).then_some(Seen::NOTHING);
@@ -168,7 +172,7 @@ impl Simulation<'_> {
         let mut entries = vec![Entry { key, value, seen, expires }];
         if operation.discipline == Discipline::Bag {
             let partition = partition(operation.discipline, operation.key);
-            let key = Key::new(&partition, b"twin").expect("a short name is a key");
+            let key = Key::new(&partition, b"twin").expect("a short partition key is valid");
             entries.push(Entry { key, ..entries[0].clone() });
         }
         let keyspace = self.keyspace_of(operation.discipline);
@@ -188,7 +192,7 @@ impl Simulation<'_> {
         self.clients[client] = Some(waiting);
     }
 
-    /// Asks a node that runs, or one that does not.
+    /// Sends a request to a random node, which may be down, and starts the client's timeout.
     fn ask(
         &mut self,
         client: usize,
@@ -198,14 +202,14 @@ impl Simulation<'_> {
         self.last_request += 1;
         let id = RequestId(self.last_request);
         self.requests.insert(id, client);
-        // Clients of one datacenter ask there.
+        // Each key of the `Local` workload is accessed through only one datacenter.
         let home = (operation.discipline == Discipline::Local).then_some(operation.key % 2);
         let is_near = |node: &NodeId| home.is_none_or(|it| it == self.datacenter(*node) as u64);
         let nodes: Vec<NodeId> = self.machines.keys().copied().filter(is_near).collect();
         let wanted = std::mem::take(&mut self.asked_next);
         let wanted: Vec<NodeId> = wanted.into_iter().filter(|it| nodes.contains(it)).collect();
         let nodes = if wanted.is_empty() { nodes } else { wanted };
-        let node = *self.chance.pick(&nodes).expect("there are nodes");
+        let node = *self.chance.pick(&nodes).expect("the cluster has an eligible node");
         (operation.datacenter, operation.client) = (self.datacenter(node), client);
         let keyspace = self.keyspace_of(operation.discipline);
         self.tell_asked(node, operation, &request);
@@ -214,7 +218,8 @@ impl Simulation<'_> {
         (id, node)
     }
 
-    /// What clients still wait for they will never hear of.
+    /// Records all in-flight operations with an unknown outcome, and ignores later responses to
+    /// them.
     pub(super) fn abandon(&mut self) {
         let waiting = self.clients.iter_mut().filter_map(Option::take);
         self.history.extend(waiting.map(|waiting| waiting.operation));
@@ -229,7 +234,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// A client is told something.
+    /// Delivers a response to its client, which records the outcome and continues.
     pub(super) fn answered(&mut self, request: RequestId, answer: Answer) {
         let Some(client) = self.requests.remove(&request) else { return };
         let Some(mut waiting) = self.clients[client].take_if(|it| it.request == request) else {
@@ -252,7 +257,8 @@ impl Simulation<'_> {
             Discipline::Bag => waiting.write.is_some(),
             Discipline::Brief | Discipline::Last | Discipline::Over => false,
         };
-        // What a value that was written or found stands on. Deletions may be forgotten at any time.
+        // The causal context of the value that was written or read, to check against the replicas.
+        // Deletions are not checked, because tombstones may be purged at any time.
         let seen = match &answer {
             Answer::Written(receipt) if !waiting.operation.is_deletion && !receipt.is_deferred => {
                 receipt.seen.first()
@@ -268,9 +274,10 @@ impl Simulation<'_> {
             Answer::Written(receipt) => Outcome::Written { is_deferred: receipt.is_deferred },
             Answer::Read(page) => {
                 let id = |value: &crate::engine::Value| {
-                    u64::from_le_bytes(value.value[..].try_into().expect("8 bytes were written"))
+                    u64::from_le_bytes(value.value[..].try_into().expect("every written value has 8 bytes"))
                 };
-                // What is not under both keys of a bag is not there.
+                // A bag value counts as present only if both keys have it, which checks that the
+                // write was atomic.
                 let sets = page.entries.iter().map(|found| found.values.iter().map(id).collect());
                 let is_half = waiting.operation.discipline == Discipline::Bag && sets.len() == 1;
                 let values: Option<BTreeSet<WriteId>> =
@@ -302,7 +309,7 @@ impl Simulation<'_> {
             }
         };
         if waiting.tries > 1 && matches!(outcome, Outcome::Refused(_)) {
-            // The last try has done nothing; an earlier one may have.
+            // The last attempt had no effect, but an earlier one may have.
             outcome = Outcome::Unknown;
         }
         let is_told = !matches!(outcome, Outcome::Unknown);
@@ -323,7 +330,8 @@ impl Simulation<'_> {
         let is_written = waiting.operation.is_acknowledged();
         self.history.push(waiting.operation);
         if key.0 == Discipline::Over && is_written && self.chance.in_thousand(700) {
-            // At once and elsewhere, where the last one may not have come yet.
+            // Follow up immediately, probably through a node that the previous write has not
+            // reached yet.
             let operation = Operation::begin(key.0, key.1, Level::Quorum, self.now_us);
             match self.chance.in_thousand(500) {
                 true => self.write(client, operation, None),
@@ -333,7 +341,8 @@ impl Simulation<'_> {
         self.pause(client);
     }
 
-    /// The client goes on after a while, if it does anything of its own accord.
+    /// Schedules the client's next operation after a random pause. Witnesses have no operations of
+    /// their own.
     fn pause(&mut self, client: usize) {
         if client < self.plan.clients {
             let pause = 1000 + self.chance.below(self.plan.pause_us);
@@ -341,7 +350,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// Writes over what was read.
+    /// Starts a write that replaces the values returned by `read`.
     fn replace(&mut self, client: usize, read: &Operation, saw: &BTreeSet<WriteId>, seen: Seen) {
         let operation = Operation {
             saw: saw.clone(),
@@ -355,7 +364,7 @@ impl Simulation<'_> {
 
     fn try_again(&mut self, client: usize, mut waiting: Waiting) {
         let Some(write) = &mut waiting.write else {
-            // A read without an answer is no event.
+            // A failed read is left out of the history.
             return self.pause(client);
         };
         let age_us = self.now_us - waiting.operation.begin_us;

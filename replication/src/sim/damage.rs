@@ -1,18 +1,20 @@
-//! Records that cannot be read any more, in front of any store.
+//! Simulates corrupt records on top of any store.
 
 use super::Chance;
 use crate::store::{Call, Change, Key, Reply, Span, Store, StoreError, Table};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
-/// Which records of a node are damaged, until they are written again.
+/// The corrupt records of one node. A read of such a record fails until the record is overwritten
+/// or deleted.
 #[derive(Debug, Default)]
 pub(super) struct Damage {
     records: BTreeSet<(Table, Bytes)>,
 }
 
 impl Damage {
-    /// Damages one record of these tables, of this key if one is given; false if there is none.
+    /// Marks a random record in `tables` as corrupt. If `key` is given, only its records are
+    /// candidates. Returns false if there is no candidate.
     pub(super) fn strike(
         &mut self,
         store: &dyn Store,
@@ -37,7 +39,7 @@ impl Damage {
         has_struck
     }
 
-    /// Carries out a call as far as damage lets it.
+    /// Executes `call` on `store`, or fails it if it would read a corrupt record.
     pub(super) fn carry_out(
         &mut self,
         store: &dyn Store,
@@ -55,7 +57,7 @@ impl Damage {
         Ok(reply)
     }
 
-    /// True if what a call reads is damaged.
+    /// Returns true if `call` would read a corrupt record.
     pub(super) fn is_met(&self, call: &Call) -> bool {
         match call {
             Call::Read(table, keys) | Call::WriteIf { table, keys, .. } => {

@@ -1,4 +1,4 @@
-//! What goes wrong, and when it is over.
+//! The kinds of faults, their random injection, and the end of the fault phase.
 
 use super::network::Weather;
 use super::run::{DATACENTERS, Happening, Simulation};
@@ -8,43 +8,43 @@ use crate::placement::Node as Place;
 use crate::store::{Key, Span, Table};
 use bytes::Bytes;
 
-/// A kind of fault.
+/// A kind of fault that the simulator can inject.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Fault {
-    /// The nodes fall into two groups that do not hear each other.
+    /// The network splits the nodes into two groups.
     Partition,
-    /// One node is not heard, or does not hear.
+    /// One node loses all of its outgoing or all of its incoming messages.
     OneWay,
-    /// One link is slow, in one direction.
+    /// One link has high latency in one direction.
     SlowLink,
-    /// Messages that were sent some time ago come once more.
+    /// Old messages are delivered again.
     Echo,
-    /// A process dies and comes back.
+    /// A process crashes and later restarts.
     Kill,
-    /// A node loses its power, with what was not synced, and comes back.
+    /// A node loses power, and possibly unsynced writes, and later restarts.
     PowerLoss,
-    /// A process stands still and knows nothing of it.
+    /// A process is suspended for up to 1 second.
     Pause,
-    /// A wall clock is off by up to an hour.
+    /// A wall clock jumps by up to 1 hour.
     ClockJump,
-    /// A node joins.
+    /// A new node joins the cluster.
     Join,
     /// A node is drained.
     Leave,
-    /// A node dies for good, and a new one takes its place.
+    /// A node fails permanently and is replaced by a new one.
     Replace,
-    /// A weight changes.
+    /// A node's weight changes, which causes rebalancing.
     Reweigh,
-    /// A stored record cannot be read any more.
+    /// A stored record becomes corrupt.
     Damage,
-    /// A disk is full for a while.
+    /// A disk is temporarily full.
     FullDisk,
-    /// A disk is slow for a while.
+    /// A disk is temporarily slow.
     SlowDisk,
 }
 
 impl Fault {
-    /// All of them.
+    /// All kinds of faults.
     pub const ALL: [Fault; 15] = [
         Fault::Partition,
         Fault::OneWay,
@@ -63,7 +63,8 @@ impl Fault {
         Fault::SlowDisk,
     ];
 
-    /// Its name in reports.
+    /// Returns the fault's name in [`Report::fired`](super::Report::fired). Recorded results use
+    /// these names, so they must not change.
     pub fn name(self) -> &'static str {
         match self {
             Fault::Partition => "partition",
@@ -86,7 +87,7 @@ impl Fault {
 }
 
 impl Simulation<'_> {
-    /// Something goes wrong.
+    /// Injects a random fault from the plan, and schedules the next injection.
     pub(super) fn strike(&mut self) {
         if !self.is_chaos {
             return;
@@ -95,7 +96,7 @@ impl Simulation<'_> {
         self.happen(pause, Happening::Strike);
         let Some(&fault) = self.chance.pick(&self.plan.faults) else { return };
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
-        let node = *self.chance.pick(&nodes).expect("there are nodes");
+        let node = *self.chance.pick(&nodes).expect("the cluster has at least 1 node");
         let lasts = 50_000 + self.chance.below(self.plan.fault_us);
         let has_struck = match fault {
             Fault::Partition => {
@@ -107,7 +108,7 @@ impl Simulation<'_> {
                 let (one, other): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(side);
                 self.network.divide(&one, &other, false);
                 if self.chance.in_thousand(500) {
-                    // The log is on the other side.
+                    // This side also loses access to the metadata log.
                     self.network.unlogged.extend(&one);
                 }
                 self.happen(lasts, Happening::Mend);
@@ -152,7 +153,7 @@ impl Simulation<'_> {
             Fault::ClockJump => {
                 let hour = 3_600_000i64;
                 let offset = self.chance.below(2 * hour as u64) as i64 - hour;
-                self.tell(|| format!("the clock of {node} jumps by {offset} ms, or is set right"));
+                self.tell(|| format!("the clock of {node} jumps by {offset} ms, or is corrected if it was wrong"));
                 self.machines.get_mut(&node).is_some_and(|machine| {
                     machine.wall_offset_ms = if machine.wall_offset_ms == 0 { offset } else { 0 };
                     true
@@ -168,7 +169,7 @@ impl Simulation<'_> {
                 let place = self.cluster.node(node).cloned();
                 let has_left = self.change_weight(node, 0);
                 if let Some(place) = place.filter(|_| has_left && self.chance.in_thousand(500)) {
-                    // It was a mistake.
+                    // Cancel the drain later by restoring the weight.
                     let after = 300_000 + self.chance.below(2_500_000);
                     self.happen(after, Happening::Propose(Command::ChangeNode(place)));
                 }
@@ -205,7 +206,9 @@ impl Simulation<'_> {
         self.command(&Command::ChangeNode(Place { weight, ..place }))
     }
 
-    /// Damages a record, if it matters which one that of this key. One node at a time: of records that are damaged on all replicas nobody promises anything.
+    /// Corrupts a record on `node`: that of `key` if given, otherwise a random one. Returns whether
+    /// it did. Only one node per run is corrupted, because nothing is guaranteed for a record that
+    /// is corrupt on all replicas.
     pub(super) fn damage(&mut self, node: NodeId, key: Option<&Key>) -> bool {
         let is_alone = self.lost.is_none() && !self.cluster.is_moving();
         let others_are_whole = self.machines.iter().all(|(id, machine)| {
@@ -215,7 +218,7 @@ impl Simulation<'_> {
             return false;
         }
         self.damaged = Some(node);
-        self.tell(|| format!("{node} has a damaged record"));
+        self.tell(|| format!("{node} has a corrupt record"));
         let tables = [Table::Records(self.values), Table::Records(self.last)];
         let chance = self.chance.next_u64();
         self.machines.get_mut(&node).is_some_and(|machine| match machine.store.as_deref() {
@@ -224,13 +227,14 @@ impl Simulation<'_> {
         })
     }
 
-    /// True if the node has tablets that it copies because of damage.
+    /// Returns true if the node is rebuilding a tablet after corruption.
     fn is_recovering(&self, node: NodeId) -> bool {
         let marks = Span { start: Bytes::from_static(b"r"), end: Some(Bytes::from_static(b"s")) };
         !self.entries(node, Table::System, &marks).is_empty()
     }
 
-    /// One node is lost for good. Only while nothing moves: of two that are lost at once nobody promises anything.
+    /// Destroys `node` and adds a replacement. Does nothing during rebalancing, because nothing is
+    /// guaranteed if 2 replicas are lost at once.
     fn replace_node(&mut self, node: NodeId) -> bool {
         let weighs = |it: &&Place| it.weight > 0;
         let is_spare = self.cluster.nodes().filter(weighs).count() > 3;
@@ -247,7 +251,7 @@ impl Simulation<'_> {
         self.join(datacenter).is_some()
     }
 
-    /// A node with empty disks.
+    /// Adds a node with an empty disk to the cluster.
     pub(super) fn join(&mut self, datacenter: &str) -> Option<NodeId> {
         let rack = format!("r{}", self.chance.below(3));
         let command = Command::AddNode { weight: 100, datacenter: datacenter.to_owned(), rack };
@@ -260,13 +264,13 @@ impl Simulation<'_> {
         Some(new)
     }
 
-    /// The number of the datacenter that a node stands in.
+    /// Returns the index of the node's datacenter in [`DATACENTERS`].
     pub(super) fn datacenter(&self, node: NodeId) -> usize {
         let name = self.cluster.node(node).map_or("", |node| &node.datacenter);
         DATACENTERS.iter().position(|it| *it == name).unwrap_or(0)
     }
 
-    /// Nothing is wrong any more.
+    /// Ends the fault phase: repairs the network, clocks and disks, and restarts crashed nodes.
     pub(super) fn heal(&mut self) {
         self.is_chaos = false;
         self.network.mend();
@@ -280,7 +284,7 @@ impl Simulation<'_> {
                 machine.slow_until_us = 0;
             }
             self.start(node);
-            // The log is there again, too, for those who missed something of it.
+            // Resend the cluster state, in case the node missed an update.
             let cluster = Box::new(self.cluster.clone());
             self.happen(50_000, Happening::Announce(node, cluster));
         }

@@ -1,34 +1,37 @@
-//! What clients did and what they were told.
+//! The history of client operations and their outcomes, which the checkers verify.
 
 use crate::engine::Level;
 use std::collections::BTreeSet;
 
-/// A write; its value says which one it is.
+/// The unique id of a write. It is also the value that is written.
 pub type WriteId = u64;
 
-/// How a key is used, and so what may be expected of it.
+/// The access pattern of a key, which determines the guarantees that are checked for it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, PartialOrd, Ord)]
 pub enum Discipline {
-    /// Read and written at QUORUM; each write replaces what its client has read, or nothing.
+    /// Reads and writes at `QUORUM` with causal contexts. A write either replaces the values that
+    /// its client read, or adds a sibling.
     Values,
-    /// Read and written at LINEARIZABLE.
+    /// Reads and writes at `LINEARIZABLE`.
     Register,
-    /// Values are only added, at weak levels, and replace nothing; each to two keys of a partition at once, which are read by a scan.
+    /// An add-only set, written at weak consistency levels. Each write adds a sibling to 2 keys of
+    /// one partition atomically, and a scan reads both keys.
     Bag,
-    /// Each write replaces whatever is there, at QUORUM, and its client does not say what that is.
+    /// Overwrites at `QUORUM`. Writes have no causal context and replace the current value.
     Over,
-    /// Values go by themselves after a moment.
+    /// Writes with a short TTL.
     Brief,
-    /// The last writer wins.
+    /// Reads and writes in a last-writer-wins keyspace.
     Last,
-    /// As `Values`, but read and written at LOCAL_QUORUM by clients of one datacenter: that of the key's number.
+    /// Like `Values`, but at `LOCAL_QUORUM`. The key's number selects the one datacenter through
+    /// which clients access it.
     Local,
-    /// As `Values`, but written at EACH_QUORUM and read at LOCAL_QUORUM or EACH_QUORUM.
+    /// Like `Values`, but written at `EACH_QUORUM` and read at `LOCAL_QUORUM` or `EACH_QUORUM`.
     Each,
 }
 
 impl Discipline {
-    /// All of them.
+    /// All workload kinds.
     pub const ALL: [Discipline; 8] = [
         Discipline::Values,
         Discipline::Register,
@@ -40,7 +43,7 @@ impl Discipline {
         Discipline::Each,
     ];
 
-    /// The key that a failure begins with, as in `Values 1: ...`.
+    /// Parses the key at the start of a failure message, such as `Values 1: ...`.
     pub fn key_of(failure: &str) -> Option<(Discipline, u64)> {
         let (name, rest) = failure.split_once(' ')?;
         let key = rest.split_once(':').map_or(rest, |(key, _)| key).parse().ok()?;
@@ -49,51 +52,52 @@ impl Discipline {
     }
 }
 
-/// How an operation ended.
+/// The result of an operation, as its client observed it.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Outcome {
-    /// The client was never told, or was told that nobody knows.
+    /// The client received no response, or a response that the outcome is unknown.
     Unknown,
-    /// It has done nothing.
+    /// The operation failed and had no effect. Holds the name of the error variant.
     Refused(String),
-    /// A write has reached its level; `is_deferred` if no replica has it yet.
+    /// The write was acknowledged at its consistency level.
     Written {
-        /// Only a promise.
+        /// True if no replica has the write yet. The receiving node stored it to forward later
+        /// (level `ANY`).
         is_deferred: bool,
     },
-    /// These values were there.
+    /// The read returned these values.
     Read(BTreeSet<WriteId>),
 }
 
-/// One operation of a client.
+/// One client operation in the history.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// How the key is used.
+    /// The workload that the key belongs to.
     pub discipline: Discipline,
-    /// Which key.
+    /// The number of the key within its workload.
     pub key: u64,
-    /// The write; `None` for a read.
+    /// The id of the write, or `None` for a read.
     pub write: Option<WriteId>,
-    /// A write without a value.
+    /// Whether the write is a deletion.
     pub is_deletion: bool,
-    /// The values that a write has seen and replaces.
+    /// The values that the client had read and that this write replaces.
     pub saw: BTreeSet<WriteId>,
-    /// The level.
+    /// The consistency level.
     pub level: Level,
-    /// The datacenter of the node that was asked.
+    /// The index of the datacenter of the node that received the request.
     pub datacenter: usize,
-    /// Who asked.
+    /// The index of the client.
     pub client: usize,
-    /// When the client asked, in simulated microseconds.
+    /// The start time, in simulated microseconds.
     pub begin_us: u64,
-    /// When it was told; the end of time if it was not.
+    /// The time of the response, or `u64::MAX` if the outcome is unknown.
     pub end_us: u64,
-    /// What it was told.
+    /// The result that the client observed.
     pub outcome: Outcome,
 }
 
 impl Operation {
-    /// A read that has just begun.
+    /// Creates an in-flight read. To make it a write, set [`Operation::write`].
     pub fn begin(discipline: Discipline, key: u64, level: Level, begin_us: u64) -> Operation {
         Operation {
             discipline,
@@ -110,12 +114,12 @@ impl Operation {
         }
     }
 
-    /// True for a write that has reached its level.
+    /// Returns true for a write that was acknowledged at its consistency level.
     pub fn is_acknowledged(&self) -> bool {
         matches!(self.outcome, Outcome::Written { .. })
     }
 
-    /// The values that a read has found.
+    /// Returns the values that a successful read returned, or `None` for any other operation.
     pub fn found(&self) -> Option<&BTreeSet<WriteId>> {
         match &self.outcome {
             Outcome::Read(found) => Some(found),

@@ -1,4 +1,5 @@
-//! Stores in memory that keep the promises of [`Store`](crate::store::Store) and not a bit more: what was not synced is lost with the power, from some write on.
+//! In-memory stores that give only the guarantees that [`Store`](crate::store::Store) requires. A
+//! power failure discards a random suffix of the unsynced writes.
 
 use super::{Chance, Stores};
 use crate::base::ids::NodeId;
@@ -10,17 +11,17 @@ use std::ops::Bound;
 use std::rc::Rc;
 
 type Maps = BTreeMap<Table, BTreeMap<Bytes, Bytes>>;
-/// How to take one write back: for each change the value before it.
+/// The undo log of one write: the previous value of each changed key.
 type Undo = Vec<(Table, Bytes, Option<Bytes>)>;
 
 #[derive(Debug, Default)]
 struct Contents {
     maps: Maps,
-    /// Since the last sync, oldest first.
+    /// The writes since the last sync, oldest first.
     unsynced: Vec<Undo>,
 }
 
-/// The memory of all nodes of a simulated cluster.
+/// In-memory storage for all nodes of a simulated cluster.
 #[derive(Debug, Default)]
 pub struct MemoryStores {
     nodes: BTreeMap<NodeId, Rc<RefCell<Contents>>>,
@@ -62,7 +63,7 @@ fn range(span: &Span) -> (Bound<Bytes>, Bound<Bytes>) {
     (Bound::Included(span.start.clone()), end)
 }
 
-/// An empty span has no range in a map.
+/// Returns true if `span` contains no key. `BTreeMap::range` panics on an inverted range.
 fn is_empty(span: &Span) -> bool {
     span.end.as_ref().is_some_and(|end| *end <= span.start)
 }

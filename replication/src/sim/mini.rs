@@ -1,7 +1,9 @@
-//! The smallest thing that drives nodes: one queue of what they want done, stores in memory, and a clock that goes on when nothing is left to do.
+//! [`MiniCluster`], a minimal driver for nodes: one action queue, in-memory stores, and a simulated
+//! clock that advances only when the queue is empty.
 //!
-//! For examples, and for tests of an engine of your own. No message is lost, nobody is late and no store fails unless you say which; for chance there is [`run`](super::run). What is done here for each [`Action`] is what a server
-//! has to do, too.
+//! It is meant for examples and scripted tests, including tests of a custom replication engine.
+//! Messages and stores fail only when the test configures it. For random faults, use
+//! [`run`](super::run()). A server must handle each [`Action`] in the same way as this driver.
 
 use super::{MemoryStores, Stores};
 use crate::base::ids::{KeyspaceId, NodeId};
@@ -15,49 +17,53 @@ use crate::version::{Conflict, Glance};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Some day in 2026.
+/// The wall clock at simulated time 0, a date in 2026.
 const WALL_MS: u64 = 1_790_000_000_000;
-/// A request that is not answered for so long was forgotten by its engine.
+/// A request without a response after this time is assumed to be lost by its engine.
 const PATIENCE_US: u64 = 600_000_000;
-/// So many steps without an end are a quarrel.
+/// More consecutive steps than this indicate a livelock.
 const STEP_COUNT_MAX: u32 = 1_000_000;
 
-/// What one node has sent another: from whom, to whom and what.
+/// A message between nodes: sender, receiver and payload.
 pub type Sent = (NodeId, NodeId, Bytes);
 
-/// A cluster in this thread, on which nothing breaks but what you break. The front page of the crate has an example.
+/// A single-threaded, in-memory cluster with manual fault injection. See the crate documentation
+/// for an example.
 ///
 /// # Panics
-/// It is for tests: what a cluster refuses to do, or an engine forgets, is a panic.
+/// This type is for tests. Its methods panic if the cluster rejects a command or an engine never
+/// responds to a request.
 pub struct MiniCluster {
     make: MakeEngine,
-    /// The disks, also of nodes that are down.
+    /// The storage of all nodes, including those that are down.
     pub stores: MemoryStores,
-    /// The processes that run, each with its store.
+    /// The running nodes, each with its store.
     pub nodes: BTreeMap<NodeId, (Node, Box<dyn Store>)>,
-    /// What the metadata log has come to.
+    /// The cluster state after all commands in the metadata log.
     pub cluster: Cluster,
-    /// The time, in microseconds since some beginning.
+    /// The simulated monotonic time in microseconds.
     pub now_us: u64,
-    /// How far wall clocks are ahead, in milliseconds; those of nodes that are not in it are right.
+    /// How far each node's wall clock is ahead, in milliseconds. Nodes without an entry have the
+    /// correct time.
     pub clock_offsets_ms: BTreeMap<NodeId, i64>,
-    /// From whom to whom nothing goes now.
+    /// The links that are down, as (sender, receiver) pairs.
     pub cut: BTreeSet<(NodeId, NodeId)>,
-    /// What was sent there. It may still arrive late ([`MiniCluster::deliver`]).
+    /// The messages sent over links that were down. [`MiniCluster::deliver`] can deliver them late.
     pub held: Vec<Sent>,
-    /// What was sent elsewhere, if it is to be kept.
+    /// If `Some`, collects the messages sent over working links.
     pub sent: Option<Vec<Sent>>,
-    /// By node which calls its store does not carry out.
+    /// Per node, a function that selects the store calls to fail and returns their error.
     pub failing: BTreeMap<NodeId, fn(&Call) -> Option<StoreError>>,
-    /// By node for which calls its store does nothing and says nothing.
+    /// Per node, a function that selects the store calls that hang. They have no effect and never
+    /// complete.
     pub stuck: BTreeMap<NodeId, fn(&Call) -> bool>,
-    /// What was proposed while the metadata log cannot be reached; `None` while it can.
+    /// If `Some`, the metadata log is unreachable and the nodes' proposals are queued here.
     pub proposed: Option<Vec<Command>>,
-    /// Of all messages so far.
+    /// The total size of all messages sent over working links.
     pub message_bytes: u64,
-    /// All messages so far.
+    /// The number of messages sent over working links.
     pub message_count: u64,
-    /// Of the longest message so far.
+    /// The size of the largest message sent over a working link.
     pub message_bytes_max: usize,
     wanted: VecDeque<(NodeId, Action)>,
     answers: BTreeMap<RequestId, Answer>,
@@ -72,12 +78,14 @@ impl std::fmt::Debug for MiniCluster {
 }
 
 impl MiniCluster {
-    /// A cluster of so many equal nodes in one rack, `n1` first, all of which run. `make` is [`make_engine`](crate::node::make_engine), or one that knows more engines.
+    /// Starts a cluster of `node_count` nodes with equal weights in one rack. Node ids start at 1.
+    /// `engine_factory` is [`create_engine`](crate::node::create_engine), or a function that also
+    /// creates custom engines.
     pub fn new(make: MakeEngine, node_count: u64) -> MiniCluster {
         MiniCluster::in_datacenters(make, &vec!["east"; node_count as usize])
     }
 
-    /// A cluster with a node in each of these datacenters, `n1` first.
+    /// Starts a cluster with one node for each entry of `datacenters`. Node ids start at 1.
     pub fn in_datacenters(make: MakeEngine, datacenters: &[&str]) -> MiniCluster {
         let mut mini = MiniCluster {
             make,
@@ -102,39 +110,42 @@ impl MiniCluster {
         for datacenter in datacenters {
             let (datacenter, rack) = ((*datacenter).to_owned(), "a".to_owned());
             let added = mini.command(&Command::AddNode { weight: 100, datacenter, rack });
-            let Outcome::Node(id) = added else { panic!("{added:?} is no node") };
+            let Outcome::Node(id) = added else { panic!("expected a new node, got {added:?}") };
             mini.start(id);
         }
         mini.tell_all();
         mini
     }
 
-    /// A keyspace of the engine's name, with so many replicas (N) of each tablet, in which concurrent writes become siblings.
+    /// Creates a keyspace that uses the replication engine `engine` and is named after it. Each
+    /// tablet has `replicas` replicas, and concurrent writes become siblings.
     pub fn create(&mut self, engine: &str, replicas: u16, tablets: u32) -> KeyspaceId {
         self.create_with(MiniCluster::settings(engine, replicas, tablets))
     }
 
-    /// The settings of [`MiniCluster::create`], to be changed.
+    /// Returns the settings that [`MiniCluster::create`] uses, as a base for
+    /// [`MiniCluster::create_with`].
     pub fn settings(engine: &str, replicas: u16, tablets: u32) -> Settings {
         Settings {
             name: engine.to_owned(),
             engine: engine.to_owned(),
             factor: Factor::Total(replicas),
-            tablets: Tablets::new(tablets).expect("a power of two"),
+            tablets: Tablets::new(tablets).expect("the tablet count must be a power of two"),
             conflict: Conflict::Siblings,
             retry_ms: RETRY_MS,
         }
     }
 
-    /// A keyspace.
+    /// Creates a keyspace with the given settings.
     pub fn create_with(&mut self, settings: Settings) -> KeyspaceId {
         let created = self.command(&Command::CreateKeyspace(settings));
-        let Outcome::Keyspace(id) = created else { panic!("{created:?} is no keyspace") };
+        let Outcome::Keyspace(id) = created else { panic!("expected a new keyspace, got {created:?}") };
         self.tell_all();
         id
     }
 
-    /// Puts a command into the metadata log. The nodes hear of it by [`MiniCluster::tell_all`], or from each other.
+    /// Applies a command to the metadata log. Nodes learn of the change from
+    /// [`MiniCluster::broadcast_state`] or from each other.
     pub fn command(&mut self, command: &Command) -> Outcome {
         let outcome = self.cluster.apply(command);
         outcome.unwrap_or_else(|error| panic!("{command:?}: {error}"))
@@ -148,14 +159,14 @@ impl MiniCluster {
         }
     }
 
-    /// The metadata log can be reached again, and what was proposed comes to it.
+    /// Makes the metadata log reachable again and applies the queued proposals.
     pub fn release(&mut self) {
         for command in self.proposed.take().into_iter().flatten() {
             self.propose(&command);
         }
     }
 
-    /// Every node that runs hears of the cluster.
+    /// Sends the current cluster state to every running node.
     pub fn tell_all(&mut self) {
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in ids {
@@ -164,7 +175,7 @@ impl MiniCluster {
         self.settle();
     }
 
-    /// A process begins. It knows what its store knows.
+    /// Starts a new process on node `id`, which recovers its state from its store.
     pub fn start(&mut self, id: NodeId) {
         let node = Node::new(id, id.0, self.make);
         self.nodes.insert(id, (node, self.stores.open(id)));
@@ -172,26 +183,27 @@ impl MiniCluster {
         self.settle();
     }
 
-    /// A process ends; with the power goes some of what was not synced, as `chance` will have it. The others find out after some time.
+    /// Crashes node `id`. If `loses_power` is set, unsynced writes may be lost, and `seed`
+    /// determines which. The other nodes detect the failure only as time advances.
     pub fn stop(&mut self, id: NodeId, loses_power: bool, chance: u64) {
         self.nodes.remove(&id);
         self.stores.crash(id, loses_power, chance);
     }
 
-    /// Nothing goes from these nodes to those, nor back.
+    /// Cuts all links between the nodes in `one` and the nodes in `other`, in both directions.
     pub fn divide(&mut self, one: &[u64], other: &[u64]) {
         for (a, b) in one.iter().flat_map(|a| other.iter().map(move |b| (NodeId(*a), NodeId(*b)))) {
             self.cut.extend([(a, b), (b, a)]);
         }
     }
 
-    /// A message arrives, for the first time or once more.
+    /// Delivers a message, which may be late or a duplicate.
     pub fn deliver(&mut self, from: NodeId, to: NodeId, message: Bytes) {
         self.step(to, Event::Message { from, message });
         self.settle();
     }
 
-    /// Asks a node, and lets time go on until it answers.
+    /// Sends a request to `node` and advances time until it responds.
     pub fn ask(
         &mut self,
         node: impl Into<NodeId>,
@@ -202,7 +214,7 @@ impl MiniCluster {
         self.wait(id)
     }
 
-    /// Asks a node, and does not wait.
+    /// Sends a request to `node` without advancing time.
     pub fn begin(
         &mut self,
         node: impl Into<NodeId>,
@@ -210,7 +222,7 @@ impl MiniCluster {
         request: impl Into<Request>,
     ) -> RequestId {
         let node = node.into();
-        assert!(self.nodes.contains_key(&node), "{node} is down and answers nobody");
+        assert!(self.nodes.contains_key(&node), "cannot send a request to {node}: the node is down");
         self.last_request += 1;
         let (id, request) = (RequestId(self.last_request), request.into());
         if let Request::Read(read) = &request
@@ -224,7 +236,7 @@ impl MiniCluster {
         id
     }
 
-    /// A read that needs no step of the node.
+    /// Tries to serve a read directly from the store, without stepping the node.
     fn read_directly(&self, node: NodeId, keyspace: KeyspaceId, read: &Read) -> Option<Page> {
         let reads = self.nodes.get(&node)?.0.direct_reads().remove(&keyspace)?;
         let key = read.only_key()?.clone();
@@ -241,12 +253,13 @@ impl MiniCluster {
         let value = value.map(|it| Value { value: Bytes::copy_from_slice(it), time, expires });
         let mut seen = Vec::new();
         glance.put_seen(&mut seen);
-        let seen = postcard::from_bytes(&seen).expect("clients pass it back");
+        let seen = postcard::from_bytes(&seen).expect("an encoded causal context must decode");
         let entries = vec![Found { key, values: value.into_iter().collect(), seen, time }];
         Some(Page { entries, next: None, replica_count: 1 })
     }
 
-    /// What the store of a node says, if it says anything.
+    /// Executes a store call, applying any configured fault. Returns `None` if the call hangs or
+    /// the node is down.
     fn carry_out(&self, id: NodeId, call: &Call) -> Option<Result<Reply, StoreError>> {
         if self.stuck.get(&id).is_some_and(|stuck| stuck(call)) {
             return None;
@@ -256,24 +269,24 @@ impl MiniCluster {
         Some(failure.map_or_else(|| store.carry_out(call), Err))
     }
 
-    /// What came of a request so far.
+    /// Removes and returns the response to a request, if it has arrived.
     pub fn answer(&mut self, id: RequestId) -> Option<Answer> {
         self.answers.remove(&id)
     }
 
-    /// Lets time go on until a request is answered.
+    /// Advances time until the response to a request arrives, and returns it.
     pub fn wait(&mut self, id: RequestId) -> Answer {
         let end_us = self.now_us + PATIENCE_US;
         loop {
             if let Some(answer) = self.answer(id) {
                 return answer;
             }
-            assert!(self.now_us < end_us, "{id:?} was never answered");
+            assert!(self.now_us < end_us, "{id:?} never received a response");
             self.pass_time(1000);
         }
     }
 
-    /// Time goes on, and with it whatever the nodes do of their own accord.
+    /// Advances time by `span_us` microseconds, running the nodes' timers and background work.
     pub fn pass_time(&mut self, span_us: u64) {
         let end_us = self.now_us + span_us;
         let next_of = |(id, (node, _)): (&NodeId, &(Node, _))| Some((node.next_us()?, *id));
@@ -287,7 +300,7 @@ impl MiniCluster {
         self.now_us = end_us;
     }
 
-    /// What the wall clock of a node shows, in milliseconds since 1970.
+    /// Returns the wall clock of a node in milliseconds since 1970.
     pub fn wall_ms(&self, id: NodeId) -> u64 {
         let offset_ms = self.clock_offsets_ms.get(&id).copied().unwrap_or(0);
         (WALL_MS + self.now_us / 1000).saturating_add_signed(offset_ms)
@@ -307,17 +320,17 @@ impl MiniCluster {
 
     fn step(&mut self, id: NodeId, event: Event) {
         let now = self.now(id);
-        // Nobody hears what is said to a node that is down.
+        // Events for a node that is down are dropped.
         let Some((node, _)) = self.nodes.get_mut(&id) else { return };
         self.wanted.extend(node.step(now, event).into_iter().map(|action| (id, action)));
     }
 
-    /// Does what the nodes want done, until they want nothing more.
+    /// Executes the nodes' actions until the queue is empty.
     fn settle(&mut self) {
         let mut step_count = 0;
         while let Some((id, action)) = self.wanted.pop_front() {
             step_count += 1;
-            assert!(step_count < STEP_COUNT_MAX, "the nodes answer each other for ever");
+            assert!(step_count < STEP_COUNT_MAX, "livelock: the nodes keep producing actions without time advancing");
             match action {
                 Action::Send { to, message } if self.cut.contains(&(id, to)) => {
                     self.held.push((id, to, message));
@@ -337,7 +350,7 @@ impl MiniCluster {
                     }
                 }
                 Action::Answer { request, answer } => {
-                    assert_eq!(self.answers.insert(request, answer), None, "answered twice");
+                    assert_eq!(self.answers.insert(request, answer), None, "a request received 2 responses");
                 }
                 Action::Propose(command) => match &mut self.proposed {
                     Some(proposed) => proposed.push(command),

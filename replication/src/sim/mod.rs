@@ -1,13 +1,22 @@
-//! Floor 9: a whole cluster in one thread, with everything that can go wrong, from one seed.
+//! A deterministic simulator that runs a whole cluster, with fault injection, in one thread.
 //!
-//! Nodes, stores, network, clocks and clients are stepped by one queue of things that happen, in the order of simulated time. Same plan, same seed: same run, down to the last byte ([`Report::trace`]). The stores come from
-//! a [`Stores`]: maps in memory ([`MemoryStores`]), or real engines on simulated disks.
+//! One event queue, ordered by simulated time, drives the nodes, stores, network, clocks and
+//! clients. The same [`Plan`] always produces the same run, byte for byte ([`Report::trace`]). A
+//! [`Stores`] implementation provides the storage: in-memory maps ([`MemoryStores`]), or real
+//! storage engines on simulated disks.
 //!
-//! A run has two parts. First everything breaks: messages are lost, doubled and late, links go one way or not at all, nodes are killed, lose power, stand still, have clocks that are an hour off, and come and go, while clients read and
-//! write. Then the faults stop, and the cluster has to come to rest: no tablet moves, all replicas are equal, every deletion is forgotten, every write that was acknowledged is there. What clients saw on the way is checked against
-//! what each level promises ([`check`]).
+//! A run has two phases:
 //!
-//! [`MiniCluster`] is the same without chance, to be played with by hand.
+//! 1. **Fault phase.** Clients read and write while messages are lost, duplicated and delayed, and
+//!    links fail in one or both directions. Nodes crash, lose power, pause, join and leave, and
+//!    their clocks jump by up to 1 hour.
+//! 2. **Convergence phase.** The faults stop, and the cluster must converge: no tablet is moving,
+//!    all replicas are equal, all tombstones are purged, and no acknowledged write is lost.
+//!
+//! The [`check`](mod@check) module then verifies the client history against the guarantees of each
+//! consistency level.
+//!
+//! For scripted tests without randomness, use [`MiniCluster`].
 
 mod ambush;
 pub mod check;
@@ -33,12 +42,13 @@ use crate::base::ids::NodeId;
 use crate::store::Store;
 use treering_random::Random;
 
-/// The disks of a simulated cluster.
+/// The storage of all nodes in a simulated cluster. It outlives the nodes' processes.
 pub trait Stores {
-    /// What a process finds that begins on this node.
+    /// Opens the store of `node` for a newly started process.
     fn open(&mut self, node: NodeId) -> Box<dyn Store>;
 
-    /// The process has ended; with the power what was not synced goes too, or some of it, as `chance` will have it.
+    /// Simulates a crash of the process on `node`. If `loses_power` is set, unsynced writes may be
+    /// lost, and `seed` determines which.
     fn crash(&mut self, node: NodeId, loses_power: bool, chance: u64);
 }
 
@@ -60,17 +70,17 @@ impl Chance {
         self.0.next_u64()
     }
 
-    /// A number below `bound`; 0 if that is 0.
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next_u64().checked_rem(bound).unwrap_or(0)
     }
 
-    /// True in so many of a thousand cases.
+    /// Returns true with probability `cases / 1000`.
     pub fn in_thousand(&mut self, cases: u64) -> bool {
         self.below(1000) < cases
     }
 
-    /// One of a list.
+    /// Returns a random element of `list`, or `None` if it is empty.
     pub fn pick<'a, T>(&mut self, list: &'a [T]) -> Option<&'a T> {
         list.get(self.below(list.len() as u64) as usize)
     }

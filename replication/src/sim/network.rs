@@ -1,51 +1,55 @@
-//! A network that loses, doubles and delays, whose links can be cut in one direction, and that nevertheless repeats itself.
+//! A deterministic simulated network. It loses, duplicates, delays and replays messages, and each
+//! link can be cut in either direction.
 
 use super::Chance;
 use crate::base::ids::NodeId;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How bad it is, in thousandths of the messages.
+/// The rates of message faults, each per 1000 messages.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Weather {
-    /// Lost.
+    /// The rate of lost messages.
     pub lost: u64,
-    /// Sent twice; the second one may come when everybody has forgotten the first.
+    /// The rate of duplicated messages. The duplicate may arrive seconds after the original.
     pub doubled: u64,
-    /// Late, by up to a second or so.
+    /// The rate of messages with an extra delay of up to 700 ms.
     pub late: u64,
 }
 
 impl Weather {
-    /// Nothing happens to messages but that they take some time.
+    /// A network with normal latency and no message faults.
     pub const FAIR: Weather = Weather { lost: 0, doubled: 0, late: 0 };
 }
 
-/// From whom, to whom, and what.
+/// A message: sender, receiver and payload.
 type Sent = (NodeId, NodeId, Bytes);
 
-/// The kind of messages that pass a client's write on: the first variant of an engine's.
+/// The kind of a forwarded client request, which is the first variant of the engine's message enum.
 const REQUEST: (bool, u8) = (true, 0);
 
-/// Messages that come once more at a time.
+/// The number of messages that one replay fault delivers.
 const ECHO_COUNT: usize = 20;
 
 #[derive(Debug)]
 pub(super) struct Network {
     pub(super) weather: Weather,
-    /// No message is on its way for so long.
+    /// The maximum age at which a duplicate or replayed message arrives.
     pub(super) longest_us: u64,
-    /// From whom to whom nothing goes.
+    /// The links that are down, as (sender, receiver) pairs.
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
-    /// From whom to whom messages take up to so much longer.
+    /// The maximum extra latency of each slow link, in microseconds.
     pub(super) slow: BTreeMap<(NodeId, NodeId), u64>,
-    /// Who does not reach the metadata log, and hears nothing of it.
+    /// The nodes that can neither propose to the metadata log nor receive updates from it.
     pub(super) unlogged: BTreeSet<NodeId>,
-    /// Of each kind of message and for each node one that was sent, and when: the rare kinds are as dangerous as the others.
+    /// A sample message for each receiver and message kind, with its send time. Sampling by kind
+    /// ensures that rare kinds are replayed as often as common ones.
     sent: BTreeMap<(NodeId, bool, u8), (u64, Sent)>,
 }
 
-/// The kind of a message: whether it is of an engine, and which of its variants. Two numbers of variable length come first, epoch and keyspace, and before the variant of an engine its version.
+/// Returns whether a message is for a replication engine, and its enum variant. A message starts
+/// with 2 varints, the epoch and the keyspace. An engine message then has a version byte before the
+/// variant.
 fn kind(message: &[u8]) -> Option<(bool, u8)> {
     let behind =
         |at: usize| Some(at + message.get(at..)?.iter().position(|byte| *byte < 0x80)? + 1);
@@ -61,7 +65,7 @@ impl Network {
         Network { weather, longest_us, cut, slow, unlogged, sent: BTreeMap::new() }
     }
 
-    /// Keeps some messages, to be sent once more.
+    /// Samples a message for later replay.
     pub(super) fn remember(
         &mut self,
         now_us: u64,
@@ -79,7 +83,7 @@ impl Network {
         }
     }
 
-    /// Some of these, and after how long each arrives.
+    /// Chooses random sampled messages to replay, each with its delay in microseconds.
     pub(super) fn echoes(&self, now_us: u64, chance: &mut Chance) -> Vec<(u64, Sent)> {
         let sent: Vec<&(u64, Sent)> = self.sent.values().collect();
         let chosen: Vec<&(u64, Sent)> =
@@ -89,7 +93,7 @@ impl Network {
         chosen.map(|(left, sent)| (chance.below(left), sent.clone())).collect()
     }
 
-    /// All that were sent to a node, once more and soon.
+    /// Returns the sampled messages addressed to `node`, each with a short replay delay.
     pub(super) fn echoes_to(
         &self,
         node: NodeId,
@@ -102,7 +106,7 @@ impl Network {
         sent.map(|(_, after, sent)| (after, sent.clone())).collect()
     }
 
-    /// The requests that a node has passed on last, once more.
+    /// Returns the client requests that `node` forwarded most recently, each with a replay delay.
     pub(super) fn echoes_from(
         &self,
         node: NodeId,
@@ -116,7 +120,8 @@ impl Network {
         sent.map(|(_, after, sent)| (after, sent.clone())).collect()
     }
 
-    /// After how many microseconds each copy of a message arrives: none, one or two.
+    /// Returns the delay in microseconds of each copy of a message: no copy if it is lost, 2 if it
+    /// is duplicated.
     pub(super) fn carry(&self, from: NodeId, to: NodeId, chance: &mut Chance) -> Vec<u64> {
         if self.cut.contains(&(from, to)) || chance.in_thousand(self.weather.lost) {
             return Vec::new();
@@ -129,12 +134,12 @@ impl Network {
         if !chance.in_thousand(self.weather.doubled) {
             return vec![first];
         }
-        // As often some milliseconds later as some seconds.
+        // The delay is log-uniform, so milliseconds are as likely as seconds.
         let second = (usual << chance.below(13)).min(self.longest_us);
         vec![first, second]
     }
 
-    /// Cuts the two sides off from each other, or only one from the other.
+    /// Cuts the links from `one` to `other` and, unless `is_one_way` is set, the reverse links.
     pub(super) fn divide(&mut self, one: &[NodeId], other: &[NodeId], is_one_way: bool) {
         for (a, b) in one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b))) {
             self.cut.insert((a, b));
@@ -144,7 +149,7 @@ impl Network {
         }
     }
 
-    /// All links work again.
+    /// Restores all links, and access to the metadata log.
     pub(super) fn mend(&mut self) {
         self.cut.clear();
         self.slow.clear();

@@ -1,4 +1,4 @@
-//! The cluster at rest: what must be true when nothing goes wrong any more.
+//! Checks that the cluster converges after the faults stop.
 
 use super::clients::key;
 use super::history::{Discipline, Operation, Outcome};
@@ -12,18 +12,18 @@ use std::collections::BTreeSet;
 type Entries = Vec<(Bytes, Bytes)>;
 
 impl Simulation<'_> {
-    /// Why the cluster is not at rest yet.
+    /// Returns why the cluster has not converged yet, or `None` if it has.
     pub(super) fn unrest(&self) -> Option<String> {
         for (id, machine) in &self.machines {
             let epoch = machine.node.as_ref().map(|node| node.cluster().epoch());
             if epoch != Some(self.cluster.epoch()) {
-                return Some(format!("{id} knows {epoch:?}, not {}", self.cluster.epoch()));
+                return Some(format!("{id} is at epoch {epoch:?}, expected {}", self.cluster.epoch()));
             }
         }
         for (id, keyspace) in self.cluster.keyspaces() {
             for (tablet, state) in keyspace.tablets() {
                 if state.phase() != Phase::Settled {
-                    return Some(format!("{tablet} of {id} is {:?}", state.phase()));
+                    return Some(format!("{tablet} of {id} is in phase {:?}", state.phase()));
                 }
                 let span = Span::tablet(keyspace.settings().tablets, tablet);
                 let members = state.members().read;
@@ -33,7 +33,7 @@ impl Simulation<'_> {
                     if !are_equal(&first, &other) {
                         let what = format!("{} and {} entries", first.len(), other.len());
                         return Some(format!(
-                            "{tablet} of {id}: {} and {node} differ: {what}",
+                            "{tablet} of {id}: replicas {} and {node} differ: {what}",
                             members[0]
                         ));
                     }
@@ -42,7 +42,7 @@ impl Simulation<'_> {
                     let graves = self.entries(*node, Table::Graves(id), &span).len();
                     if graves > 0 {
                         return Some(format!(
-                            "{node} still has {graves} graves in {tablet} of {id}"
+                            "{node} still has {graves} tombstones in {tablet} of {id}"
                         ));
                     }
                 }
@@ -56,22 +56,24 @@ impl Simulation<'_> {
         let all = Span { start: Bytes::from_static(b"h"), end: Some(Bytes::from_static(b"i")) };
         let hinting =
             self.machines.keys().find(|node| !self.entries(**node, Table::System, &all).is_empty());
-        hinting.map(|node| format!("{node} has hints"))
+        hinting.map(|node| format!("{node} still has hints"))
     }
 
-    /// What a node holds of a table.
+    /// Returns the entries of `table` within `span` in the store of `node`.
     pub(super) fn entries(&self, node: NodeId, table: Table, span: &Span) -> Entries {
         let call = Call::Scan(table, span.clone(), usize::MAX);
         let Some(machine) = self.machines.get(&node) else { return Vec::new() };
         let Some(store) = &machine.store else { return Vec::new() };
         match store.carry_out(&call) {
             Ok(Reply::Page { entries, .. }) if !machine.damage.is_met(&call) => entries,
-            // Equal to nothing, so that there is no rest.
+            // Return a placeholder that equals no other replica, so that the cluster does not count
+            // as converged.
             _ => vec![(Bytes::from_static(b"damaged"), Bytes::new())],
         }
     }
 
-    /// Reads every key at its level, through every node.
+    /// Reads every key at its consistency level, once per node but through random nodes. Checks
+    /// that the reads agree and return no expired value.
     pub(super) fn read_all(&mut self) -> Result<(), String> {
         let used: BTreeSet<(Discipline, u64)> =
             self.history.iter().map(|operation| (operation.discipline, operation.key)).collect();
@@ -94,23 +96,24 @@ impl Simulation<'_> {
                     }
                     other => {
                         let key = key(discipline, number);
-                        return Err(format!("at rest a read of {key:?} ended with {other:?}"));
+                        return Err(format!("after convergence, a read of {key:?} ended with {other:?}"));
                     }
                 }
             }
             if discipline == Discipline::Brief && answers.iter().any(|found| !found.is_empty()) {
-                return Err(format!("at rest {answers:?} are still there, and have expired"));
+                return Err(format!("after convergence, reads returned the expired values {answers:?}"));
             }
             if answers.len() != 1 {
                 return Err(format!(
-                    "at rest {discipline:?} {number} has several answers: {answers:?}"
+                    "after convergence, reads of {discipline:?} {number} disagree: {answers:?}"
                 ));
             }
         }
         Ok(())
     }
 
-    /// Keyspace and tablet sums that do not match their records, which would hide differences for ever.
+    /// Returns an error message if a node's Merkle leaf digests do not match its records. Such a
+    /// mismatch could hide differences from anti-entropy permanently.
     pub(super) fn wrong_sums(&self, keyspaces: &[KeyspaceId]) -> Option<String> {
         use crate::store::{Leaf, token_of};
         use crate::version::Record;
@@ -123,7 +126,7 @@ impl Simulation<'_> {
             let mut sums: BTreeMap<Bytes, u64> = BTreeMap::new();
             for (key, record) in self.entries(node, Table::Records(id), &all) {
                 let Ok(record) = Record::decode(&record) else {
-                    return Some(format!("{node} has a record that is none"));
+                    return Some(format!("{node} has a record that cannot be decoded"));
                 };
                 let sum = sums.entry(Leaf::of(tablets, token_of(&key)).stored()).or_default();
                 *sum = sum.wrapping_add(record.version_hash(&key));
@@ -136,14 +139,15 @@ impl Simulation<'_> {
             });
             let stored: BTreeMap<Bytes, u64> = stored.collect();
             if stored != sums {
-                return Some(format!("the sums of {node} in {id} are not those of its records"));
+                return Some(format!("the Merkle leaf digests of {node} in {id} do not match its records"));
             }
         }
         None
     }
 }
 
-/// The same keys in the same versions. What a record remembers of old operations may differ.
+/// Returns true if both replicas have the same keys at the same versions. Their lists of superseded
+/// operations may differ.
 fn are_equal(one: &Entries, other: &Entries) -> bool {
     use crate::version::Record;
     one.len() == other.len()

@@ -1,4 +1,4 @@
-//! The queue of things that happen, and a run from its plan to its report.
+//! The simulator's event loop, which executes a [`Plan`] and produces a [`Report`].
 
 use super::ambush::{Answered, WITNESSES};
 use super::clients::Waiting;
@@ -20,47 +20,50 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The wall clock when the simulation begins: some day in 2026.
+/// The wall clock at simulated time 0, a date in 2026.
 const WALL_MS: u64 = 1_790_000_000_000;
-/// So long after the clients have gone their last requests may still be at work.
+/// How long the clients' last requests may remain in flight after the fault phase.
 const STRAGGLERS_US: u64 = 4_000_000;
-/// Simulated time in which the cluster must come to rest.
+/// The simulated time within which the cluster must converge after the fault phase.
 const REST_US: u64 = 120_000_000;
 
-/// Where nodes stand; the second one is not in every plan.
+/// The datacenter names. A plan with 1 datacenter uses only the first.
 pub(super) const DATACENTERS: [&str; 2] = ["east", "west"];
 
-/// What is simulated.
+/// The parameters of one simulation run.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Plan {
-    /// Decides everything that is left to chance.
+    /// The seed for all random choices.
     pub seed: u64,
-    /// Nodes at the beginning, 3 to 8.
+    /// The initial number of nodes, 3 to 8.
     pub nodes: u64,
-    /// Datacenters, 1 or 2. With two each tablet has members in both.
+    /// The number of datacenters, 1 or 2. With 2, each tablet has replicas in both.
     pub datacenters: usize,
-    /// Clients.
+    /// The number of clients.
     pub clients: usize,
-    /// How long everything breaks, in simulated microseconds.
+    /// The duration of the fault phase, in simulated microseconds.
     pub chaos_us: u64,
-    /// What may go wrong besides the weather.
+    /// The kinds of faults to inject, in addition to message faults.
     pub faults: Vec<Fault>,
-    /// What happens to messages.
+    /// The rates of message faults.
     pub weather: Weather,
-    /// Longest pause between two things that a client does, in microseconds.
+    /// The maximum pause between a client's operations, in microseconds.
     pub pause_us: u64,
-    /// Longest time that a fault lasts.
+    /// The approximate maximum duration of a fault, in microseconds.
     pub fault_us: u64,
-    /// How long clients try again: much less than in life, so that deletions are forgotten while things break.
+    /// The keyspaces' retry window. It is much shorter than in production, so that tombstones are
+    /// purged during the fault phase.
     pub retry_ms: u32,
-    /// So many of a thousand answers are followed by a fault that takes away what they may rest on.
+    /// The rate of targeted faults per 1000 responses. Such a fault immediately removes a copy that
+    /// the response may have relied on. 0 disables targeted faults after responses.
     pub ambushes: u64,
-    /// A key whose story is told with a broken promise.
+    /// A key to trace. If the run fails, the error includes a log of the events for this key.
     pub watch: Option<(Discipline, u64)>,
 }
 
 impl Plan {
-    /// A plan out of a seed: some kinds of faults, and some weather.
+    /// Generates a random plan from `seed`, with a random set of fault kinds and message fault
+    /// rates.
     pub fn of(seed: u64) -> Plan {
         let mut chance = Chance::new(seed);
         let datacenters = 1 + usize::from(chance.in_thousand(150));
@@ -72,7 +75,7 @@ impl Plan {
         faults.retain(|_| !some || chance.in_thousand(350));
         let mut share = |max| if chance.in_thousand(500) { chance.below(max) } else { 0 };
         let weather = Weather { lost: share(300), doubled: share(100), late: share(100) };
-        // Many writes of a key at a time, or few.
+        // Choose between high and low contention per key.
         let pause_us = if chance.in_thousand(300) { 10_000 } else { 150_000 };
         let chaos_us = if pause_us < 100_000 { chaos_us / 3 } else { chaos_us };
         let fault_us = if chance.in_thousand(500) { 8_000_000 } else { 2_500_000 };
@@ -99,29 +102,30 @@ impl Plan {
     }
 }
 
-/// What came of a run in which every promise was kept.
+/// The statistics of a run that passed all checks.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Report {
-    /// Operations of clients.
+    /// The number of client operations.
     pub operations: u64,
-    /// Operations that were carried out.
+    /// The number of operations that succeeded.
     pub done: u64,
-    /// Messages that were sent.
+    /// The number of messages sent.
     pub messages: u64,
-    /// Bytes of them.
+    /// The total size of those messages.
     pub message_bytes: u64,
-    /// Faults by kind.
+    /// The number of injected faults, by name.
     pub fired: BTreeMap<&'static str, u64>,
-    /// Refusals by kind.
+    /// The number of request errors, by variant name.
     pub refusals: BTreeMap<String, u64>,
-    /// What the engines have counted.
+    /// The replication engines' gauges and counters, summed over all nodes.
     pub gauges: BTreeMap<&'static str, u64>,
-    /// How long it took the cluster to come to rest, in simulated microseconds.
+    /// The time from the end of the fault phase to convergence, in simulated microseconds.
     pub rest_us: u64,
-    /// A hash of everything that happened, in its order.
+    /// A hash of all node actions in order, for checking determinism.
     pub trace: u64,
 }
 
+/// An entry in the event queue.
 #[derive(Debug)]
 pub(super) enum Happening {
     Deliver(NodeId, NodeId, Bytes),
@@ -139,22 +143,25 @@ pub(super) enum Happening {
     Heal,
 }
 
+/// A simulated host. `node` and `store` are `None` while its process is down.
 pub(super) struct Machine {
     pub(super) node: Option<Node>,
     pub(super) store: Option<Box<dyn Store>>,
     pub(super) damage: Damage,
-    /// Counts its processes.
+    /// Incremented on every start and crash, so that events for an earlier process are dropped.
     life: u64,
     pub(super) paused_until_us: u64,
     pub(super) full_until_us: u64,
     pub(super) slow_until_us: u64,
     pub(super) wall_offset_ms: i64,
-    /// How far the steady clock of the process is ahead of the simulated time: each begins somewhere else.
+    /// The offset of the process's monotonic clock from simulated time. It is random for each
+    /// process.
     steady_offset_us: u64,
-    /// When it is to be woken, as far as that was arranged.
+    /// The time of the scheduled wakeup, or `u64::MAX` if there is none.
     wake_us: u64,
 }
 
+/// The state of one run.
 pub(super) struct Simulation<'a> {
     pub(super) plan: Plan,
     stores: &'a mut dyn Stores,
@@ -164,12 +171,12 @@ pub(super) struct Simulation<'a> {
     queued: u64,
     pub(super) machines: BTreeMap<NodeId, Machine>,
     pub(super) network: Network,
-    /// What the metadata log has come to.
+    /// The cluster state after all commands in the metadata log.
     pub(super) cluster: Cluster,
     pub(super) values: KeyspaceId,
     pub(super) last: KeyspaceId,
     pub(super) clients: Vec<Option<Waiting>>,
-    /// The latest time that each client was told of, by keyspace.
+    /// The latest timestamp that each client has received, per keyspace.
     pub(super) told: BTreeMap<(usize, KeyspaceId), Timestamp>,
     pub(super) requests: BTreeMap<RequestId, usize>,
     pub(super) last_request: u64,
@@ -178,34 +185,35 @@ pub(super) struct Simulation<'a> {
     pub(super) bags: BTreeMap<u64, BTreeSet<WriteId>>,
     pub(super) refusals: BTreeMap<String, u64>,
     pub(super) fired: BTreeMap<&'static str, u64>,
-    /// A node that is gone for good, until the cluster has made up for it.
+    /// A node that was destroyed, until its tablets have been re-replicated.
     pub(super) lost: Option<NodeId>,
-    /// The one node whose records get damaged.
+    /// The only node on which this run corrupts records.
     pub(super) damaged: Option<NodeId>,
     pub(super) is_chaos: bool,
-    /// Who is asked by the next request, if that matters.
+    /// If not empty, the next request goes to one of these nodes.
     pub(super) asked_next: Vec<NodeId>,
-    /// The epoch that all nodes which run work under, and since when that is known; `None` if they do not.
+    /// The epoch of all running nodes and the time at which they were first seen to agree, or
+    /// `None` if they disagree.
     pub(super) agreed: Option<(Epoch, u64)>,
-    /// A promise that was seen to be broken.
+    /// A violation that was detected during the fault phase.
     pub(super) broken: Option<String>,
-    /// What was told of the watched key.
+    /// The event log of the key in [`Plan::watch`].
     pub(super) story: Vec<String>,
     messages: u64,
     message_bytes: u64,
     trace: u64,
 }
 
-/// Runs a plan.
+/// Runs a simulation and checks its results.
 ///
 /// # Errors
-/// The promise that was broken, with the history of the key.
+/// Describes the guarantee that was violated, with the history of the affected key.
 pub fn run(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
     let mut simulation = Simulation::new(plan, stores)?;
     let result = live(&mut simulation);
     result.map_err(|what| match simulation.story.is_empty() {
         true => what,
-        false => format!("{what}\nwhat the nodes did:\n{}", simulation.story.join("\n")),
+        false => format!("{what}\nevent log:\n{}", simulation.story.join("\n")),
     })
 }
 
@@ -230,7 +238,7 @@ fn live(simulation: &mut Simulation<'_>) -> Result<Report, String> {
         };
         if simulation.now_us > healed_us + REST_US {
             simulation.tell_state();
-            return Err(format!("the cluster does not come to rest: {why}"));
+            return Err(format!("the cluster did not converge: {why}"));
         }
     }
     let rest_us = simulation.now_us - healed_us;
@@ -284,7 +292,7 @@ impl<'a> Simulation<'a> {
         };
         for number in 0..plan.nodes as usize {
             let datacenter = DATACENTERS[number % plan.datacenters];
-            simulation.join(datacenter).ok_or("a node cannot join")?;
+            simulation.join(datacenter).ok_or("failed to add a node")?;
         }
         simulation.values = simulation.create("values", Conflict::Siblings)?;
         simulation.last = simulation.create("last", Conflict::LastWriterWins)?;
@@ -313,20 +321,20 @@ impl<'a> Simulation<'a> {
             retry_ms: self.plan.retry_ms,
         };
         if !self.command(&Command::CreateKeyspace(settings)) {
-            return Err("a keyspace cannot be made".to_owned());
+            return Err("failed to create a keyspace".to_owned());
         }
         self.cluster.find_keyspace(name).map_err(|error| error.to_string())
     }
 
-    /// Something is to happen after so long.
+    /// Schedules an event `after_us` microseconds from now.
     pub(super) fn happen(&mut self, after_us: u64, happening: Happening) {
         self.queued += 1;
         self.queue.insert((self.now_us + after_us, self.queued), happening);
     }
 
-    /// The next thing happens.
+    /// Advances time to the next event and handles it.
     pub(super) fn next(&mut self) {
-        let ((at_us, _), happening) = self.queue.pop_first().expect("clocks go on");
+        let ((at_us, _), happening) = self.queue.pop_first().expect("node timers keep the event queue non-empty");
         self.now_us = at_us;
         match happening {
             Happening::Deliver(from, to, message) => {
@@ -359,7 +367,8 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// One step of a node, if it runs. One that stands still takes the event when it goes on.
+    /// Steps a node, if it is running. A paused node receives the event when it resumes, except
+    /// that client requests are dropped.
     pub(super) fn step(&mut self, id: NodeId, event: Event) {
         let Some(machine) = self.machines.get_mut(&id) else { return };
         if machine.paused_until_us > self.now_us {
@@ -391,7 +400,7 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// The true time.
+    /// Returns the true wall clock time in milliseconds.
     pub(super) fn wall_ms(&self) -> u64 {
         wall_ms(self.now_us)
     }
@@ -418,7 +427,9 @@ impl<'a> Simulation<'a> {
                 let is_cold = self.chance.in_thousand(100);
                 let (reply, usual_us) = match &call {
                     Call::Write { .. } if is_full => (Err(StoreError::NoSpace), 20),
-                    // An engine with a full disk finds out what there is before it refuses, and one that must read that from the device says it.
+                    // With a full disk, the storage engine still evaluates the condition before it
+                    // fails the write. If the keys are not cached, it returns their values instead
+                    // of writing.
                     Call::WriteIf { table, keys, hashes, .. } if is_full || is_cold => {
                         match machine.damage.carry_out(store, &Call::Read(*table, keys.clone())) {
                             Ok(Reply::Values(values)) if is_full && are_held(&values, hashes) => {
@@ -437,7 +448,7 @@ impl<'a> Simulation<'a> {
             }
             Action::Answer { request, answer } => self.answered(request, answer),
             Action::Propose(command) => {
-                // The log is somewhere in the network, too.
+                // Proposals travel over the network, so they can be lost or delayed too.
                 let is_lost = self.chance.in_thousand(self.network.weather.lost);
                 if !is_lost && !self.network.unlogged.contains(&id) {
                     let after = 1000 + self.chance.below(20_000);
@@ -458,7 +469,8 @@ impl<'a> Simulation<'a> {
         self.trace = xxh3_64_with_seed(bytes, xxh3_64_with_seed(&words, 0));
     }
 
-    /// A command reaches the log; all nodes hear of what it makes, sooner or later.
+    /// Applies a command to the metadata log and announces the new state to the nodes, subject to
+    /// delay and loss. Returns false if the command was rejected.
     pub(super) fn command(&mut self, command: &Command) -> bool {
         let before =
             (self.plan.ambushes > 0 && self.cluster.is_moving()).then(|| self.cluster.clone());
@@ -507,7 +519,7 @@ impl<'a> Simulation<'a> {
         self.start(id);
     }
 
-    /// Begins the process of a node, if none runs.
+    /// Starts the process of a node, unless it is already running.
     pub(super) fn start(&mut self, id: NodeId) {
         let Some(machine) = self.machines.get_mut(&id) else { return };
         if machine.node.is_some() {
@@ -524,14 +536,14 @@ impl<'a> Simulation<'a> {
         self.happen(20_000, Happening::Announce(id, cluster));
     }
 
-    /// Ends the process of a node, if one runs.
+    /// Crashes the process of a node. Returns whether it was running.
     pub(super) fn crash(&mut self, id: NodeId, loses_power: bool) -> bool {
         let Some(machine) = self.machines.get_mut(&id) else { return false };
         let was_up = machine.node.take().is_some();
         machine.store = None;
         machine.life += 1;
         if was_up {
-            self.tell(|| format!("{id} ends, and loses its power: {loses_power}"));
+            self.tell(|| format!("{id} crashes (power loss: {loses_power})"));
             self.stores.crash(id, loses_power, self.chance.next_u64());
         }
         was_up

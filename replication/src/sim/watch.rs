@@ -1,4 +1,6 @@
-//! The story of one key: which node stored what of it, and what happened around it.
+//! The event log of one key ([`Plan::watch`](super::Plan::watch)), for debugging a failed run. It
+//! records the key's requests, responses and store writes, and the faults and cluster changes
+//! around them.
 
 use super::history::Operation;
 use super::run::Simulation;
@@ -9,7 +11,7 @@ use crate::store::{Call, Change, Key, Table};
 use crate::version::Record;
 
 impl Simulation<'_> {
-    /// Notes a line, if a key is watched.
+    /// Appends a line to the log, if a key is being traced.
     pub(super) fn tell(&mut self, line: impl FnOnce() -> String) {
         if self.plan.watch.is_some() {
             let (ms, us) = (self.now_us / 1000, self.now_us % 1000);
@@ -17,49 +19,49 @@ impl Simulation<'_> {
         }
     }
 
-    /// A client asks a node for the watched key.
+    /// Logs a client request for the traced key.
     pub(super) fn tell_asked(&mut self, node: NodeId, operation: &Operation, request: &Request) {
         if self.plan.watch == Some((operation.discipline, operation.key)) {
             let what = match (request, operation.write) {
                 (Request::Write(Write { age_ms: None, .. }), Some(write)) => {
-                    format!("to write {write}")
+                    format!("write {write}")
                 }
-                (Request::Write(_), Some(write)) => format!("once more to write {write}"),
-                _ => "to read".to_owned(),
+                (Request::Write(_), Some(write)) => format!("a retry of write {write}"),
+                _ => "a read".to_owned(),
             };
-            self.tell(|| format!("a client asks {node} {what}"));
+            self.tell(|| format!("a client sends {what} to {node}"));
         }
     }
 
-    /// A client is told something about the watched key.
+    /// Logs a response for the traced key.
     pub(super) fn tell_answered(&mut self, operation: &Operation, node: NodeId, answer: &Answer) {
         if self.plan.watch == Some((operation.discipline, operation.key)) {
             let of =
-                operation.write.map_or("its read".to_owned(), |write| format!("write {write}"));
+                operation.write.map_or("a read".to_owned(), |write| format!("write {write}"));
             let answer = match answer {
-                Answer::Written(receipt) => format!("made by {} replicas", receipt.replica_count),
+                Answer::Written(receipt) => format!("acknowledged by {} replicas", receipt.replica_count),
                 Answer::Read(_) => "done".to_owned(),
                 Answer::Refused(refusal) => format!("{refusal:?}"),
             };
-            self.tell(|| format!("{node} has told the client of {of}: {answer}"));
+            self.tell(|| format!("{node} responds to {of}: {answer}"));
         }
     }
 
-    /// What every node has in work.
+    /// Logs the internal state of every running node.
     pub(super) fn tell_state(&mut self) {
         let nodes = self.machines.values().filter_map(|machine| machine.node.as_ref());
         let nodes: Vec<String> = nodes.map(|node| format!("{node:?}")).collect();
         nodes.into_iter().for_each(|node| self.tell(|| node));
     }
 
-    /// What a call changes of the watched key.
+    /// Logs the changes that a store call makes to the traced key.
     pub(super) fn watch_call(&mut self, node: NodeId, call: &Call) {
         let Some((discipline, number)) = self.plan.watch else { return };
         let key: Key = super::clients::key(discipline, number);
         let (changes, how) = match call {
             Call::Write { changes, is_synced: true } => (changes, " (synced)"),
             Call::Write { changes, .. } => (changes, ""),
-            Call::WriteIf { changes, .. } => (changes, " if it holds what came before"),
+            Call::WriteIf { changes, .. } => (changes, " (conditional)"),
             _ => return,
         };
         for change in changes {
@@ -68,13 +70,13 @@ impl Simulation<'_> {
                     let record = Record::decode(value);
                     let dots = record.map(|record| {
                         let dots = record.siblings().iter();
-                        dots.map(|it| format!("{} of {} at {}", it.dot, it.operation.0, it.time))
+                        dots.map(|it| format!("{} (operation {}, time {})", it.dot, it.operation.0, it.time))
                             .collect::<Vec<_>>()
                     });
                     self.tell(|| format!("{node} stores {dots:?} in {id}{how}"));
                 }
                 Change::Delete(Table::Records(id), at) if at == key.stored() => {
-                    self.tell(|| format!("{node} forgets the key in {id}{how}"));
+                    self.tell(|| format!("{node} purges the key in {id}{how}"));
                 }
                 Change::DeleteSpan(Table::Records(id), span) if span.contains(key.stored()) => {
                     self.tell(|| format!("{node} drops the tablet in {id}{how}"));
@@ -84,7 +86,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// A command, and what it makes of the tablet.
+    /// Logs a cluster command and the resulting state of the traced key's tablets.
     pub(super) fn watch_command(&mut self, command: &Command) {
         let Some((discipline, number)) = self.plan.watch else { return };
         let token = super::clients::key(discipline, number).token();
@@ -94,6 +96,6 @@ impl Simulation<'_> {
             format!("{id}: {:?} {:?}", tablet.phase(), tablet.members())
         });
         let keyspaces: Vec<String> = keyspaces.collect();
-        self.tell(|| format!("{command:?} makes {epoch}; {}", keyspaces.join("; ")));
+        self.tell(|| format!("{command:?} creates epoch {epoch}; {}", keyspaces.join("; ")));
     }
 }

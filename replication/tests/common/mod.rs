@@ -1,5 +1,5 @@
-//! What most tests ask for, and how they read the answers. [`MiniCluster`] runs the nodes.
-#![allow(dead_code, unused_imports, reason = "each test uses its part")]
+//! Shared helpers for building requests and unpacking responses in [`MiniCluster`] tests.
+#![allow(dead_code, unused_imports, reason = "each test binary uses only some of the helpers")]
 
 pub(crate) use treering_replication::sim::MiniCluster;
 
@@ -16,7 +16,7 @@ pub(crate) fn key(partition: &str, sort: &str) -> Key {
     Key::new(partition.as_bytes(), sort.as_bytes()).unwrap()
 }
 
-/// An entry as most clients write it.
+/// Returns an entry without a causal context or TTL. A `value` of `None` deletes the key.
 pub(crate) fn entry(key: &Key, value: Option<&'static str>) -> Entry {
     let value = value.map(|value| value.as_bytes().into());
     Entry { key: key.clone(), value, seen: None, expires: None }
@@ -31,29 +31,29 @@ pub(crate) fn read(what: What, level: Level) -> Request {
     Request::Read(Read { what, level, timeout_ms: 1000 })
 }
 
-/// Tablets move to or from a node, once time goes on.
+/// Sets the weight of a node. Tablets start to move to or from it as time advances.
 pub(crate) fn weigh(mini: &mut MiniCluster, node: u64, weight: u32) {
     let place = mini.cluster.node(NodeId(node)).unwrap().clone();
     mini.command(&Command::ChangeNode(Node { weight, ..place }));
     mini.tell_all();
 }
 
-/// What a read found.
+/// Returns the page of a read response. Panics on any other response.
 pub(crate) fn page(answer: Answer) -> Page {
-    let Answer::Read(page) = answer else { panic!("{answer:?} is not what a read finds") };
+    let Answer::Read(page) = answer else { panic!("expected a read result, got {answer:?}") };
     page
 }
 
-/// The latest value of each entry, as text.
+/// Returns the latest value of each entry as text.
 pub(crate) fn values(page: &Page) -> Vec<Option<&str>> {
     let latest = page.entries.iter().map(|found| found.values.first());
     latest.map(|value| value.map(|it| std::str::from_utf8(&it.value).unwrap())).collect()
 }
 
-/// What a client is told that asks for something that makes no sense here.
+/// Returns the message of an invalid-request error. Panics on any other response.
 pub(crate) fn invalid(answer: Answer) -> String {
     match answer {
         Answer::Refused(Refusal::Invalid { detail }) => detail,
-        answer => panic!("{answer:?} is no refusal of something invalid"),
+        answer => panic!("expected an invalid-request error, got {answer:?}"),
     }
 }

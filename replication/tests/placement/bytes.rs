@@ -1,4 +1,5 @@
-//! A placement as bytes: what was written comes back, and nothing else does.
+//! The binary encoding of a placement: round trips, format stability, and rejection of corrupt
+//! input.
 
 use crate::cluster::Cluster;
 use treering_random::Random;
@@ -15,7 +16,7 @@ fn malformed(bytes: &[u8]) -> String {
     }
 }
 
-/// Makes the checksum right again.
+/// Recomputes the trailing checksum.
 fn seal(bytes: &mut [u8]) {
     if let Some((body, checksum)) = bytes.split_last_chunk_mut::<8>() {
         *checksum = xxh3_64(body).to_le_bytes();
@@ -24,7 +25,7 @@ fn seal(bytes: &mut [u8]) {
 
 #[test]
 fn the_bytes_of_version_1_never_change() {
-    // Promise: they are in the metadata log.
+    // The metadata log stores this encoding.
     let ids = [7, 300, 300, 9].map(NodeId).to_vec();
     let placement = Placement::from_lists(Tablets::new(2).unwrap(), 2, ids).unwrap();
     let bytes = placement.encode().unwrap();
@@ -66,7 +67,7 @@ fn a_damaged_byte_is_never_read_as_a_placement() {
 
 #[test]
 fn hostile_bytes_with_a_right_checksum_never_panic_or_lie() {
-    // Promise: what decodes is a placement, and its encoding is these very bytes.
+    // Any input that decodes must encode back to the same bytes.
     let seed = 13;
     println!("seed {seed}");
     let mut random = Random::new(seed);
@@ -78,7 +79,7 @@ fn hostile_bytes_with_a_right_checksum_never_panic_or_lie() {
         for _ in 0..100 {
             let mut hostile = bytes.clone();
             for _ in 0..1 + random.below(3) {
-                // Mostly the header and the indices, where a lie is most likely to pass.
+                // Favour the 16-byte header, where a mutation is most likely to pass validation.
                 let at = match random.below(3) {
                     0 => random.below(16.min(hostile.len() as u64)),
                     _ => random.below(hostile.len() as u64),
@@ -104,7 +105,7 @@ fn hostile_bytes_with_a_right_checksum_never_panic_or_lie() {
         seal(&mut noise);
         malformed(&noise);
     }
-    println!("{read} read, {refused} refused");
+    println!("{read} decoded, {refused} rejected");
     assert!(read > 100 && refused > 1000);
 }
 
@@ -114,7 +115,7 @@ fn a_newer_version_says_upgrade_and_a_huge_claim_allocates_nothing() {
     let bytes = Placement::from_lists(Tablets::new(1).unwrap(), 1, ids).unwrap().encode().unwrap();
     let mut newer = bytes.clone();
     newer[4] = 2;
-    assert!(malformed(&newer).contains("version 2; this release reads 1, upgrade it"));
+    assert!(malformed(&newer).contains("unsupported format version 2, expected 1; upgrade this node"));
     let mut huge = bytes;
     huge[12..16].fill(0xff);
     seal(&mut huge);
@@ -128,9 +129,9 @@ fn lists_that_are_no_placement_are_refused() {
         let ids = ids.iter().map(|&id| NodeId(id)).collect();
         Placement::from_lists(tablets, count, ids).map_err(|error| error.to_string())
     };
-    assert!(made(2, &[1, 2, 3, 3]).unwrap_err().contains("n3 twice in the list of t1"));
-    assert!(made(2, &[1, 2, 3]).unwrap_err().contains("3 ids; these tablets need 4"));
-    assert!(made(0, &[]).unwrap_err().contains("0 replicas a tablet"));
-    assert!(made(17, &[]).unwrap_err().contains("17 replicas a tablet"));
+    assert!(made(2, &[1, 2, 3, 3]).unwrap_err().contains("n3 appears twice in the list of t1"));
+    assert!(made(2, &[1, 2, 3]).unwrap_err().contains("expected 4 node ids, got 3"));
+    assert!(made(0, &[]).unwrap_err().contains("replicas per tablet, got 0"));
+    assert!(made(17, &[]).unwrap_err().contains("replicas per tablet, got 17"));
     assert_eq!(made(1, &[4, 4]).unwrap().nodes(), [NodeId(4)]);
 }

@@ -1,4 +1,4 @@
-//! Random clusters and what happens to them, from a seed.
+//! Generates random clusters and random changes to them.
 
 use std::collections::BTreeMap;
 use treering_replication::Error;
@@ -7,7 +7,7 @@ use treering_replication::base::token::Tablets;
 use treering_replication::placement::{Factor, Node, Placement, Request, Share, Shares, place};
 use treering_random::Random;
 
-/// A cluster that can change.
+/// The inputs of a placement, and the parameters for generating more nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
@@ -19,7 +19,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// 3 to 64 nodes in 1 to 3 datacenters of 1 to 5 racks, factor 1 to 5, 64 to 4096 tablets; small ones are drawn more often.
+    /// Generates a cluster of 3 to 64 nodes in 1 to 3 datacenters of 1 to 5 racks, with replication
+    /// factor 1 to 5 and 64 to 4096 tablets. Small clusters are more likely.
     pub(crate) fn draw(random: &mut Random) -> Cluster {
         let (datacenters, racks) = (1 + random.below(3), 1 + random.below(5));
         let exponent = [6, 6, 6, 7, 7, 7, 8, 8, 8, 9, 9, 10, 11, 12][random.below(14) as usize];
@@ -88,7 +89,8 @@ impl Cluster {
         Shares::of(placement, &self.nodes, &self.factor).unwrap().nodes
     }
 
-    /// One of join, leave, drain, replace, re-weigh, re-zone, another factor.
+    /// Applies a random change of the kind `event`: 0 join, 1 leave, 2 drain, 3 replace, 4 new
+    /// weight, 5 new rack, otherwise a new replication factor.
     pub(crate) fn change(&mut self, event: u64, random: &mut Random) {
         let at = random.below(self.nodes.len() as u64) as usize;
         match event {

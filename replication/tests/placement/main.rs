@@ -1,5 +1,6 @@
-//! Placement over thousands of random clusters: rule, shares, copies, order, refusals, bytes.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Checks the guarantees of the `placement` module on thousands of random clusters: zone spreading,
+//! fair shares, minimal copying, replica order, input validation and encoding.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod bytes;
 mod cluster;
@@ -17,7 +18,7 @@ use treering_replication::placement::{Factor, Node, Placement, Request, Shares, 
 
 #[test]
 fn a_random_cluster_never_copies_more_than_it_must() {
-    // Promise: the rule, the shares, the order and the least number of copies, through join, leave, drain, replace, re-weigh, re-zone and another factor.
+    // Checks zone spreading, shares, order and minimal copying after every kind of cluster change.
     let seed = 1;
     println!("seed {seed}");
     let mut random = Random::new(seed);
@@ -49,12 +50,13 @@ fn a_random_cluster_never_copies_more_than_it_must() {
             placement = next;
         }
     }
-    println!("{changes} changes, {refused} refused; {copied} copies, {forced} at least");
+    println!("{changes} changes, {refused} rejected; {copied} copies, lower bound {forced}");
     assert!(changes > 3500 && refused > 10);
     assert!(copied * 100 <= forced * 110);
 }
 
-/// A lower bound that knows no zones: what nodes lack of their shares, or what those that are gone or drained held.
+/// Returns a lower bound on the copies that ignores zones: the replicas that nodes lack of their
+/// shares, or the replicas on removed and drained nodes, whichever is larger.
 fn copies_at_least(cluster: &Cluster, before: &Placement) -> u32 {
     let shares = cluster.shares(before);
     let lacking = shares.iter().map(|s| (s.ideal.floor() as u32).saturating_sub(s.replicas));
@@ -65,7 +67,7 @@ fn copies_at_least(cluster: &Cluster, before: &Placement) -> u32 {
 
 #[test]
 fn a_long_life_never_makes_joins_and_leaves_dearer() {
-    // Promise: placements that came out of many changes give replicas away as readily as a first one.
+    // A placement that results from many changes must be as cheap to rebalance as a fresh one.
     let mut random = Random::new(7);
     let nodes = (0..24).map(|id| {
         Node::new(NodeId(id), 100, &format!("dc{}", id % 2), &format!("r{}", id / 2 % 4))
@@ -89,13 +91,13 @@ fn a_long_life_never_makes_joins_and_leaves_dearer() {
         least += copies_at_least(&cluster, &placement);
         placement = next;
     }
-    println!("{copied} copies, {least} at least");
+    println!("{copied} copies, lower bound {least}");
     assert!(copied * 100 <= least * 105);
 }
 
 #[test]
 fn no_placement_at_all_copies_fewer_where_all_can_be_tried() {
-    // Promise: the least number of copies, against every placement of a tiny cluster.
+    // Compares the number of copies with an exhaustive search on tiny clusters.
     let seed = 2;
     println!("seed {seed}");
     let mut random = Random::new(seed);
@@ -115,10 +117,11 @@ fn no_placement_at_all_copies_fewer_where_all_can_be_tried() {
         assert_eq!(copies(&before, &next), least_copies(&cluster, &before), "{cluster:?}");
         copied += copies(&before, &next);
     }
-    assert!(copied > 100, "something moves");
+    assert!(copied > 100, "the changes must move some replicas");
 }
 
-/// The fewest copies of any placement under the rule and the shares, by trying all.
+/// Returns the fewest copies of any placement that satisfies zone spreading and the shares, by
+/// exhaustive search.
 fn least_copies(cluster: &Cluster, before: &Placement) -> u32 {
     let zones = Zones::new(cluster);
     let able: Vec<NodeId> = zones.of.keys().copied().collect();
@@ -158,7 +161,8 @@ fn least_copies(cluster: &Cluster, before: &Placement) -> u32 {
 
 #[test]
 fn a_share_is_never_bent_further_than_the_zones_force() {
-    // Promise: the ideal of every node is the one nearest to the weights; it equals them where no zone is in the way.
+    // Each node's ideal share is as close to proportional to its weight as the zones allow, and
+    // exactly proportional if no zone constrains it.
     let seed = 3;
     println!("seed {seed}");
     let mut random = Random::new(seed);
@@ -174,13 +178,12 @@ fn a_share_is_never_bent_further_than_the_zones_force() {
         }
         blocked += pairs;
     }
-    println!("{blocked} pairs kept apart by zones; {free} clusters without any");
+    println!("{blocked} node pairs constrained by zones; {free} unconstrained clusters");
     assert!(blocked > 1000 && free > 50);
 }
 
 #[test]
 fn the_order_of_the_node_list_never_matters() {
-    // Promise: same input, same placement.
     let mut random = Random::new(4);
     for _ in 0..100 {
         let mut cluster = Cluster::draw(&mut random);
@@ -197,7 +200,7 @@ fn the_order_of_the_node_list_never_matters() {
 
 #[test]
 fn nothing_moves_where_nothing_changed() {
-    // Promise: not a replica, not a place in a list.
+    // Neither the replicas nor their order may change.
     let mut random = Random::new(5);
     for _ in 0..100 {
         let cluster = Cluster::draw(&mut random);
@@ -208,7 +211,7 @@ fn nothing_moves_where_nothing_changed() {
 
 #[test]
 fn a_lost_node_is_copied_from_many_others() {
-    // Promise: tablets are scattered, so that no single node must feed the whole repair.
+    // Tablets are scattered, so that no single node is the source for a whole repair.
     let nodes: Vec<Node> =
         (0..24).map(|id| Node::new(NodeId(id), 100, "dc", &format!("r{}", id % 3))).collect();
     let factor = Factor::Total(3);
@@ -222,7 +225,8 @@ fn a_lost_node_is_copied_from_many_others() {
                 *partners.entry(*partner).or_default() += 1;
             }
         }
-        // 128 tablets with two partners each, in the 16 nodes of the other racks: 16 each where perfectly even.
+        // Each of the node's 128 tablets has 2 other replicas among the 16 nodes of the other
+        // racks. A perfectly even placement shares 16 tablets with each of those nodes.
         assert_eq!(partners.len(), 16, "{partners:?}");
         assert!(partners.values().all(|&shared| shared <= 40), "{partners:?}");
     }
@@ -230,7 +234,8 @@ fn a_lost_node_is_copied_from_many_others() {
 
 #[test]
 fn a_table_of_shares_says_who_is_off_and_why() {
-    // Promise: an operator sees weight, ideal, error, bends and drains.
+    // The table shows each node's weight, ideal share and error, and marks constrained and draining
+    // nodes.
     let mut nodes = vec![
         Node::new(NodeId(1), 100, "east", "a"),
         Node::new(NodeId(2), 300, "east", "b"),
@@ -250,7 +255,7 @@ east        a         n1      100         32        64       64.0*   +0.0%  █�
             b         n2      300         24        48       64.0*  -25.0%  ██████████████████
                       n3        0          8        16        0.0   drains  ██████
 64 tablets x 2 replicas on 3 nodes; largest error 25.0%
-* its zone, or holding every tablet once, allows no share nearer to its weight
+* share is not proportional to weight because of zone spreading or the limit of one replica per tablet
 "
     );
 }

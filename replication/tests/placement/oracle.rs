@@ -1,19 +1,19 @@
-//! What must hold of a placement, said without knowing how one is found.
+//! Checks of a placement's guarantees that are independent of the placement algorithm.
 
 use crate::cluster::Cluster;
 use std::collections::{BTreeSet, HashMap};
 use treering_replication::base::ids::{NodeId, TabletId};
 use treering_replication::placement::{Factor, Placement, Share};
 
-/// Replicas of one tablet by datacenter and by rack.
+/// The replica counts of one tablet per datacenter and per rack.
 pub(crate) type Counts = (Vec<usize>, Vec<usize>);
 
-/// Replicas of one tablet in the zones, and how many nodes these have: what the rule is about.
+/// The zones (datacenters and racks) of a cluster and their sizes, for checking the spreading rule.
 pub(crate) struct Zones {
-    /// Zone of each node that can hold data: datacenter, rack.
+    /// The datacenter and rack index of each node that can hold data.
     pub(crate) of: HashMap<NodeId, (usize, usize)>,
     pub(crate) datacenter_sizes: Vec<usize>,
-    /// Datacenter and size of each rack.
+    /// The datacenter index and node count of each rack.
     pub(crate) racks: Vec<(usize, usize)>,
     pub(crate) exact: Option<Vec<usize>>,
 }
@@ -62,7 +62,8 @@ impl Zones {
         counts
     }
 
-    /// The rule of spreading, pair by pair.
+    /// Checks the spreading rule for every pair of zones. A zone may hold 2 more replicas than
+    /// another only if that other zone has no unused node.
     pub(crate) fn is_spread(&self, (datacenters, racks): &Counts) -> bool {
         if let Some(exact) = &self.exact
             && datacenters != exact
@@ -83,7 +84,8 @@ impl Zones {
     }
 }
 
-/// Rules 1, 2 and 4 of the module, and what Shares says of them.
+/// Checks guarantees 1, 2 and 4 of the `placement` module, and that `Shares` reports the same
+/// counts.
 pub(crate) fn check_placement(cluster: &Cluster, placement: &Placement) {
     let zones = Zones::new(cluster);
     for (tablet, list) in placement.lists() {
@@ -115,10 +117,13 @@ pub(crate) fn copies(previous: &Placement, next: &Placement) -> u32 {
     next.lists().map(new).sum()
 }
 
-/// Looks for a placement under the same rule and shares that copies fewer replicas.
+/// Returns whether a placement with the same spreading rule and shares could copy fewer replicas.
 ///
-/// Vertices are the nodes and one that stands for rounding; an edge from a to b says that one replica can go from a to b, at the change of copies. The difference of two placements is a
-/// sum of cycles of such edges, so the cheaper one exists exactly where there is a cycle of negative cost (Klein, 1967). Answers whether one was found.
+/// The check builds a graph with a vertex for each node and an extra vertex for the rounding of
+/// shares. An edge from a to b means that one replica can move from a to b, and its cost is the
+/// change in the number of copies. The difference between two placements is a sum of cycles in this
+/// graph. A cheaper placement therefore exists if and only if there is a cycle of negative cost
+/// (Klein, 1967).
 pub(crate) fn could_copy_fewer(cluster: &Cluster, previous: &Placement, next: &Placement) -> bool {
     let zones = Zones::new(cluster);
     let nodes: Vec<NodeId> =
@@ -155,7 +160,8 @@ pub(crate) fn could_copy_fewer(cluster: &Cluster, previous: &Placement, next: &P
     }
     for share in cluster.shares(next) {
         let Some(&at) = index.get(&share.node.id) else { continue };
-        // A whole share leaves no choice; a fraction is far from whole, as denominators are small.
+        // An integer share allows no rounding. Denominators are small, so a fractional share is
+        // never within 1e-6 of an integer.
         let (low, high) = ((share.ideal + 1e-6).floor(), (share.ideal - 1e-6).ceil());
         let held = f64::from(share.replicas);
         if held > low {
@@ -165,7 +171,7 @@ pub(crate) fn could_copy_fewer(cluster: &Cluster, previous: &Placement, next: &P
             costs[at][rounding] = 0;
         }
     }
-    // Bellman and Ford, from everywhere at once.
+    // Detect a negative cycle with Bellman-Ford, starting from all vertices.
     let mut distances = vec![0; rounding + 1];
     for _ in 0..=rounding + 1 {
         let mut better = false;
@@ -186,7 +192,8 @@ pub(crate) fn could_copy_fewer(cluster: &Cluster, previous: &Placement, next: &P
 }
 
 impl Zones {
-    /// Every way to count one tablet's replicas by racks that the rule allows.
+    /// Returns every distribution of one tablet's replicas over the racks that the spreading rule
+    /// allows.
     pub(crate) fn all_counts(&self, replica_count: usize) -> BTreeSet<Counts> {
         let mut found = BTreeSet::new();
         let mut racks = vec![0; self.racks.len()];
@@ -220,11 +227,14 @@ impl Zones {
     }
 }
 
-/// The definition of a fair share: no part of a replica could go from a fuller node to an emptier one, full and empty by weight. Answers how many pairs of nodes the zones
-/// kept from being equal.
+/// Checks that the shares are fair: no fraction of a replica could move to a node with a lower
+/// share per unit of weight. Returns the number of node pairs whose shares the constraints keep
+/// unequal.
 ///
-/// A pair is blocked where the emptier holds every tablet, or where a zone of one that is not of the other is at the most (the least) that any tablet may have in it. That
-/// single exchanges suffice is a property of nested bounds (Murota, "Discrete Convex Analysis", 2003).
+/// A move is blocked if the receiving node already holds every tablet. It is also blocked if it
+/// would enter a zone that is at its upper bound or leave a zone that is at its lower bound.
+/// Because the bounds are nested, checking single moves suffices (Murota, "Discrete Convex
+/// Analysis", 2003).
 pub(crate) fn check_fair(cluster: &Cluster, shares: &[Share]) -> usize {
     let zones = Zones::new(cluster);
     let tablets = f64::from(cluster.tablets.count());
@@ -236,7 +246,7 @@ pub(crate) fn check_fair(cluster: &Cluster, shares: &[Share]) -> usize {
         let high = counts.iter().map(of).max().unwrap();
         (low as f64 * tablets, high as f64 * tablets)
     };
-    // Of each zone: is it at its least, is it at its most?
+    // For each zone, whether it is at its lower bound and whether it is at its upper bound.
     let tight = |sum: f64, (low, high): (f64, f64)| (sum < low + 1e-6, sum > high - 1e-6);
     let sum = |is_in: &dyn Fn(&(usize, usize)) -> bool| {
         let inside = able.iter().filter(|share| is_in(&zones.of[&share.node.id]));
@@ -250,7 +260,7 @@ pub(crate) fn check_fair(cluster: &Cluster, shares: &[Share]) -> usize {
         .collect();
     let total: f64 = able.iter().map(|share| share.ideal).sum();
     let wanted = tablets * f64::from(cluster.factor.replica_count());
-    assert!((total - wanted).abs() < 1e-6 * wanted, "{total} of {wanted}");
+    assert!((total - wanted).abs() < 1e-6 * wanted, "the shares total {total}, expected {wanted}");
     let mut blocked = 0;
     for empty in &able {
         for full in &able {

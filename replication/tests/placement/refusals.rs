@@ -1,4 +1,4 @@
-//! What would strand data is refused by name, and says what to do.
+//! Invalid placement input must be rejected with a specific, actionable error.
 
 use std::collections::BTreeMap;
 use treering_replication::base::ids::NodeId;
@@ -42,24 +42,24 @@ fn a_factor_that_the_nodes_cannot_hold_is_refused() {
     assert_eq!(placed(&nodes(3), &per(2, 1)), few("datacenter west", 1, 0));
     assert_eq!(placed(&nodes(3), &per(4, 1)), few("datacenter east", 4, 3));
     let text = placed(&nodes(2), &Factor::Total(3)).unwrap_err().to_string();
-    assert!(text.contains("3 replicas wanted in the cluster, where 2 nodes"), "{text}");
+    assert!(text.contains("the cluster has 2 nodes with a nonzero weight, too few for 3 replicas"), "{text}");
 }
 
 #[test]
 fn a_factor_out_of_range_is_refused() {
     for count in [0, REPLICA_COUNT_MAX + 1] {
         let text = setting(&nodes(30), &Factor::Total(count));
-        assert!(text.starts_with(&format!("replication factor: {count} given; 1 to 16")), "{text}");
+        assert!(text.starts_with(&format!("replication factor: must be 1 to 16, got {count}")), "{text}");
     }
     let zero = BTreeMap::from([("east".to_owned(), 2), ("west".to_owned(), 0)]);
     assert!(setting(&nodes(30), &Factor::PerDatacenter(zero)).contains("0 for datacenter west"));
     let none = Factor::PerDatacenter(BTreeMap::new());
-    assert!(setting(&nodes(30), &none).starts_with("replication factor: 0 given"));
-    // Sums that do not fit 16 bits are no way around the limit.
+    assert!(setting(&nodes(30), &none).starts_with("replication factor: must be 1 to 16, got 0"));
+    // A total that overflows 16 bits must not bypass the limit.
     let many = (0..5).map(|at| (format!("dc{at}"), u16::MAX)).collect();
-    assert!(setting(&nodes(30), &Factor::PerDatacenter(many)).contains("327675 given"));
+    assert!(setting(&nodes(30), &Factor::PerDatacenter(many)).contains("got 327675"));
     let all = (0..1 << 17).map(|at| (format!("dc{at}"), u16::MAX)).collect();
-    assert!(setting(&nodes(30), &Factor::PerDatacenter(all)).contains("4294967295 given"));
+    assert!(setting(&nodes(30), &Factor::PerDatacenter(all)).contains("got 4294967295"));
 }
 
 #[test]
@@ -70,12 +70,12 @@ fn a_list_of_nodes_that_contradicts_itself_is_refused() {
     assert_eq!(placed(&twice, &Factor::Total(2)), Err(Error::NodeTwice { node: NodeId(0) }));
     let mut heavy = nodes(3);
     heavy[1].weight = WEIGHT_MAX + 1;
-    assert!(setting(&heavy, &Factor::Total(2)).contains("n1 has 1000001; 0 to 1000000"));
+    assert!(setting(&heavy, &Factor::Total(2)).contains("n1 has weight 1000001, but the range is 0 to 1000000"));
     let mut empty = nodes(3);
     empty.iter_mut().for_each(|node| node.weight = 0);
-    assert!(setting(&empty, &Factor::Total(2)).contains("all 3 nodes have 0"));
+    assert!(setting(&empty, &Factor::Total(2)).contains("all 3 nodes have weight 0"));
     let crowd = nodes(NODE_COUNT_MAX as u64 + 1);
-    assert!(setting(&crowd, &Factor::Total(2)).contains("1025 given; at most 1024"));
+    assert!(setting(&crowd, &Factor::Total(2)).contains("at most 1024 are supported, got 1025"));
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_ring_that_was_cut_otherwise_is_refused() {
     let holders = before.holders();
     let request = Request { nodes: &nodes, factor: &factor, tablets, holders: &holders };
     let text = place(&request).unwrap_err().to_string();
-    assert!(text.contains("128 are to be placed, 64 are held"), "{text}");
+    assert!(text.contains("number of tablets from 64 to 128"), "{text}");
     assert!(place(&Request { holders: &[], ..request }).is_ok());
 }
 
@@ -102,7 +102,7 @@ fn a_placement_too_large_to_compute_is_refused() {
 
 #[test]
 fn extreme_weights_and_full_zones_are_no_overflow() {
-    // Promise: every weight and factor in range can be placed.
+    // Placement must succeed for every weight and replication factor in range.
     let mut nodes = nodes(17);
     for (at, node) in nodes.iter_mut().enumerate() {
         node.weight = if at % 2 == 0 { WEIGHT_MAX } else { 1 };

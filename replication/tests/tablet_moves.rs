@@ -1,5 +1,8 @@
-//! Tablets on their way from some nodes to others, and what clients see meanwhile.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tablet moves between nodes, and the guarantees that clients keep during a move.
+//!
+//! A move has 3 phases. While it is `Copying`, reads use the old replicas. Once it is `Switched`,
+//! they use the new ones. Writes go to both sets until it is `Settled`.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -16,7 +19,8 @@ use treering_replication::version::Conflict;
 
 const WEST: &str = "west";
 
-/// So many nodes in the east and then as many in the west, and a keyspace of one tablet with so many replicas in each.
+/// Returns a cluster with `node_count` nodes in each of 2 datacenters, east first, and a keyspace
+/// of 1 tablet with `replicas` replicas in each.
 fn two_datacenters(node_count: u64, replicas: u16) -> (MiniCluster, KeyspaceId) {
     let mut mini = MiniCluster::new(make_engine, 2 * node_count);
     for node in node_count + 1..=2 * node_count {
@@ -33,7 +37,7 @@ fn two_datacenters(node_count: u64, replicas: u16) -> (MiniCluster, KeyspaceId) 
         retry_ms: RETRY_MS,
     };
     let Outcome::Keyspace(keyspace) = mini.command(&Command::CreateKeyspace(settings)) else {
-        panic!("it is a keyspace")
+        panic!("expected a new keyspace")
     };
     mini.tell_all();
     (mini, keyspace)
@@ -45,7 +49,7 @@ fn members(mini: &MiniCluster, keyspace: KeyspaceId) -> (Phase, Vec<u64>) {
     (tablet.phase(), tablet.members().read.iter().map(|node| node.0).collect())
 }
 
-/// Guards: reads are monotonic, also when the next one asks the new members.
+/// Reads must stay monotonic even if the next read uses the new replicas.
 #[test]
 fn a_value_that_was_seen_does_not_vanish_with_a_move() {
     let mut mini = MiniCluster::new(make_engine, 2);
@@ -58,7 +62,8 @@ fn a_value_that_was_seen_does_not_vanish_with_a_move() {
     };
     let request = write(vec![entry(&tree, Some("oak"))], Level::Quorum, true);
     assert!(matches!(mini.ask(1, keyspace, request), Answer::Written(_)));
-    // The tablet is copied, but the log does not hear of it; then the new member is gone for a while, and misses a write.
+    // The tablet is copied, but the metadata log does not learn of it. Then the new replica goes
+    // down and misses a write.
     mini.proposed = Some(Vec::new());
     weigh(&mut mini, 2, 100);
     weigh(&mut mini, 1, 0);
@@ -69,7 +74,7 @@ fn a_value_that_was_seen_does_not_vanish_with_a_move() {
     let answer = mini.ask(1, keyspace, request);
     assert!(matches!(answer, Answer::Refused(Refusal::Unknown { .. })), "{answer:?}");
     let answer = ask(&mut mini, 1);
-    assert!(matches!(answer, Answer::Refused(_)), "{answer:?}: who reads next may not see it");
+    assert!(matches!(answer, Answer::Refused(_)), "{answer:?}: a later read might not see this value");
     mini.start(NodeId(2));
     mini.pass_time(500_000);
     assert_eq!(values(&page(ask(&mut mini, 1))), [Some("elm")]);
@@ -78,7 +83,8 @@ fn a_value_that_was_seen_does_not_vanish_with_a_move() {
     assert_eq!(values(&page(ask(&mut mini, 2))), [Some("elm")]);
 }
 
-/// Guards: LOCAL_QUORUM is about the datacenter of the node that was asked, whoever coordinates.
+/// `LOCAL_QUORUM` refers to the datacenter of the node that received the request, regardless of
+/// which node coordinates it.
 #[test]
 fn no_other_datacenter_answers_for_the_own_one() {
     let (mut mini, keyspace) = two_datacenters(2, 1);
@@ -91,10 +97,10 @@ fn no_other_datacenter_answers_for_the_own_one() {
     mini.stop(NodeId(near), false, 0);
     mini.pass_time(5_000_000);
     let answer = mini.ask(asked, keyspace, request());
-    assert!(matches!(answer, Answer::Refused(_)), "{answer:?}: nobody near has it");
+    assert!(matches!(answer, Answer::Refused(_)), "{answer:?}: no local replica has the write");
 }
 
-/// Guards: a write that only one datacenter has acknowledged is missing on a new member there.
+/// Otherwise the new replica could miss a write that only its own datacenter acknowledged.
 #[test]
 fn a_new_member_hears_a_majority_of_its_own_datacenter() {
     let (mut mini, keyspace) = two_datacenters(4, 3);
@@ -106,7 +112,7 @@ fn a_new_member_hears_a_majority_of_its_own_datacenter() {
     mini.pass_time(5_000_000);
     weigh(&mut mini, near[2], 0);
     mini.pass_time(5_000_000);
-    // Four of six could be asked, of these one in this datacenter.
+    // 4 of the 6 replicas are reachable, but only 1 of them is in this datacenter.
     assert_eq!(members(&mini, keyspace).0, Phase::Copying);
     mini.start(NodeId(near[0]));
     mini.pass_time(5_000_000);
@@ -114,7 +120,7 @@ fn a_new_member_hears_a_majority_of_its_own_datacenter() {
     assert!(phase == Phase::Settled && !held_by.contains(&near[2]), "{phase:?} {held_by:?}");
 }
 
-/// Guards: a datacenter that has not heard of a move goes on reading from its old members.
+/// A datacenter that has not learned of the move keeps reading from its old replicas.
 #[test]
 fn a_move_ends_when_no_datacenter_reads_from_its_old_members() {
     let (mut mini, keyspace) = two_datacenters(4, 3);
@@ -132,12 +138,12 @@ fn a_move_ends_when_no_datacenter_reads_from_its_old_members() {
     };
     let (east, west): (Vec<u64>, Vec<u64>) = old.iter().partition(|node| **node <= 4);
     for node in east.iter().chain(&west[..1]) {
-        assert_eq!(adopted(&mut mini, node), Phase::Switched, "{node}: the west reads on");
+        assert_eq!(adopted(&mut mini, node), Phase::Switched, "{node}: the west can still read from its old replicas");
     }
     assert_eq!(adopted(&mut mini, &west[1]), Phase::Settled);
 }
 
-/// Guards: an old member that loses the switch with the power, and serves reads of what is written elsewhere by then.
+/// An old replica that lost the switch in a power failure would serve stale reads.
 #[test]
 fn a_move_ends_only_when_the_old_member_has_the_switch_on_its_device_or_no_room_for_it() {
     for is_full in [false, true] {
@@ -163,7 +169,8 @@ fn a_move_ends_only_when_the_old_member_has_the_switch_on_its_device_or_no_room_
     }
 }
 
-/// Guards: a node that comes back as a member of a tablet which it has dropped, and says that its keys are not there.
+/// Otherwise the node could restart as a replica of the dropped tablet and report its keys as
+/// missing.
 #[test]
 fn a_tablet_is_dropped_only_when_the_store_has_the_epoch_that_takes_it_away() {
     let mut mini = MiniCluster::new(make_engine, 2);
@@ -186,7 +193,8 @@ fn a_tablet_is_dropped_only_when_the_store_has_the_epoch_that_takes_it_away() {
     }
 }
 
-/// Guards: a source that loses the move with the power, and takes writes behind the copy as if nothing moved.
+/// A source that lost the start of the move in a power failure would accept writes that the new
+/// replica never receives.
 #[test]
 fn a_copy_ends_only_when_its_source_has_the_move_on_its_device_or_cannot_write() {
     for is_failing in [false, true] {
@@ -209,7 +217,7 @@ fn a_copy_ends_only_when_its_source_has_the_move_on_its_device_or_cannot_write()
     }
 }
 
-/// Guards: a copy that asks the same source for ever, though a majority has answered or would.
+/// The copy must not wait for a hung source when the other sources form a majority.
 #[test]
 fn a_node_whose_device_hangs_can_be_drained() {
     for hanging in 1..=3 {

@@ -1,5 +1,6 @@
-//! Nodes that are gone for good, and took so many members of a tablet with them that no majority is left: what remains has to go on.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Permanent node loss. A tablet must become available again even if it lost its majority or all of
+//! its replicas.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -40,7 +41,7 @@ fn a_tablet_that_has_lost_half_of_its_members_or_all_serves_again() {
         }
         match factor {
             1 => {
-                assert!((1..50).contains(&lost_count), "{lost_count}: only what the dead node had")
+                assert!((1..50).contains(&lost_count), "{lost_count} keys were lost, expected only those of the dead node")
             }
             _ => assert_eq!(lost_count, 0, "factor {factor}"),
         }

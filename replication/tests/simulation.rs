@@ -1,17 +1,19 @@
-//! Simulated clusters on stores in memory. `hunt 14` runs many more, on real engines.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Runs the cluster simulator on in-memory stores. The stress test runner (`hunt 14`) runs many
+//! more seeds on the LSM engine.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 use std::collections::BTreeMap;
 use treering_replication::sim::{Discipline, MemoryStores, Plan, Weather, run};
 
-/// The first seed and how many, from TREERING_SEEDS=FIRST..END.
+/// Returns the seed range from `TREERING_SEEDS=FIRST..END`, or `default_seeds` if it is not set.
 fn seeds(usual: std::ops::Range<u64>) -> std::ops::Range<u64> {
     let Ok(text) = std::env::var("TREERING_SEEDS") else { return usual };
     let (first, end) = text.split_once("..").expect("TREERING_SEEDS=FIRST..END");
     first.parse().unwrap()..end.parse().unwrap()
 }
 
-/// The key whose story is wanted, from TREERING_WATCH, as it stands in a failure: `Values 1`.
+/// Returns the key to trace from `TREERING_WATCH`. The format is that of a failure message, such as
+/// `Values 1`.
 fn watched() -> Option<(Discipline, u64)> {
     let text = std::env::var("TREERING_WATCH").ok()?;
     Some(Discipline::key_of(&text).expect("TREERING_WATCH='Values 1'"))
@@ -30,7 +32,7 @@ fn a_healthy_cluster_serves_everything() {
 fn whatever_breaks_no_promise_does() {
     #[cfg(planted)]
     if let Ok(name) = std::env::var("TREERING_PLANTED") {
-        assert!(treering_replication::base::planted::wake(Some(&name)), "no bug {name:?}");
+        assert!(treering_replication::base::planted::wake(Some(&name)), "unknown planted bug {name:?}");
     }
     let mut fired: BTreeMap<&str, u64> = BTreeMap::new();
     let mut broken = Vec::new();
@@ -55,7 +57,7 @@ fn whatever_breaks_no_promise_does() {
     println!("{fired:?}");
     let count = broken.len();
     let first = broken.into_iter().next().unwrap_or_default();
-    assert_eq!(count, 0, "{first}\nTREERING_SEEDS=FIRST..END runs these seeds");
+    assert_eq!(count, 0, "{first}\nset TREERING_SEEDS=FIRST..END to rerun specific seeds");
 }
 
 #[test]

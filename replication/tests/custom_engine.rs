@@ -1,12 +1,20 @@
-//! A replication engine of your own.
+//! An example of a custom replication engine.
 //!
-//! An engine is an [`Engine`]: a state machine that serves one keyspace on one node. Four things reach it: a request of a client, a message of its twin on another node, a reply of its store, and a time that it
-//! asked for. In each step it gets a [`Scope`], through which it sees the cluster and says what is to be done: `send`, `store`, `wake_after`, `answer`. It calls nothing and waits for nothing.
+//! An [`Engine`] is a state machine that serves one keyspace on one node. Its main inputs are
+//! client requests, messages from the same engine on other nodes, store replies and timers. Each
+//! call receives an [`EngineContext`], through which the engine reads the cluster state and queues
+//! actions: `send`, `store`, `wake_after` and `respond`. An engine performs no I/O and never
+//! blocks.
 //!
-//! A node finds engines by their names, through a function like [`make_engine`] below; a keyspace says which one it wants. This one is called `mirror`. Every node has everything: the node that gets a write sends
-//! it to all others and answers when its own store has it; reads stay at home. What it lacks is what makes replication hard: who is down misses writes for good, who joins later never hears of earlier ones, and who writes
-//! at the same time as others ends with another value than they. `quorum` is the engine that sees to that.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! A keyspace names its engine, and a node creates the engine with a factory such as
+//! [`create_engine`] below. The engine here is called `mirror`, and stores every key on every node.
+//! The node that receives a write sends it to all other nodes, and responds once its own store has
+//! it. Reads are local.
+//!
+//! `mirror` omits the hard parts of replication, which the `quorum` engine handles. A node that is
+//! down misses writes permanently, a new node never receives earlier writes, and concurrent writes
+//! can leave nodes with different values.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -22,18 +30,18 @@ use treering_replication::engine::{
 use treering_replication::store::{Call, Change, Key, Reply, Span, StoreError, Table};
 use treering_replication::version::Seen;
 
-/// The token of writes that came from another node: nobody here waits for them.
+/// The store token for writes replicated from another node. They need no response.
 const FROM_AFAR: u64 = u64::MAX;
 
 #[derive(Debug, Default)]
 struct Mirror {
-    /// Requests that wait for the store, with the keys that a read asked for.
+    /// The requests that are waiting for the store, each with its keys if it is a read.
     open: BTreeMap<u64, Vec<Key>>,
 }
 
 impl Engine for Mirror {
     fn capabilities(&self) -> Capabilities {
-        // None of those that have a name. Requests that need one never come here.
+        // No optional capabilities. The node rejects requests that need one.
         Capabilities::default()
     }
 
@@ -55,7 +63,7 @@ impl Engine for Mirror {
                 (Vec::new(), store(scope, write.entries, write.is_synced))
             }
             Request::Read(read) => {
-                let What::Keys(keys) = read.what else { unreachable!("scans were refused") };
+                let What::Keys(keys) = read.what else { unreachable!("the node rejects scans for this engine") };
                 let stored = keys.iter().map(|key| key.stored().clone()).collect();
                 (keys, Call::Read(Table::Records(scope.id), stored))
             }
@@ -65,7 +73,7 @@ impl Engine for Mirror {
     }
 
     fn receive(&mut self, scope: &mut Scope<'_>, _from: NodeId, _epoch: Epoch, message: Bytes) {
-        // What cannot be read was not written by this engine.
+        // Ignore a message that does not decode. This engine did not send it.
         let Ok(entries) = postcard::from_bytes(&message) else { return };
         let call = store(scope, entries, false);
         scope.store(FROM_AFAR, call);
@@ -85,7 +93,8 @@ impl Engine for Mirror {
     }
 
     fn wake(&mut self, scope: &mut Scope<'_>, _token: u64) {
-        // New members of a tablet have nothing to copy. Without this word they would be waited for, and no node could leave.
+        // A new replica has nothing to copy, so report its tablets as complete. Otherwise tablet
+        // moves would never finish, and no node could leave.
         scope.accept_tablets();
         scope.wake_after(500_000, 0);
     }
@@ -113,7 +122,7 @@ fn found((key, value): (Key, Option<Bytes>)) -> Found {
     Found { key, values: value.into_iter().collect(), seen: Seen::NOTHING, time: Timestamp(0) }
 }
 
-/// The engines that the nodes of this test have: this one, and those of the crate.
+/// Creates the `mirror` engine or one of the built-in engines.
 fn make_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
     match name {
         "mirror" => Some(Box::new(Mirror::default())),
@@ -150,26 +159,26 @@ fn what_an_engine_cannot_do_is_refused_by_name_before_it_sees_it() {
     for (request, missing) in [
         (read(scan, Level::ONE), "scans"),
         (read(keys(), Level::Linearizable), "linearizable reads and writes"),
-        (read(keys(), Level::LocalQuorum), "levels that count datacenters"),
+        (read(keys(), Level::LocalQuorum), "datacenter-aware consistency levels"),
         (write(vec![with_context], Level::ONE, false), "contexts"),
     ] {
         let refused = invalid(mini.ask(1, keyspace, request));
         let expected =
-            format!("the replication engine \"mirror\" of this keyspace has no {missing}");
+            format!("the replication engine \"mirror\" of this keyspace does not support {missing}");
         assert_eq!(refused, expected);
     }
 }
 
 #[test]
 fn a_node_without_the_engine_says_so_and_serves_the_other_keyspaces() {
-    // Guards: a cluster in which the new engine is not on every node yet.
+    // This happens while a new engine is being rolled out to the nodes.
     let mut mini = MiniCluster::new(treering_replication::node::make_engine, 1);
     let (mirror, local) = (mini.create("mirror", 1, 1), mini.create("local", 1, 1));
     let keys = || What::Keys(vec![key("tree", "")]);
     let refused = invalid(mini.ask(1, mirror, read(keys(), Level::ONE)));
     assert_eq!(
         refused,
-        "this node has no replication engine \"mirror\", which serves this keyspace"
+        "the keyspace uses the replication engine \"mirror\", which this node does not have"
     );
     assert_eq!(values(&page(mini.ask(1, local, read(keys(), Level::ONE)))), [None]);
 }

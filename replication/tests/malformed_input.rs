@@ -1,5 +1,6 @@
-//! What comes from outside: bytes that no peer writes, and requests that make no sense. A node answers, or drops them, and goes on.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Corrupt peer messages and invalid client requests. A node must reject or drop them and keep
+//! running.
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 
@@ -18,7 +19,7 @@ fn whatever_bytes_arrive_no_node_ends() {
         let mut chance = Chance::new(seed);
         let mut mini = MiniCluster::new(make_engine, 3);
         let keyspace = mini.create("quorum", 3, 4);
-        // Every message is held, and arrives with damaged copies of itself.
+        // Hold back every message, then deliver a corrupt copy followed by the original.
         for node in 1..=3 {
             mini.divide(&[node], &(1..=3).filter(|it| *it != node).collect::<Vec<u64>>());
         }
@@ -52,7 +53,7 @@ fn whatever_bytes_arrive_no_node_ends() {
 
 #[test]
 fn a_key_that_no_client_could_have_made_is_not_taken() {
-    // Guards: a key whose token is not that of its partition, which would be stored where nobody looks for it.
+    // A key whose token does not match its partition key would be stored where no read finds it.
     let tree = key("tree", "ring");
     let bytes = postcard::to_allocvec(&tree).unwrap();
     assert_eq!(postcard::from_bytes::<Key>(&bytes).unwrap(), tree);
@@ -76,9 +77,9 @@ fn writes_that_make_no_sense_are_refused_whatever_the_engine() {
             (vec![], "without entries"),
             (vec![entry(&key("tree", ""), None), entry(&key("ring", ""), None)], "one partition"),
             (vec![one(None), one(None)], "twice"),
-            (vec![one(Some(vec![0; VALUE_BYTES_MAX + 1].into()))], "possible"),
-            ((0..=ENTRY_COUNT_MAX).map(numbered).collect(), "possible"),
-            (many_large.collect(), "possible"),
+            (vec![one(Some(vec![0; VALUE_BYTES_MAX + 1].into()))], "bytes; the limit is"),
+            ((0..=ENTRY_COUNT_MAX).map(numbered).collect(), "entries; the limit is"),
+            (many_large.collect(), "bytes; the limit is"),
         ] {
             for node in 1..=2 {
                 let refused =
@@ -91,7 +92,7 @@ fn writes_that_make_no_sense_are_refused_whatever_the_engine() {
 
 #[test]
 fn values_that_stand_side_by_side_are_never_too_large_to_be_stored_together() {
-    // Guards: a record that no store takes any more, so that its replicas never become equal.
+    // The store would reject an oversized record, so its replicas could never converge.
     let mut mini = MiniCluster::new(make_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let value = Some(Bytes::from(vec![0; VALUE_BYTES_MAX / 2 + 1]));
@@ -101,9 +102,9 @@ fn values_that_stand_side_by_side_are_never_too_large_to_be_stored_together() {
         answers.push(mini.ask(1, keyspace, write(vec![entry.clone()], Level::Quorum, false)));
     }
     let refused_count = answers.iter().filter(|it| format!("{it:?}").contains("Siblings")).count();
-    assert_eq!(refused_count, 2, "only one of them has room");
+    assert_eq!(refused_count, 2, "only 1 of the values fits in the record");
     let without_context = Entry { seen: None, ..entry };
     let answer = mini.ask(1, keyspace, write(vec![without_context], Level::Quorum, false));
-    assert!(format!("{answer:?}").starts_with("Written"), "it replaces the others");
+    assert!(format!("{answer:?}").starts_with("Written"), "a write without a context must replace the siblings");
     assert_eq!(mini.nodes.len(), 3, "{:?}", NodeId(1));
 }

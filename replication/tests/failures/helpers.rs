@@ -1,0 +1,68 @@
+//! Request builders and cluster inspection for the failure tests.
+
+use crate::common::{MiniCluster, entry, key, page, read, write};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
+use treering_replication::engine::{Answer, Level, Receipt, Request, What, Write};
+use treering_replication::store::{Call, Key, Reply, Span, Table};
+use treering_replication::version::OperationId;
+
+pub(crate) fn receipt(answer: Answer) -> Receipt {
+    let Answer::Written(receipt) = answer else { panic!("expected a write receipt, got {answer:?}") };
+    receipt
+}
+
+pub(crate) fn put(key: &Key, value: &'static str, level: Level) -> Request {
+    write(vec![entry(key, Some(value))], level, true)
+}
+
+/// Returns a write with an operation id, which makes it safe to retry.
+pub(crate) fn named(key: &Key, value: &'static str, level: Level, operation: u64) -> Write {
+    let Request::Write(write) = put(key, value, level) else { unreachable!() };
+    Write { operation: OperationId(operation), ..write }
+}
+
+pub(crate) fn get(key: &Key, level: Level) -> Request {
+    read(What::Keys(vec![key.clone()]), level)
+}
+
+/// Returns all values of the first key in a read response, sorted.
+pub(crate) fn all_values(answer: Answer) -> Vec<Bytes> {
+    let mut found: Vec<Bytes> =
+        page(answer).entries[0].values.iter().map(|it| it.value.clone()).collect();
+    found.sort_unstable();
+    found
+}
+
+/// Returns the sum of a gauge or counter over all running nodes.
+pub(crate) fn gauge(mini: &MiniCluster, name: &str) -> u64 {
+    let gauges = mini.nodes.values().flat_map(|(node, _)| node.gauges()).flat_map(|it| it.1);
+    gauges.filter(|gauge| gauge.0 == name).map(|gauge| gauge.1).sum()
+}
+
+/// Returns the replicas that serve reads of a tablet.
+pub(crate) fn members(mini: &MiniCluster, keyspace: KeyspaceId, tablet: u32) -> Vec<u64> {
+    let keyspace = mini.cluster.keyspace(keyspace).unwrap();
+    keyspace.tablet(TabletId(tablet)).members().read.iter().map(|node| node.0).collect()
+}
+
+/// Generates `count` keys and groups them by their first replica.
+pub(crate) fn keys_by_node(mini: &MiniCluster, keyspace: KeyspaceId, count: u32) -> BTreeMap<u64, Vec<Key>> {
+    let mut keys: BTreeMap<u64, Vec<Key>> = BTreeMap::new();
+    for number in 0..count {
+        let key = key(&format!("tree {number}"), "");
+        let tablet = mini.cluster.keyspace(keyspace).unwrap().tablet_of(key.token());
+        keys.entry(members(mini, keyspace, tablet.0)[0]).or_default().push(key);
+    }
+    keys
+}
+
+/// Scans the store of `node` directly.
+pub(crate) fn entries(mini: &MiniCluster, node: u64, table: Table, span: Span) -> Vec<(Bytes, Bytes)> {
+    let call = Call::Scan(table, span, usize::MAX);
+    match mini.nodes[&NodeId(node)].1.carry_out(&call) {
+        Ok(Reply::Page { entries, .. }) => entries,
+        other => panic!("expected a page, got {other:?}"),
+    }
+}
