@@ -1,7 +1,9 @@
-//! Row 14: simulated clusters on real engines.
+//! Suite 14: deterministic cluster simulation on the real storage engine.
 //!
-//! One case is one cluster of 3 to 7 nodes, each with a database on a simulated disk, in one thread: seeded network, clocks, crashes with torn disks, damage, and nodes that come and go, while clients
-//! read and write; then everything heals and must come to rest (`treering_replication::sim` says what is checked).
+//! Each case runs a cluster of 3 to 7 nodes in one thread. Every node has a database on a simulated
+//! disk. While clients read and write, the seed drives network faults, clock skew, crashes with
+//! torn writes, data corruption and membership changes. The faults then stop, and the cluster must
+//! converge. `treering_replication::sim` documents the checks.
 
 use crate::drive::{Case, Failure, Row, Tally};
 use crate::world::{DIRECTORY, tiny_options};
@@ -17,7 +19,7 @@ use treering_replication::store::{Call, LsmStore, Reply, Store, StoreError};
 pub(super) const ROW: Row = Row {
     number: 14,
     name: "clusters",
-    promise: "no failure of nodes, disks, clocks and network loses, revives or invents a write, or keeps a cluster from healing",
+    promise: "Node, disk, clock and network faults never lose an acknowledged write, resurrect deleted data or invent a value, and the cluster converges after they stop",
     unit: "clusters",
     ci_cases: 300,
     nightly: 20_000,
@@ -28,7 +30,7 @@ pub(super) const ROW: Row = Row {
 fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     let plan = Plan::of(seed);
     let report = run_plan(&plan, &mut Engines::new(seed)).map_err(|what| {
-        // The same once more, with everything that became of the key.
+        // Rerun the case with tracing enabled for the key that the failure names.
         let plan = Plan { watch: Discipline::key_of(&what), ..plan.clone() };
         let told = run_plan(&plan, &mut Engines::new(seed)).err();
         format!("{}\n{plan:?}", told.unwrap_or(what))
@@ -42,7 +44,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     for (fault, count) in &report.fired {
         tally.fired(fault, *count);
     }
-    // Only what has been counted can be added up.
+    // Skip point-in-time gauges, because only counters can be summed across cases.
     let counted = |name: &&str| !name.ends_with("in work") && !name.starts_with("oldest");
     for (name, count) in report.gauges.iter().filter(|(name, _)| counted(name)) {
         tally.note(name, *count);
@@ -50,18 +52,18 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     Ok(Case::Done)
 }
 
-/// The disks of a cluster.
+/// The simulated disk of each node. A disk outlives the crashes of its node.
 struct Engines {
     seed: u64,
     disks: BTreeMap<NodeId, SimDisk>,
 }
 
-/// An engine that does some work behind the scenes after each call.
+/// A store that runs one step of background work after each call.
 struct Engine(LsmStore);
 
 fn options() -> Options {
     let mut options = tiny_options();
-    // Room for the keyspaces of all tables.
+    // Leave room for the keyspaces of all replicated tables.
     options.memory_limit = 8 << 20;
     options
 }
@@ -78,14 +80,14 @@ impl Stores for Engines {
         let disk = self.disks.entry(node).or_insert_with(|| SimDisk::new(seed));
         let environment = Environment::manual(Arc::new(disk.clone()));
         let db = Db::open_in(environment, Path::new(DIRECTORY), options());
-        let db = db.expect("an engine opens after whatever happened to its disk");
+        let db = db.expect("the database must open after any simulated crash");
         Box::new(Engine(LsmStore::new(db, options().default_keyspace)))
     }
 
     fn crash(&mut self, node: NodeId, loses_power: bool, seed: u64) {
         let Some(disk) = self.disks.get_mut(&node) else { return };
         let mut random = Chance::new(seed);
-        let model = *random.pick(&LossModel::ALL).expect("there are models");
+        let model = *random.pick(&LossModel::ALL).expect("`LossModel::ALL` is not empty");
         *disk = match loses_power {
             true => disk.after_power_cut(random.next_u64(), model),
             false => disk.after_kill(),

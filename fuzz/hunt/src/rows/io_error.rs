@@ -1,15 +1,19 @@
-//! Row 5: an error at every I/O of every workload.
+//! Suite 5: injects a fault into every I/O call of every workload.
 //!
-//! A workload is run once for every call that it makes, every kind of fault, and both "at this call" and "from this call on", some
-//! way or all the way to its end. Every answer is judged at once. Afterwards the database that is still open, the disk after a kill
-//! and the disk after a power cut are held against what was promised, and the disk is well again: the database takes writes, or refuses
-//! them if it must.
+//! Each workload runs once per combination of I/O call, fault kind and mode: the fault hits either
+//! that call only, or that call and all later ones. The run continues for a random number of steps
+//! after the fault, and every result is checked immediately. The fault is then cleared, and three
+//! states are checked against the acknowledged writes: the database that is still open, the disk
+//! after a process crash, and the disk after a power failure. The open database must also accept
+//! writes again, unless the fault requires it to reject them.
 //!
-//! The row is finite. Seeds count rounds; a round touches every workload with every kind, a dozen calls of each:
+//! The suite is finite. Seeds are grouped into rounds, and a round covers up to 12 calls of every
+//! workload with every fault kind:
 //!
 //! ```text
-//! seed - 1 = ((variant * rounds + round) * kinds * 2 + kind and once) * workloads + workload
-//! the calls of a round: round, round + stride, round + 2 stride, ...     stride = calls / CALLS_A_CASE, rounded up
+//! seed - 1 = ((variant * rounds + round) * kinds * 2 + kind * 2 + mode) * workloads + workload
+//! stride = calls / CALLS_PER_CASE, rounded up
+//! calls of a round: round, round + stride, round + 2 * stride, ...
 //! ```
 
 use crate::drive::{Case, Random, Failure, Row, Tally};
@@ -22,7 +26,7 @@ use treering_lsm::io::sim::LossModel;
 pub(super) const ROW: Row = Row {
     number: 5,
     name: "io-error",
-    promise: "an error at any I/O is reported or survived; nothing acknowledged is lost, nothing read is wrong",
+    promise: "An error in any I/O call is reported or safely tolerated; no acknowledged write is lost and no read returns wrong data",
     unit: "runs",
     ci_cases: CASES_A_ROUND,
     nightly: 280_000,
@@ -30,13 +34,13 @@ pub(super) const ROW: Row = Row {
     run,
 };
 
-/// Calls that one case makes fail, one after the other.
+/// The maximum number of calls that one case fails, each in a separate run.
 const CALLS_A_CASE: usize = 12;
-/// A run that makes so many times the calls of one without faults does not end.
+/// A run is considered hung once it makes this many times the calls of a fault-free run.
 const HANG_FACTOR: usize = 50;
-/// Steps after the fault, in half of the runs, before the process dies or the power goes.
+/// In half of the runs, at most this many steps execute between the fault and the crash.
 const STEPS_BEYOND: usize = 12;
-/// Every kind, once and from then on.
+/// The number of distinct faults: each kind, both transient and persistent.
 const STRIKES: u64 = Kind::ALL.len() as u64 * 2;
 const CASES_A_ROUND: u64 = STRIKES * WORKLOADS.len() as u64;
 
@@ -44,7 +48,7 @@ fn stride(prepared: &Prepared) -> usize {
     prepared.trace.len().div_ceil(CALLS_A_CASE)
 }
 
-/// What a seed stands for.
+/// The parameters that a seed encodes.
 struct Place {
     prepared: &'static Prepared,
     kind: Kind,
@@ -78,10 +82,11 @@ fn place(seed: u64) -> Result<Option<Place>, Failure> {
     Ok(None)
 }
 
-/// The calls of a round that the fault can happen to. Where it cannot, nothing happens, or what happens at the next one.
+/// Returns the indexes of the calls in `round` to which `kind` applies. At any other call the fault
+/// would have no effect, or the same effect as at the next applicable call.
 fn indices(prepared: &Prepared, kind: Kind, round: usize) -> impl Iterator<Item = usize> {
     let stride = stride(prepared);
-    // A longer workload has more rounds.
+    // The longest workload sets the number of rounds, so shorter ones have empty rounds.
     let end = if round < stride { prepared.trace.len() } else { 0 };
     (round..end).step_by(stride).filter(move |&index| kind.meets(prepared.trace[index].0))
 }
@@ -91,7 +96,8 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
         return Ok(Case::Exhausted);
     };
     tally.note_max("max_workloads", WORKLOADS.len() as u64);
-    // The last case of a workload's last round: with this every call of it has met every kind.
+    // A workload is complete after the last case of its last round: every call has then been tested
+    // with every fault kind.
     let last = (Kind::ALL[Kind::ALL.len() - 1], false, stride(prepared));
     tally.note("workloads_whole", u64::from((kind, once, round + 1) == last));
     tally.note_max(&format!("max_ios_{}", prepared.name), prepared.trace.len() as u64);
@@ -99,10 +105,10 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
         let strike = Strike { index: index as u64, kind, once };
         let mut random = Random::scrambled(seed ^ (index as u64) << 32);
         strike_once(prepared, strike, &mut random, tally).map_err(|failure| {
-            let (call, place) = prepared.trace[index];
-            let when = if once { "once" } else { "from then on" };
+            let (call, file) = prepared.trace[index];
+            let when = if once { "once" } else { "persistently" };
             format!(
-                "{} {kind:?} {when} at call {index} ({call:?} of {place:?}): {failure}",
+                "{} {kind:?} {when} at call {index} ({call:?} of {file:?}): {failure}",
                 prepared.name
             )
         })?;
@@ -120,7 +126,8 @@ fn strike_once(
     let probe = Probe::arm(&disk, Some(strike), prepared.trace.len() * HANG_FACTOR);
     prepared.limit(&disk);
     let mut player = Player::new(&disk, &probe, Some(strike), &prepared.options, account);
-    // What comes later hides some losses: a flush, for one, hides those of the log.
+    // Stop early in some runs, because later steps can mask data loss. For example, a flush masks
+    // writes that are missing from the WAL.
     let beyond = match random.one_in(2) {
         true => STEPS_BEYOND,
         false => prepared.steps.len(),
@@ -136,13 +143,13 @@ fn strike_once(
     let mut account = before;
     account.adopt_shown(&player.account);
     check_reopened(&killed, &prepared.options, &account, Promise::Kill, random.one_in(4))
-        .map_err(|failure| format!("killed: {failure}"))?;
+        .map_err(|failure| format!("after a process crash: {failure}"))?;
     check_reopened(&cut, &prepared.options, &account, Promise::Cut, random.one_in(4))
-        .map_err(|failure| format!("cut, {model:?}: {failure}"))?;
+        .map_err(|failure| format!("after a power failure ({model:?}): {failure}"))?;
     if random.one_in(4) {
         let image = disk.after_power_cut(random.next_u64(), LossModel::DropAll);
         check_reopened(&image, &prepared.options, &player.account, Promise::Cut, false)
-            .map_err(|failure| format!("cut after all: {failure}"))?;
+            .map_err(|failure| format!("after a power failure that followed the cleared fault: {failure}"))?;
     }
     match fired {
         0 => tally.note("without_effect", 1),
@@ -167,7 +174,7 @@ mod tests {
     fn every_call_of_every_workload_is_struck_in_every_way_exactly_once() {
         let mut seen = HashSet::new();
         let mut seed = 1;
-        while let Some(Place { prepared, kind, once, round }) = place(seed).expect("workloads run")
+        while let Some(Place { prepared, kind, once, round }) = place(seed).expect("fault-free run")
         {
             for index in indices(prepared, kind, round) {
                 let which = std::ptr::from_ref(prepared) as usize;
@@ -176,9 +183,9 @@ mod tests {
             seed += 1;
         }
         let ways = |call| Kind::ALL.iter().filter(|kind| kind.meets(call)).count() * 2;
-        let all = (0..VARIANTS).flat_map(|number| variant(number).expect("workloads run"));
+        let all = (0..VARIANTS).flat_map(|number| variant(number).expect("fault-free run"));
         let calls = all.flat_map(|prepared| prepared.trace.iter());
         assert_eq!(seen.len(), calls.map(|(call, _)| ways(*call)).sum::<usize>());
-        println!("{} strikes in {} cases", seen.len(), seed - 1);
+        println!("{} faults in {} cases", seen.len(), seed - 1);
     }
 }

@@ -1,11 +1,16 @@
-//! Row 2: power cuts and deaths at random I/Os of long lives, also inside recovery.
+//! Suite 2: power failures and process crashes at random I/O calls of long random workloads,
+//! including during recovery.
 //!
-//! One case is one disk with several lives. Each life works until it is cut, then the image of every kind of loss is opened
-//! and compared. One of these images is the next life. Every opening may itself be cut, up to three times in a row.
+//! Each case puts one simulated disk through several crash cycles. A cycle runs random operations
+//! until the power fails. It then builds several crash images, which are disk states that a power
+//! failure or a process crash could leave, and recovers and checks each one. The last image becomes
+//! the disk of the next cycle. Each recovery may itself crash, up to 3 times in a row.
 //!
-//! The commits (puts, merges, deletes, range deletes) take every way into the database: batches, batches larger than a memtable, batches that can be
-//! read, transactions, ingested files. Between them come flushes, compactions, other options for a keyspace, and checkpoints. Some have an entry in a keyspace with a time to live, a compaction
-//! filter and guard keys, which now and then is dropped and made anew.
+//! Commits contain puts, merges, deletes and range deletes. They use every write path: batches,
+//! batches larger than a memtable, indexed batches, transactions and ingested files. Flushes,
+//! compactions, option changes and checkpoints run between them. Some commits also write to a
+//! keyspace that has a TTL, a compaction filter and guard keys (keys at which tables are split).
+//! That keyspace is occasionally dropped and recreated.
 
 use crate::drive::{Case, Random, Failure, Row, Tally};
 use crate::world::{
@@ -18,8 +23,8 @@ use treering_lsm::{Db, Durability, Environment, Error};
 
 pub(super) const ROW: Row = Row {
     number: 2,
-    name: "long-worlds",
-    promise: "after a cut the database opens and is a prefix of its commits that holds every promised one",
+    name: "crash-random",
+    promise: "After a crash at a random point of a long workload or of recovery, the database opens and holds a prefix of its commits that includes every durable one",
     unit: "images",
     ci_cases: 60,
     nightly: 500_000,
@@ -27,22 +32,23 @@ pub(super) const ROW: Row = Row {
     run,
 };
 
-/// Lives on one disk.
+/// The number of crash cycles per case.
 const LIVES: usize = 8;
-/// Cuts inside one recovery, one after the other.
+/// The maximum number of consecutive crashes during one recovery.
 const DEPTH_MAX: u64 = 3;
-/// Images of one cut.
+/// The number of crash images checked per cycle.
 const IMAGES: u64 = 4;
-/// Random commits that are ingested as one, at most.
+/// The maximum number of random commits that are combined into one ingest.
 const INGESTED_MAX: u64 = 12;
-/// One commit in so many has an entry that goes by itself.
+/// One in this many commits also writes to the keyspace with a TTL.
 const PASSING_ONE_IN: u64 = 3;
-/// Values of a large batch, more than a memtable holds; and the number of their keys.
+/// A large batch has this many values, which together exceed a memtable. Their keys are chosen from
+/// `LARGE_KEYS` distinct keys.
 const LARGE_VALUES: usize = 8;
 const LARGE_VALUE_BYTES: usize = 3_000;
 const LARGE_KEYS: u64 = 300;
 
-/// What is done in a life.
+/// The kind of a random operation.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Kind {
     Batch,
@@ -59,7 +65,7 @@ enum Kind {
     Wait,
 }
 
-/// How often each kind is drawn.
+/// The relative frequency of each operation.
 const WEIGHTS: [(Kind, u64); 12] = [
     (Kind::Batch, 620),
     (Kind::LargeBatch, 8),
@@ -79,20 +85,21 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     let mut random = Random::scrambled(seed);
     let mut disk = SimDisk::new(seed);
     let (mut history, mut passing) = (History::default(), Passing::default());
-    let db = open(&disk, &tiny_options()).map_err(|error| format!("first open: {error}"))?;
+    let db = open(&disk, &tiny_options()).map_err(|error| format!("initial open failed: {error}"))?;
     db.create_keyspace("other", other_options()).map_err(|error| error.to_string())?;
     drop(db);
     let length = if random.one_in(8) { 4_000 } else { 400 };
     for life in 0..LIVES {
         disk = live(disk, &mut random, &mut history, &mut passing, length, tally)
-            .map_err(|failure| format!("life {life}: {failure}"))?;
+            .map_err(|failure| format!("cycle {life}: {failure}"))?;
     }
-    let db = passing.open(&disk).map_err(|error| format!("last open: {error}"))?;
+    let db = passing.open(&disk).map_err(|error| format!("final open failed: {error}"))?;
     passing.check_gone(&db)?;
     Ok(Case::Done)
 }
 
-/// One life: work, die, recover each image, compare. Returns the disk of the next life.
+/// Runs one crash cycle: executes operations until the power fails, then recovers and checks each
+/// crash image. Returns the disk for the next cycle.
 fn live(
     disk: SimDisk,
     random: &mut Random,
@@ -101,7 +108,7 @@ fn live(
     length: usize,
     tally: &mut Tally,
 ) -> Result<SimDisk, Failure> {
-    let db = passing.open(&disk).map_err(|error| format!("open: {error}"))?;
+    let db = passing.open(&disk).map_err(|error| format!("open failed: {error}"))?;
     passing.make(&db).map_err(|error| error.to_string())?;
     let until_cut = random.below(1 + random.clone().below(length as u64 * 2));
     disk.cut_power_at(disk.io_count() + until_cut);
@@ -111,7 +118,7 @@ fn live(
         match life.operate(kind) {
             Ok(()) => tally.note(kind.counted_as(), 1),
             Err(_) if disk.power_is_cut() => break,
-            Err(failure) => return Err(format!("{kind:?} before the cut: {failure}")),
+            Err(failure) => return Err(format!("{kind:?} failed before the power failure: {failure}")),
         }
     }
     tally.fired("cut", u64::from(disk.power_is_cut()));
@@ -122,13 +129,13 @@ fn live(
         let seed = random.next_u64();
         let image = if power { disk.after_power_cut(seed, model) } else { disk.after_kill() };
         let promised = if power { history.synced } else { history.acknowledged };
-        let place = |failure| format!("power {power} model {model:?}: {failure}");
+        let place = |failure| format!("power failure: {power}, loss model {model:?}: {failure}");
         let (disk, survived) =
             recover(image, random, (history, passing), promised, power, tally).map_err(place)?;
         next = Some((disk, survived));
     }
     drop(db);
-    let (disk, survived) = next.expect("there is at least one image");
+    let (disk, survived) = next.expect("`IMAGES` is not zero");
     history.settle(survived);
     passing.settle(survived);
     Ok(disk)
@@ -153,7 +160,7 @@ impl Kind {
     }
 }
 
-/// A database at work.
+/// The open database and its expected state during one cycle.
 struct Life<'a> {
     disk: &'a SimDisk,
     db: &'a Db,
@@ -169,7 +176,7 @@ impl Life<'_> {
             Kind::Step => self.db.step().map(drop).map_err(failed),
             Kind::Flush => {
                 self.db.flush().map_err(failed)?;
-                // What is in tables survives everything that what is synced does.
+                // A flush makes all acknowledged commits durable.
                 self.history.synced = self.history.acknowledged;
                 Ok(())
             }
@@ -211,7 +218,7 @@ impl Life<'_> {
                     Change::put(random.below(2) as u8, key, &value[..])
                 });
                 commit.retain(|change| !matches!(change.what, What::Merge(_)));
-                // The counter stays the last.
+                // Insert at the front, because the commit counter must be the last write.
                 commit.splice(0..0, large);
             }
             Way::Batch | Way::IndexedBatch | Way::Transaction => {
@@ -225,7 +232,7 @@ impl Life<'_> {
         way.write(self.db, self.history, commit, durability)
     }
 
-    /// A checkpoint opens and is equal to the database.
+    /// Creates a checkpoint and checks that it opens and contains every acknowledged commit.
     fn checkpoint(&mut self) -> Result<(), Failure> {
         let environment = Environment::manual(Arc::new(self.disk.clone()));
         let aside = Aside::on(self.disk);
@@ -236,7 +243,8 @@ impl Life<'_> {
     }
 }
 
-/// Opens an image, dying a few more times on the way, and compares. Returns the disk, cleanly closed.
+/// Recovers a crash image, injecting further crashes during recovery, and checks the result.
+/// Returns the cleanly closed disk and the number of commits that survived.
 fn recover(
     image: SimDisk,
     random: &mut Random,
@@ -246,7 +254,8 @@ fn recover(
     tally: &mut Tally,
 ) -> Result<(SimDisk, usize), Failure> {
     let mut disk = image;
-    // After a power cut everything that is left is durable, so every recovery of it must come to the same.
+    // Everything that survives a power failure is durable, so every recovery of the image must
+    // produce the same contents.
     let reference = match power {
         true => Some(state_of(&disk.after_kill(), passing)?),
         false => None,
@@ -255,7 +264,7 @@ fn recover(
         disk.cut_power_at(disk.io_count() + random.below(60));
         let opened = passing.open(&disk);
         if let (Err(error), false) = (&opened, disk.power_is_cut()) {
-            return Err(format!("open: {error}"));
+            return Err(format!("recovery failed without a power failure: {error}"));
         }
         if disk.power_is_cut() {
             tally.fired("cut_in_recovery", 1);
@@ -268,20 +277,20 @@ fn recover(
         tally.checked(1);
         tally.note("images_in_recovery", 1);
     }
-    let db = passing.open(&disk).map_err(|error| format!("does not open: {error}"))?;
-    let found = contents(&db).map_err(|error| format!("scan: {error}"))?;
+    let db = passing.open(&disk).map_err(|error| format!("recovery failed: {error}"))?;
+    let found = contents(&db).map_err(|error| format!("scan failed: {error}"))?;
     let survived = history.check_prefix(&found, promised)?;
     passing.check(&db, survived)?;
     if reference.is_some_and(|reference| reference != found) {
-        return Err("two recoveries of one image came to different contents".to_owned());
+        return Err("two recoveries of the same crash image produced different contents".to_owned());
     }
-    db.verify().map_err(|error| format!("verify: {error}"))?;
-    db.close().map_err(|error| format!("close: {error}"))?;
+    db.verify().map_err(|error| format!("verify failed: {error}"))?;
+    db.close().map_err(|error| format!("close failed: {error}"))?;
     tally.checked(1);
     Ok((disk, survived))
 }
 
 fn state_of(disk: &SimDisk, passing: &Passing) -> Result<Map, Failure> {
-    let db = passing.open(disk).map_err(|error| format!("does not open: {error}"))?;
-    contents(&db).map_err(|error| format!("scan: {error}"))
+    let db = passing.open(disk).map_err(|error| format!("recovery failed: {error}"))?;
+    contents(&db).map_err(|error| format!("scan failed: {error}"))
 }

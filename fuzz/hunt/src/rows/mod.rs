@@ -1,4 +1,7 @@
-//! Floor 2: the rows. One file a row, named after what it does.
+//! The test suites, one module each.
+//!
+//! A suite states one guarantee of the database and tries to violate it. Each case of a suite is
+//! derived from a seed, so a failure can be replayed.
 
 mod clusters;
 mod every_bit;
@@ -19,7 +22,7 @@ use crate::drive::{Case, Failure, Row, Tally};
 use crate::world::{CHILD, begin};
 use std::process::ExitCode;
 
-/// The scoreboard.
+/// All suites that the runner executes, in the order of the results table.
 pub const ROWS: &[Row] = &[
     small_worlds::ROW,
     long_worlds::ROW,
@@ -37,11 +40,11 @@ pub const ROWS: &[Row] = &[
     soak::ROW,
 ];
 
-/// A row that always fails: if it is not red, nothing that is green means anything.
+/// A suite that always fails. It proves that the runner detects and reports failures.
 pub const CANARY: Row = Row {
     number: 0,
     name: "canary",
-    promise: "this row must be red",
+    promise: "This suite always fails, which shows that failures are reported",
     unit: "lies",
     ci_cases: 1,
     nightly: 1,
@@ -52,16 +55,28 @@ pub const CANARY: Row = Row {
 fn canary(_: u64, tally: &mut Tally) -> Result<Case, Failure> {
     tally.checked(1);
     tally.fired("lie", 1);
-    Err("the canary sings: the alarm works".to_owned())
+    Err("the canary failed as intended".to_owned())
 }
 
-/// The row with this number or name.
+/// Alternative suite names that [`find`] accepts, as `(alias, name)`.
+const ALIASES: [(&str, &str); 6] = [
+    ("small-worlds", "crash-exhaustive"),
+    ("long-worlds", "crash-random"),
+    ("lying-sync", "fsync-failure"),
+    ("every-bit", "bit-flip"),
+    ("wrong-place", "misplaced-data"),
+    ("ring-contract", "io-uring-contract"),
+];
+
+/// Returns the suite with the given number, name or alias.
 pub fn find(word: &str) -> Option<&'static Row> {
     let number = word.parse::<u8>().ok();
-    std::iter::once(&CANARY).chain(ROWS).find(|row| Some(row.number) == number || row.name == word)
+    let name = ALIASES.iter().find(|(alias, _)| *alias == word).map_or(word, |&(_, name)| name);
+    std::iter::once(&CANARY).chain(ROWS).find(|row| Some(row.number) == number || row.name == name)
 }
 
-/// Does the work of a child of a row, if these are the words of one: the program calls it before anything else.
+/// Runs a suite's child process task if the command-line arguments select one, and returns its exit
+/// code. Returns `None` otherwise. `main` calls this before it parses any other arguments.
 pub fn child(words: &[String]) -> Option<ExitCode> {
     let [first, task, words @ ..] = words else { return None };
     if first != CHILD {
@@ -74,5 +89,17 @@ pub fn child(words: &[String]) -> Option<ExitCode> {
         soak::KILLED_TASK => Some(soak::killed(words)),
         power_cut::TASK => Some(power_cut::child(words)),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_alias_finds_its_suite() {
+        for (alias, name) in ALIASES {
+            assert_eq!(find(alias).map(|suite| suite.name), Some(name));
+        }
     }
 }

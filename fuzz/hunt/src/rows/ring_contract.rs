@@ -1,15 +1,16 @@
-//! Row 12: the queue over io_uring against a ring that is as difficult as the kernel may be.
+//! Suite 12: runs the io_uring queue against a fake ring that behaves as badly as the kernel is
+//! allowed to.
 //!
-//! The worlds, the fake ring and what is checked stand beside the queue, in `treering_lsm::io::uring::contract`. One case is
-//! [`WORLDS`] of them, because one takes microseconds.
+//! `treering_lsm::io::uring::contract` defines the scenarios, the fake ring and the checks. A
+//! scenario takes only microseconds, so each case runs [`SCENARIOS`] of them.
 
 use crate::drive::{Case, Failure, Row, Tally};
 use treering_lsm::io::uring::contract::{self, Outcome};
 
 pub(super) const ROW: Row = Row {
     number: 12,
-    name: "ring-contract",
-    promise: "every request of a ring completes once, with its bytes; no buffer in flight is touched, freed or forgotten",
+    name: "io-uring-contract",
+    promise: "Every io_uring request completes exactly once with the correct data, and no buffer is modified or freed while in flight, or leaked unless the ring fails",
     unit: "worlds",
     ci_cases: 20,
     nightly: 2_000_000,
@@ -17,7 +18,7 @@ pub(super) const ROW: Row = Row {
     run,
 };
 
-/// Worlds of a case: those of seed s are `s * WORLDS` and the following.
+/// The number of scenarios per case. Seed `s` runs those starting at `s * SCENARIOS`.
 const WORLDS: u64 = 1_000;
 
 fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {

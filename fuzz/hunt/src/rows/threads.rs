@@ -1,10 +1,11 @@
-//! Row 11: the engine's threads under two model checkers.
+//! Suite 11: checks the storage engine's concurrency with the loom and shuttle model checkers.
 //!
-//! Both need a build of the engine of their own (`--cfg loom`, `--cfg shuttle`), so this row starts cargo:
+//! Each checker needs its own build of the engine (`--cfg loom`, `--cfg shuttle`), so this suite
+//! runs cargo:
 //!
 //! ```text
-//! seed 1        the models of `loom_models.rs`, each to its end
-//! seed 2, 3 ... whole databases under so many schedules of shuttle, drawn from the seed
+//! seed 1        explores every model in the `loom_models` modules exhaustively
+//! seed 2, 3 ... runs whole databases under random shuttle schedules derived from the seed
 //! ```
 
 use crate::drive::{Case, Failure, Row, Tally};
@@ -16,16 +17,16 @@ use std::process::Command;
 pub(super) const ROW: Row = Row {
     number: 11,
     name: "threads",
-    promise: "no schedule of the engine's threads loses a write, shows half a batch, blocks for ever or breaks an assertion",
+    promise: "No thread interleaving loses a write, exposes a partial batch, deadlocks or fails an assertion",
     unit: "schedules",
-    // It builds the engine twice: continuous integration runs it by itself.
+    // This suite builds the engine twice, so it is left out of `cargo test` and run separately.
     ci_cases: 0,
     nightly: 5_000_000,
     parallel: true,
     run,
 };
 
-/// Schedules of a case.
+/// The number of shuttle schedules per case.
 const SCHEDULES: u64 = 5_000;
 
 fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
@@ -40,7 +41,7 @@ fn loom(tally: &mut Tally) -> Result<(), Failure> {
     let models = last.and_then(|line| number(line, "loom_models")).unwrap_or(0);
     let complete = last.and_then(|line| number(line, "complete")).unwrap_or(0);
     if models == 0 || models != complete {
-        return Err(format!("{complete} of {models} models were run to their end"));
+        return Err(format!("only {complete} of {models} loom models ran to completion"));
     }
     tally.checked(executions);
     tally.fired("loom_execution", executions);
@@ -55,7 +56,7 @@ fn shuttle(seed: u64, tally: &mut Tally) -> Result<(), Failure> {
     let last = output.lines().rfind(|line| line.starts_with("schedules="));
     let schedules = last.and_then(|line| number(line, "schedules")).unwrap_or(0);
     if schedules < SCHEDULES {
-        return Err(format!("{schedules} of {SCHEDULES} schedules were run"));
+        return Err(format!("only {schedules} of {SCHEDULES} shuttle schedules ran"));
     }
     tally.checked(schedules);
     tally.fired("shuttle_schedule", schedules);
@@ -66,7 +67,8 @@ fn number(line: &str, name: &str) -> Option<u64> {
     fields(line).get(name)?.parse().ok()
 }
 
-/// Runs tests of the engine built for `checker`; what they print, if they pass.
+/// Builds the engine for `checker` and runs the given tests. Returns their standard output, or the
+/// last 30 lines of all output if they fail.
 fn cargo(checker: &str, tests: &[&str], variables: &[(&str, String)]) -> Result<String, Failure> {
     let planted = std::env::var_os(PLANTED).is_some();
     let profile = if checker == "loom" { "models" } else { "hunt" };
@@ -90,7 +92,7 @@ fn cargo(checker: &str, tests: &[&str], variables: &[(&str, String)]) -> Result<
         ])
         .args(tests)
         .output()
-        .map_err(|error| format!("cargo cannot be started: {error}"))?;
+        .map_err(|error| format!("cannot start cargo: {error}"))?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     if output.status.success() {
         return Ok(text);

@@ -1,14 +1,18 @@
-//! Row 7: every bit of every file, flipped.
+//! Suite 7: flips every bit of every file of several small databases, one bit at a time.
 //!
-//! A case is some bits of one file of one database. It takes every n-th bit, so that each case meets all parts of its
-//! file, and the first cases meet every file: all of them together flip each bit of each byte once.
+//! The bits of a file are split into shards, and each case covers one shard. A shard takes every
+//! n-th bit, so it touches all parts of its file. Seeds cycle through the files, so the first few
+//! cases touch every file. All cases together flip each bit exactly once.
 //!
 //! ```text
-//! seed 1 .. t: the first share of each of t files     t+1 ..: the second share of each file that has one     ... Exhausted
+//! seeds 1 to t      the first shard of each of the t files
+//! seeds from t + 1  the second shard of each file that has one, and so on until `Exhausted`
 //! ```
 //!
-//! After a flip the database is opened and asked everything. Allowed are an error for damage that names this very file and
-//! the truth; the truth alone is not enough where FORMAT.md says that a reader looks: there the flip must be reported.
+//! After each flip, the suite opens the database and reads all of it. Every read must return either
+//! the correct data or a corruption error that names the modified file. Where
+//! docs/internals/format.md guarantees that a reader checks the byte, correct data is not enough:
+//! the corruption must be reported.
 
 mod place;
 mod targets;
@@ -21,8 +25,8 @@ use targets::{Kind, Target, cases, targets};
 
 pub(super) const ROW: Row = Row {
     number: 7,
-    name: "every-bit",
-    promise: "no flipped bit of any file gives a wrong answer: it is reported with the file's name, or harmless",
+    name: "bit-flip",
+    promise: "A single flipped bit in any file never causes a wrong result: it is either harmless or reported as corruption of that file",
     unit: "flips",
     ci_cases: 60,
     nightly: 6_000_000,
@@ -30,7 +34,7 @@ pub(super) const ROW: Row = Row {
     run,
 };
 
-/// No damaged length may make the engine ask for more.
+/// The largest allocation allowed. It catches code that trusts a corrupt length field.
 const ALLOCATION_BYTES_MAX: u64 = 1 << 30;
 
 fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
@@ -44,7 +48,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
         flip(target, bit, tally).map_err(place)?;
         let largest = take_largest_allocation();
         if largest > ALLOCATION_BYTES_MAX {
-            return Err(place(format!("an allocation of {largest} bytes")));
+            return Err(place(format!("allocated {largest} bytes at once, more than the limit")));
         }
         tally.note_max("max_allocation_bytes", largest);
     }
@@ -58,7 +62,7 @@ fn flip(target: &Target, bit: u64, tally: &mut Tally) -> Result<(), Failure> {
     let by_log = matches!(target.kind, Kind::Segment | Kind::Ring);
     let by_opening_alone = by_log || target.kind == Kind::Ballast;
     let allowed = Allowed {
-        // The end of a log that was only killed is promised to nobody once it is damaged.
+        // Corruption in the WAL may drop commits that were never synced.
         commits_min: if by_log { specimen.synced } else { specimen.commits() },
         report: &|error| is_corruption_of(error, |name| name == target.file),
         keyspaces: &target.keyspaces,
@@ -81,11 +85,11 @@ fn flip(target: &Target, bit: u64, tally: &mut Tally) -> Result<(), Failure> {
         Answer::Right(_)
             if must_be_found(target.kind, specimen.files[&target.file].len(), byte) =>
         {
-            return Err("nobody saw it".to_owned());
+            return Err("neither reads nor verify detected the corruption".to_owned());
         }
         Answer::Right(_) => tally.note(&format!("harmless_{kind}"), 1),
         Answer::Refused(_) | Answer::Reported(_) if target.kind == Kind::Ballast => {
-            return Err("damage was reported in a file that is never read".to_owned());
+            return Err("corruption was reported for the ballast file, which is never read".to_owned());
         }
         Answer::Refused(_) => tally.note(&format!("refused_{kind}"), 1),
         Answer::Reported(_) => tally.note(&format!("reported_{kind}"), 1),

@@ -1,17 +1,21 @@
-//! Where FORMAT.md says that a flipped bit is seen whatever else is there.
+//! Defines the bytes in which a flipped bit must always be detected, according to
+//! docs/internals/format.md.
 
 use super::targets::Kind;
 
-/// Bytes of a mark at the end of a manifest.
+/// The size of the mark record that ends a manifest. A mark has no payload and only records how
+/// much of the manifest is durable.
 const MARK_BYTES: usize = 17;
 
-/// True where reads or `verify` must find damage to this byte of a file of `length` bytes.
+/// Returns true if reads or `verify` must detect corruption at `offset` in a file of `length`
+/// bytes.
 pub(super) fn must_be_found(kind: Kind, length: usize, at: usize) -> bool {
     match kind {
         Kind::Current | Kind::Table => true,
-        // The last mark says only what nobody asks any more.
+        // A corrupt final mark looks like a torn tail, and losing it drops no edit.
         Kind::Manifest => at < length - MARK_BYTES,
-        // Segments and ring hold the same bytes twice, and bytes that are dead.
+        // WAL segments and the WAL ring buffer duplicate each other and contain unused bytes. The
+        // ballast file is never read.
         Kind::Segment | Kind::Ring | Kind::Ballast => false,
     }
 }

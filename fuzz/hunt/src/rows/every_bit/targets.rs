@@ -1,4 +1,5 @@
-//! What is flipped: files of a few databases that have between them every kind of file and of block.
+//! Builds the files whose bits are flipped. They come from a few small databases that together
+//! contain every kind of file and every kind of block.
 
 use crate::drive::Failure;
 use crate::world::{
@@ -21,10 +22,10 @@ use treering_lsm::version::set::VersionSet;
 use treering_lsm::version::table::TableContext;
 use treering_lsm::{Compression, FilterPolicy, KeyspaceOptions};
 
-/// Bits of a case, about.
+/// The approximate number of bits that one case flips.
 const SHARE_BITS: u64 = 256;
 
-/// Kinds of files.
+/// The kind of a database file.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Kind {
     Current,
@@ -36,7 +37,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// `None` for files without bytes.
+    /// Classifies a file by name. Returns `None` for kinds of files that have no content.
     fn of(name: &str) -> Option<Kind> {
         match (name, name::parse(name)?) {
             (name::CURRENT, _) => Some(Kind::Current),
@@ -61,24 +62,24 @@ impl Kind {
     }
 }
 
-/// A database whose files are flipped.
+/// A database whose files are corrupted.
 #[derive(Debug)]
 pub(super) struct Database {
     name: &'static str,
     pub(super) specimen: Specimen,
-    /// Its files; each flip is made on a copy.
+    /// The intact files. Each flip is applied to a copy of this disk.
     pub(super) disk: SimDisk,
     pub(super) known: Option<Known>,
 }
 
-/// A file to flip.
+/// A file whose bits are flipped.
 #[derive(Debug)]
 pub(super) struct Target {
     pub(super) database: Arc<Database>,
     pub(super) file: String,
     pub(super) path: PathBuf,
     pub(super) kind: Kind,
-    /// Keyspaces that it can touch.
+    /// The keyspaces that corruption of this file can affect.
     pub(super) keyspaces: Vec<u8>,
 }
 
@@ -91,18 +92,20 @@ impl Target {
         self.database.specimen.files[&self.file].len() as u64 * 8
     }
 
-    /// Cases that it is divided into. An odd number, so that each meets all bits of a byte.
+    /// Returns the number of shards, and therefore cases, for this file. The number is odd so that
+    /// each shard covers all 8 bit positions within a byte.
     pub(super) fn shares(&self) -> u64 {
         self.bits().div_ceil(SHARE_BITS) | 1
     }
 }
 
-/// The target of a case, and its share; `None` behind the last.
+/// Returns the target and shard of case `index`, or `None` if `index` is past the last case.
 pub(super) fn cases(targets: &[Target], mut index: u64) -> Option<(&Target, u64)> {
     let mut left: Vec<&Target> = targets.iter().collect();
     let mut round = 0;
     loop {
-        // All rounds that are alike at once: until the next target has no share left.
+        // A round takes one shard of each remaining target. Skip in one step to the round in which
+        // the smallest remaining target runs out of shards.
         let rounds = left.iter().map(|target| target.shares()).min()? - round;
         let count = left.len() as u64;
         if index < rounds * count {
@@ -114,7 +117,7 @@ pub(super) fn cases(targets: &[Target], mut index: u64) -> Option<(&Target, u64)
     }
 }
 
-/// All of them; made once.
+/// Returns all targets, building them on first use.
 pub(super) fn targets() -> Result<&'static [Target], Failure> {
     static TARGETS: OnceLock<Result<Vec<Target>, Failure>> = OnceLock::new();
     TARGETS.get_or_init(make).as_deref().map_err(Clone::clone)
@@ -122,7 +125,7 @@ pub(super) fn targets() -> Result<&'static [Target], Failure> {
 
 fn recipe() -> Recipe {
     let mut options = tiny_options();
-    // Otherwise each opening asks the system for the number of its cores.
+    // Avoid querying the core count on every open.
     options.background_jobs = Some(2);
     options.default_keyspace.compression = [Compression::None; 7];
     Recipe {
@@ -150,13 +153,13 @@ fn make() -> Result<Vec<Target>, Failure> {
     add("closed", Specimen::make(&recipe())?, &|_| true)?;
     let killed = Recipe { rest: Rest::Killed, ..recipe() };
     add("killed", Specimen::make(&killed)?, &|_| true)?;
-    // Nothing is in tables, and the ring has the only copy of the end.
+    // Nothing is flushed, and the WAL ring buffer holds the only copy of the latest commits.
     let young = Recipe { flush_every: 0, commits: 60, earlier_runs: 0, ..killed };
-    add("young", Specimen::make(&young)?, &log)?;
-    // The segments have the only copy of all.
+    add("unflushed", Specimen::make(&young)?, &log)?;
+    // Without the ring buffer, the WAL segments hold the only copy of the WAL.
     let mut ringless = Specimen::make(&recipe())?;
     ringless.files.remove(name::RING);
-    add("ringless", ringless, &log)?;
+    add("without-ring", ringless, &log)?;
     for (name, recipe) in table_recipes() {
         add(name, Specimen::make(&recipe)?, &table)?;
     }
@@ -164,7 +167,8 @@ fn make() -> Result<Vec<Target>, Failure> {
     Ok(all)
 }
 
-/// Databases of which only the tables are flipped, with everything that a table may be made of.
+/// Returns the recipes of databases in which only tables are corrupted. They cover each compression
+/// type, each filter type and large values.
 fn table_recipes() -> Vec<(&'static str, Recipe)> {
     let with = |compression, filter| {
         let mut keyspace = tiny_options().default_keyspace;
@@ -183,29 +187,33 @@ fn table_recipes() -> Vec<(&'static str, Recipe)> {
     let small = flushed(with(Compression::Lz4, blocked), with(Compression::Zstd, standard));
     let bare = flushed(with(none, FilterPolicy::None), with(none, blocked));
     vec![
-        ("packed", Recipe { value_bytes_end: 300, commits: 60, flush_every: 25, ..small.clone() }),
-        ("bare", Recipe { commits: 60, flush_every: 25, ..bare.clone() }),
+        (
+            "compressed",
+            Recipe { value_bytes_end: 300, commits: 60, flush_every: 25, ..small.clone() },
+        ),
+        ("uncompressed", Recipe { commits: 60, flush_every: 25, ..bare.clone() }),
         (
             "large-values",
             Recipe { value_bytes_end: 4_000, keys: 4, commits: 12, flush_every: 5, ..bare },
         ),
         (
-            "large-packed",
+            "large-compressed",
             Recipe { value_bytes_end: 9_000, keys: 6, commits: 20, flush_every: 9, ..small },
         ),
     ]
 }
 
-/// A database whose default keyspace is one table with an index of two levels, which otherwise only large tables have.
+/// Builds a database whose default keyspace is a single table with a partitioned (two-level) index.
+/// Normally only large tables have one.
 fn partitioned() -> Result<Specimen, Failure> {
     let mut specimen = Specimen::make(&Recipe { rest: Rest::Flushed, commits: 80, ..recipe() })?;
     let disk = disk_of(&specimen.files).map_err(|error| error.to_string())?;
-    let all = specimen.state(specimen.commits()).ok_or("a closed database has one state")?;
+    let all = specimen.state(specimen.commits()).ok_or("the expected final state of the closed database is missing")?;
     replace_table(&disk, all, &specimen.options.default_keyspace)
-        .map_err(|error| format!("partitioned: {error}"))?;
-    let db = open(&disk, &specimen.options).map_err(|error| format!("partitioned: {error}"))?;
-    // Opening removes what it replaced.
-    db.close().map_err(|error| format!("partitioned: {error}"))?;
+        .map_err(|error| format!("cannot write the table with a partitioned index: {error}"))?;
+    let db = open(&disk, &specimen.options).map_err(|error| format!("cannot open the database with a partitioned index: {error}"))?;
+    // The open above deleted the replaced tables.
+    db.close().map_err(|error| format!("cannot close the database with a partitioned index: {error}"))?;
     specimen.files = files_of(&disk).map_err(|error| error.to_string())?;
     Ok(specimen)
 }
@@ -215,7 +223,7 @@ fn replace_table(
     state: &Map,
     options: &KeyspaceOptions,
 ) -> treering_lsm::Result<()> {
-    /// So short that a few blocks need several partitions.
+    /// Small enough that a table of a few blocks needs several index partitions.
     const FLAT_INDEX_BYTES_MAX: usize = 100;
     let directory = PathBuf::from(DIRECTORY);
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -256,7 +264,8 @@ fn replace_table(
     set.close()
 }
 
-/// Cuts the zeros that are written ahead in segments down to a few blocks: they are as good as any others, and many.
+/// Truncates the preallocated zeros at the end of each WAL segment to less than 2 blocks. Flipping
+/// the rest would add many cases and no coverage.
 fn trim_segments(files: &mut Files) {
     const BLOCK_BYTES: usize = 4096;
     for (_, bytes) in files.iter_mut().filter(|(name, _)| name.ends_with(".wal")) {
@@ -298,7 +307,7 @@ fn targets_of(
     Ok(targets)
 }
 
-/// Every table that the manifest names, and whose it is.
+/// Returns the file name and keyspace of every table that the manifest has added.
 fn keyspaces_of_tables(disk: &SimDisk) -> treering_lsm::Result<Vec<(String, u8)>> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let contents = manifest::read(&disk, Path::new(DIRECTORY))?;

@@ -1,4 +1,5 @@
-//! The child: opens the database, compares it with the ledger, and writes until it is killed.
+//! The child process of the `kill` suite. It opens the database, verifies it against the ledger,
+//! and writes until the parent kills it.
 
 use super::{AT_WORK, OPEN, OPENING, io, ledger, options, plan};
 use crate::drive::Random;
@@ -11,10 +12,10 @@ use std::time::Duration;
 use treering_lsm::base::clock::{Clock, SystemClock};
 use treering_lsm::{Db, Error};
 
-/// Between two tries to write on a full disk.
+/// The delay between write retries on a full disk.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
 
-/// Words: directory, seed, life.
+/// Runs the child. The arguments are the directory, the seed and the cycle number.
 pub(in crate::rows) fn run(words: &[String]) -> ExitCode {
     match work(words) {
         Ok(never) => match never {},
@@ -23,7 +24,7 @@ pub(in crate::rows) fn run(words: &[String]) -> ExitCode {
 }
 
 fn work(arguments: &[String]) -> Result<Infallible, End> {
-    let wrong = || End::Found(format!("arguments of the child: {arguments:?}"));
+    let wrong = || End::Found(format!("invalid child arguments: {arguments:?}"));
     let [directory, seed, life] = arguments else { return Err(wrong()) };
     let number = |text: &String| text.parse::<u64>().map_err(|_| wrong());
     let (seed, life) = (number(seed)?, number(life)?);
@@ -38,7 +39,7 @@ fn work(arguments: &[String]) -> Result<Infallible, End> {
     Err(write_for_ever(&db, &ledger, seed ^ life << 32, false))
 }
 
-/// Makes the second keyspace if it is not there.
+/// Creates the second keyspace if it does not exist.
 pub(super) fn make_keyspaces(db: &Db) -> Result<(), Error> {
     match db.keyspace(NAMES[1]) {
         Err(Error::KeyspaceNotFound { .. }) => {
@@ -48,7 +49,8 @@ pub(super) fn make_keyspaces(db: &Db) -> Result<(), Error> {
     }
 }
 
-/// Load in all threads, until one of them finds something: that ends the process. `patient` threads go on trying on a full disk.
+/// Runs the writer threads and a maintenance thread until one of them fails, then exits the
+/// process. With `retry_when_full`, the threads retry after an out-of-space error.
 pub(in crate::rows) fn write_for_ever(db: &Db, ledger: &Ledger, seed: u64, patient: bool) -> End {
     let (sender, ended) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
@@ -60,7 +62,7 @@ pub(in crate::rows) fn write_for_ever(db: &Db, ledger: &Ledger, seed: u64, patie
             });
         }
         scope.spawn(move || sender.send(look_after(db, Random::scrambled(!seed), patient)));
-        let end = ended.recv().expect("the threads end only by sending");
+        let end = ended.recv().expect("a thread sends its result before it exits");
         std::process::exit(i32::from(end.say()))
     })
 }
@@ -82,7 +84,7 @@ fn write(db: &Db, ledger: &Ledger, thread: usize, random: Random, patient: bool)
     }
 }
 
-/// Flushes, compacts and waits.
+/// Flushes, compacts and sleeps at random until an operation fails.
 fn look_after(db: &Db, mut random: Random, patient: bool) -> End {
     loop {
         let done = match random.below(20) {

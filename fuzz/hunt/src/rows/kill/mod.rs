@@ -1,10 +1,12 @@
-//! Row 4: kill -9 at any moment, real files, several threads.
+//! Suite 4: sends SIGKILL at random times to a multi-threaded process that writes to real files.
 //!
-//! One case is one database with several lives. In each a child opens it, compares all of it with a ledger outside (so openings and
-//! comparisons are killed as well), writes with several threads, and is killed. The last opening is left alone: then the
-//! tables verify, and the directory holds nothing but what the database needs.
+//! Each case puts one database through several crash cycles. The expected state is kept in a
+//! ledger, a memory-mapped file outside the database. In each cycle, a child process opens the
+//! database, verifies all of it against the ledger, and writes from several threads. The kill can
+//! arrive in any of these stages. After the last cycle the parent opens the database and checks its
+//! contents, verifies the tables, and checks that the directory has no orphaned files.
 
-#![allow(clippy::disallowed_methods, reason = "the files of the row are real ones")]
+#![allow(clippy::disallowed_methods, reason = "this suite uses real files")]
 
 mod child;
 
@@ -21,7 +23,7 @@ use treering_lsm::{Db, IoChoice, Options};
 pub(super) const ROW: Row = Row {
     number: 4,
     name: "kill",
-    promise: "after kill -9 every acknowledged write is there, batches whole, and nothing else",
+    promise: "After SIGKILL, every acknowledged write is present, batches are atomic, and no other data appears",
     unit: "kills",
     ci_cases: 4,
     nightly: 2_000,
@@ -29,23 +31,23 @@ pub(super) const ROW: Row = Row {
     run,
 };
 
-/// Name of the child's task.
+/// The task name that selects this suite's child process.
 pub(super) const TASK: &str = "kill";
 
-/// Lives of one database.
+/// The number of crash cycles per case.
 const LIVES: u64 = 10;
-/// Times of a kill, from the start of the child.
+/// The minimum and maximum delay between starting the child and killing it.
 const KILL_MILLIS: (u64, u64) = (5, 2_000);
-/// The longest wait for a child to get somewhere.
+/// The timeout for the child to start opening the database.
 const CHILD_SECONDS_MAX: u64 = 60;
 
-/// What the child is at.
+/// The child's stages, which it publishes in the ledger's state word.
 pub(super) const STARTED: u64 = 0;
 pub(super) const OPENING: u64 = 1;
 pub(super) const OPEN: u64 = 2;
 pub(super) const AT_WORK: u64 = 3;
 
-/// How much a case writes; parent and child draw the same.
+/// Returns the size of the workload. The parent and the child derive the same plan from the seed.
 fn plan(seed: u64) -> Plan {
     let mut random = Random::scrambled(seed);
     Plan {
@@ -59,45 +61,45 @@ fn options(seed: u64, io: IoChoice) -> Options {
     let mut options = crate::world::tiny_options();
     options.io = io;
     options.memory_limit = 32 << 20;
-    // Small memtables, so that flushes and compactions run when the blow falls.
+    // Use small memtables so that flushes and compactions are running when the kill arrives.
     let sizes = [16 << 10, 128 << 10, 1 << 20, 4 << 20];
     options.write_buffer_bytes = Some(*Random::scrambled(!seed).pick(&sizes));
     options
 }
 
-/// io_uring and plain calls take turns.
+/// Alternates between io_uring (where available) and POSIX I/O.
 fn io(life: u64) -> IoChoice {
     if life.is_multiple_of(2) { IoChoice::Auto } else { IoChoice::Posix }
 }
 
 fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     let directory = tempfile::Builder::new().prefix("treering-hunt-").tempdir();
-    let directory = directory.map_err(|error| format!("temporary directory: {error}"))?;
+    let directory = directory.map_err(|error| format!("cannot create a temporary directory: {error}"))?;
     let mut random = Random::scrambled(seed);
     for life in 0..LIVES {
         live(seed, life, directory.path(), &mut random, tally)
-            .map_err(|failure| format!("life {life}: {failure}"))?;
+            .map_err(|failure| format!("cycle {life}: {failure}"))?;
     }
     let ledger = ledger(directory.path(), plan(seed))?;
     let path = directory.path().join("db");
     let db = Db::open(&path, options(seed, io(LIVES)));
-    let db = db.map_err(|error| format!("last open: {error}"))?;
+    let db = db.map_err(|error| format!("final open failed: {error}"))?;
     child::make_keyspaces(&db).map_err(|error| error.to_string())?;
-    let there = ledger.verify(&db).map_err(|failure| format!("last open: {failure}"))?;
+    let there = ledger.verify(&db).map_err(|failure| format!("after the final open: {failure}"))?;
     tally.note("keys", there);
-    db.verify().map_err(|error| format!("verify: {error}"))?;
-    db.wait_for_compactions().map_err(|error| format!("compactions: {error}"))?;
+    db.verify().map_err(|error| format!("verify failed: {error}"))?;
+    db.wait_for_compactions().map_err(|error| format!("waiting for compactions failed: {error}"))?;
     let stats = db.stats();
-    db.close().map_err(|error| format!("close: {error}"))?;
+    db.close().map_err(|error| format!("close failed: {error}"))?;
     check_directory(&path, &stats)?;
     Ok(Case::Done)
 }
 
 pub(super) fn ledger(directory: &Path, plan: Plan) -> Result<Ledger, Failure> {
-    Ledger::open(&directory.join("ledger"), plan).map_err(|error| format!("ledger: {error}"))
+    Ledger::open(&directory.join("ledger"), plan).map_err(|error| format!("cannot open the ledger: {error}"))
 }
 
-/// One life of the database: a child works, and is killed.
+/// Runs one crash cycle: starts a child and kills it after a random delay.
 fn live(
     seed: u64,
     life: u64,
@@ -109,12 +111,12 @@ fn live(
     ledger.state().store(STARTED, Ordering::Release);
     let path = directory.to_string_lossy().into_owned();
     let child = Child::start(TASK, [path, seed.to_string(), life.to_string()]);
-    let mut child = child.map_err(|error| format!("child: {error}"))?;
+    let mut child = child.map_err(|error| format!("cannot start the child process: {error}"))?;
     let clock = SystemClock::new();
     if random.one_in(10) {
         while ledger.state().load(Ordering::Acquire) == STARTED && !child.has_ended() {
             if clock.now().as_secs() > CHILD_SECONDS_MAX {
-                return Err("the child does not begin".to_owned());
+                return Err("timed out waiting for the child process to start".to_owned());
             }
             clock.sleep(Duration::from_micros(50));
         }
@@ -126,7 +128,7 @@ fn live(
     child.kill(false)?;
     let when = ["in_open", "in_comparison", "at_work"];
     match (state as usize).checked_sub(1) {
-        // Nothing was at stake yet.
+        // The child had not touched the database yet, so this kill does not count.
         None => tally.note("killed_before_open", 1),
         Some(state) => {
             tally.checked(1);
@@ -136,7 +138,8 @@ fn live(
     Ok(())
 }
 
-/// A time such that each doubling is as likely as any other: short lives are cheap, long ones meet more.
+/// Returns a roughly log-uniform delay in milliseconds. Short runs are cheap, and long runs reach
+/// more states.
 fn kill_time(random: &mut Random) -> u64 {
     let (least, most) = KILL_MILLIS;
     let doublings = (most / least).ilog2();

@@ -1,8 +1,8 @@
-//! The real kernel: a database on a [`ThinDisk`] writes until the device takes no more.
+//! Sync failures on a real kernel. A database on a [`ThinDisk`] writes until the device is full.
 //!
 //! ```text
-//! write until a sync fails ──┬── power cut ──────────────────────────────┬── open, compare, write, open again
-//!                            └── device grows, open, write ── power cut ─┘
+//! write until a sync fails ──┬── power failure ──────────────────────────────┬── open, check
+//!                            └── grow device, open, write ── power failure ──┘
 //! ```
 
 use super::thin_disk::ThinDisk;
@@ -15,18 +15,18 @@ use treering_lsm::{
     Db, Durability, Environment, Error, IoChoice, Options, ReadOptions, WriteBatch, WriteOptions,
 };
 
-/// Writes that are tried at most; they are several times what the device takes.
+/// The maximum number of writes attempted. Their total size is several times the device's capacity.
 const WRITES_MAX: usize = 20_000;
-/// Refusals after which the writer has understood.
+/// The writer stops after this many failed writes.
 const REFUSALS_MAX: usize = 200;
-/// Writes after the database was opened again.
+/// The number of writes after the database is reopened.
 const WRITES_LATER: usize = 60;
 
 pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Failure> {
     let ran = in_private_mounts(|| {
         let mut disk = match ThinDisk::make() {
             Ok(disk) => disk,
-            Err(error) => return Err(format!("the disk cannot be made: {error}")),
+            Err(error) => return Err(format!("cannot create the thin-provisioned disk: {error}")),
         };
         case(&mut disk, seed, tally)
     });
@@ -50,21 +50,22 @@ fn open(disk: &ThinDisk, io: IoChoice) -> Result<Db, Error> {
 }
 
 fn everything(db: &Db) -> Result<Map, Failure> {
-    scan_named(db, &KEYSPACES, &ReadOptions::default()).map_err(|error| format!("scan: {error}"))
+    scan_named(db, &KEYSPACES, &ReadOptions::default()).map_err(|error| format!("scan failed: {error}"))
 }
 
-/// Somebody who writes and keeps account.
+/// Issues random writes and records the outcome of each.
 struct Writer {
     random: Random,
     account: Account,
     number: usize,
-    /// A write said that the database takes none any more.
+    /// True once a write has failed with an error that poisons the database. No later write may
+    /// succeed.
     refused: bool,
     errors: u64,
 }
 
 impl Writer {
-    /// One write of some kilobytes that do not compress.
+    /// Writes an incompressible value of up to 6 KB and records the outcome.
     fn write(&mut self, db: &Db, sync_one_in: u64) -> Result<(), Failure> {
         let key = format!("key{:05}", self.random.below(4_000)).into_bytes();
         let length = self.random.below(6_000) as usize;
@@ -87,7 +88,7 @@ impl Writer {
         let durability = if sync { Durability::Sync } else { Durability::Buffered };
         let outcome = match db.write(&batch, &WriteOptions { durability: Some(durability) }) {
             Ok(()) if self.refused => {
-                return Err("a write was acknowledged after log or manifest failed".to_owned());
+                return Err("a write was acknowledged after a WAL or manifest failure".to_owned());
             }
             Ok(()) if sync => Outcome::Durable,
             Ok(()) => Outcome::Acknowledged,
@@ -96,7 +97,7 @@ impl Writer {
                 self.refused = true;
                 Outcome::Refused
             }
-            Err(error) => return Err(format!("a write: {error}")),
+            Err(error) => return Err(format!("a write failed with an unexpected error: {error}")),
         };
         self.errors += u64::from(outcome == Outcome::Refused);
         self.account.note(number, &commit, outcome);
@@ -108,7 +109,7 @@ fn case(disk: &mut ThinDisk, seed: u64, tally: &mut Tally) -> Result<(), Failure
     let mut random = Random::scrambled(seed);
     let io = if random.one_in(2) { IoChoice::Posix } else { IoChoice::Auto };
     let (sync_one_in, cut_at_once) = (1 + random.below(30), random.one_in(2));
-    let db = open(disk, io).map_err(|error| format!("first open: {error}"))?;
+    let db = open(disk, io).map_err(|error| format!("initial open failed: {error}"))?;
     let (account, number) = (Account::default(), 0);
     let mut writer = Writer { random, account, number, refused: false, errors: 0 };
     let mut refusals = 0;
@@ -120,12 +121,12 @@ fn case(disk: &mut ThinDisk, seed: u64, tally: &mut Tally) -> Result<(), Failure
     tally.fired("kernel_sync", u64::from(writer.errors > 0));
     tally.note("kernel_errors", writer.errors);
     if writer.errors == 0 {
-        return Err("the device never filled".to_owned());
+        return Err("no write failed, so the device never filled up".to_owned());
     }
-    let found = everything(&db).map_err(|failure| format!("still open: {failure}"))?;
+    let found = everything(&db).map_err(|failure| format!("before closing: {failure}"))?;
     writer.account.note_shown(&found);
-    writer.account.check(&found, Promise::Kill).map_err(|failure| format!("open: {failure}"))?;
-    let shown = |error| format!("the disk: {error}");
+    writer.account.check(&found, Promise::Kill).map_err(|failure| format!("before closing: {failure}"))?;
+    let shown = |error| format!("cannot reconfigure the disk: {error}");
     if cut_at_once {
         disk.cut_power(|| drop(db)).map_err(shown)?;
     } else {
@@ -134,38 +135,39 @@ fn case(disk: &mut ThinDisk, seed: u64, tally: &mut Tally) -> Result<(), Failure
         live_on(disk, io, &mut writer, tally)?;
     }
     tally.fired("kernel_cut", 1);
-    let db = open(disk, io).map_err(|error| format!("does not open after the cut: {error}"))?;
-    let found = everything(&db).map_err(|failure| format!("cut: {failure}"))?;
-    writer.account.check(&found, Promise::Cut).map_err(|failure| format!("cut: {failure}"))?;
-    db.verify().map_err(|error| format!("verify: {error}"))?;
-    db.close().map_err(|error| format!("close: {error}"))?;
+    let db = open(disk, io).map_err(|error| format!("recovery after the power failure failed: {error}"))?;
+    let found = everything(&db).map_err(|failure| format!("after the power failure: {failure}"))?;
+    writer.account.check(&found, Promise::Cut).map_err(|failure| format!("after the power failure: {failure}"))?;
+    db.verify().map_err(|error| format!("verify failed: {error}"))?;
+    db.close().map_err(|error| format!("close failed: {error}"))?;
     tally.checked(1);
     tally.note("kernel_cases", 1);
     Ok(())
 }
 
-/// Opens the database where the kernel has lost what readers still see, writes on top of that, and pulls the plug.
+/// Reopens the database while the page cache still holds data whose writeback failed, writes more
+/// data, and then cuts the power.
 fn live_on(
     disk: &mut ThinDisk,
     io: IoChoice,
     writer: &mut Writer,
     tally: &mut Tally,
 ) -> Result<(), Failure> {
-    let shown = |error| format!("the disk: {error}");
+    let shown = |error| format!("cannot reconfigure the disk: {error}");
     let db = match open(disk, io) {
         Ok(db) => db,
-        // ext4 may have given up its journal; then it takes a mount to go on.
+        // ext4 may have aborted its journal. It then stays read-only until it is remounted.
         Err(Error::Io { .. } | Error::NoSpace { .. }) => {
             tally.note("kernel_read_only", 1);
             return disk.cut_power(|| ()).map_err(shown);
         }
-        Err(error) => return Err(format!("does not open in place: {error}")),
+        Err(error) => return Err(format!("reopening without a remount failed: {error}")),
     };
-    let found = everything(&db).map_err(|failure| format!("in place: {failure}"))?;
+    let found = everything(&db).map_err(|failure| format!("after reopening without a remount: {failure}"))?;
     writer
         .account
         .check(&found, Promise::Kill)
-        .map_err(|failure| format!("in place: {failure}"))?;
+        .map_err(|failure| format!("after reopening without a remount: {failure}"))?;
     writer.account.settle(found, Vec::new());
     (writer.refused, writer.errors) = (false, 0);
     for _ in 0..WRITES_LATER {

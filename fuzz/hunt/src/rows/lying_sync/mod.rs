@@ -1,11 +1,14 @@
-//! Row 6: a sync fails once, the next one says Ok, and then the power goes.
+//! Suite 6: an fsync fails once, later ones succeed, and then the power fails.
 //!
-//! Linux drops dirty pages whose writeback failed: the second fsync succeeds and the data is gone, while readers still see it
-//! in the page cache until somebody needs the memory. So whoever tries again acknowledges what the device does not have; and
-//! whoever opens the files again must not build on what it reads there without writing it anew.
+//! When writeback of a dirty page fails, Linux marks the page clean. A second fsync then succeeds
+//! although the data never reached the disk, and reads still return the data until the page is
+//! evicted from the page cache. A database that retries the fsync therefore acknowledges writes
+//! that are not durable. A process that reopens the files must also rewrite the data it reads
+//! before relying on it.
 //!
-//! Most cases are simulated; one in [`KERNEL_ONE_IN`] makes a real kernel do it, on a file system whose device is
-//! smaller than it says. That takes root and a loop device; where they are missing the case is a simulated one.
+//! Most cases use the simulated disk. One in [`KERNEL_ONE_IN`] uses the real kernel, with a file
+//! system on a thin-provisioned device. That requires root and a loop device; without them the case
+//! falls back to the simulated disk.
 
 mod kernel;
 mod simulated;
@@ -15,8 +18,8 @@ use crate::drive::{Case, Failure, Row, Tally};
 
 pub(super) const ROW: Row = Row {
     number: 6,
-    name: "lying-sync",
-    promise: "a failed sync is never tried again; nothing acknowledged is lost when the power goes afterwards",
+    name: "fsync-failure",
+    promise: "A failed fsync is never retried, and a later power failure loses no write that was acknowledged as durable",
     unit: "cases",
     ci_cases: 600,
     nightly: 5_000,

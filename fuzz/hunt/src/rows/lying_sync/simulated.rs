@@ -1,11 +1,14 @@
-//! The simulated disk: every sync, durable write and directory sync of a workload fails once.
+//! Sync failures on the simulated disk. Each case fails one file sync, durable write or directory
+//! sync of a workload, and successive seeds cover all of them.
 //!
 //! ```text
-//! first life: work ─ sync fails ─ work goes on ──┬─ power cut, at once or later ──┐
-//!                                                ├─ kill                          ├── second life: open, work ─ power cut ── open, compare
-//!                                                └─ close, on the same disk       ┘
+//! first run:   workload ─ sync fails ─ workload continues ─┬─ power failure, now or later
+//!                                                          ├─ process crash
+//!                                                          └─ clean close
+//! second run:  open ─ more writes ─ power failure ─ open, check
 //! ```
-//! After a kill or a close the second life reads what the first could not sync. What it shows once it is open must survive.
+//! After a process crash or a close, the second run can read data that the first run failed to
+//! sync. Any data that is visible once the database has reopened must survive the power failure.
 
 use crate::drive::{Random, Failure, Tally};
 use crate::world::{
@@ -15,9 +18,9 @@ use crate::world::{
 use treering_lsm::file::name::FileKind;
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 
-/// Calls after which a life has hung.
+/// A run is considered hung after this many I/O calls.
 const CALLS_MAX: usize = 100_000;
-/// Commits of the second life.
+/// The number of commits in the second run.
 const COMMITS: usize = 40;
 
 pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Failure> {
@@ -53,7 +56,8 @@ fn word(place: Touched) -> &'static str {
     }
 }
 
-/// Works until the power goes or the script ends; returns the disk of the second life, and what it must hold.
+/// Runs the workload with the sync at call `index` failing, until the power fails or the workload
+/// ends. Returns the disk for the second run and its expected state.
 fn first_life(
     prepared: &Prepared,
     index: usize,
@@ -80,8 +84,8 @@ fn first_life(
         let model = *random.pick(&LossModel::ALL);
         let image = disk.after_power_cut(random.next_u64(), model);
         check_reopened(&image.after_kill(), &prepared.options, &player.account, Promise::Cut, true)
-            .map_err(|failure| format!("cut, {model:?}: {failure}"))?;
-        // The second life may lose what was acknowledged and not synced.
+            .map_err(|failure| format!("after a power failure ({model:?}): {failure}"))?;
+        // Writes that were acknowledged but not synced may be missing in the second run.
         return Ok((image, player.account.after_cut()));
     }
     disk.clear_faults();
@@ -95,7 +99,7 @@ fn first_life(
     }
 }
 
-/// Opens, works, loses power somewhere, and compares.
+/// Reopens the database, writes until the power fails at a random call, and checks the result.
 fn second_life(
     prepared: &Prepared,
     disk: &SimDisk,
@@ -115,10 +119,10 @@ fn second_life(
     prepared.limit(disk);
     disk.cut_power_at(disk.io_count() + random.below(200));
     let mut player = Player::new(disk, &probe, None, &prepared.options, account);
-    player.play(&scribe.take()).map_err(|failure| format!("second life: {failure}"))?;
+    player.play(&scribe.take()).map_err(|failure| format!("second run: {failure}"))?;
     tally.fired("cut", u64::from(disk.power_is_cut()));
     let model = *random.pick(&LossModel::ALL);
     let image = disk.after_power_cut(random.next_u64(), model);
     check_reopened(&image, &prepared.options, &player.account, Promise::Cut, random.one_in(2))
-        .map_err(|failure| format!("second life, cut, {model:?}: {failure}"))
+        .map_err(|failure| format!("second run, after a power failure ({model:?}): {failure}"))
 }

@@ -1,13 +1,15 @@
-//! An ext4 of 64 MiB on a device that takes 12: writes into the page cache succeed, and the sync finds out.
+//! A thin-provisioned disk: a 64 MiB ext4 file system on a loop device that has only 12 MiB of
+//! backing memory. Once that is full, writes to the page cache still succeed but fsync fails.
 //!
-//! The loop device of Linux 6.18 calls a request a success that its file took in part only: the sync says Ok and the end of
-//! the request is gone. No database survives such a device, so requests are cut to one page, which is taken or refused; the
-//! blocks of the file system are pages too (see `Image`), or a request could still reach over two of them.
+//! The loop device in Linux 6.18 reports success for a request that its backing file accepted only
+//! in part, so fsync succeeds although the end of the request is lost. No database can tolerate
+//! that. Requests are therefore limited to one page, which succeeds or fails as a whole. The file
+//! system's block size is also one page (see `Image`), so that no request spans two pages.
 
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "mounts are made with real files"
+    reason = "mounting requires real files"
 )]
 
 use crate::world::{Image, Plug};
@@ -17,28 +19,30 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// What the file system believes.
+/// The size that the file system sees.
 const BYTES_SAID: u64 = 64 << 20;
 const REALLY: &CStr = c"size=12m";
 const GROWN: &CStr = c"size=96m";
 
-/// One page.
+/// The request size limit: one page.
 const REQUEST_KIB: &str = "4";
 
-/// The file system, the memory below it, and where both are mounted. Made in a private mount namespace.
+/// The file system, the tmpfs that backs it, and their mount points. Create it only inside a
+/// private mount namespace.
 #[derive(Debug)]
 pub(super) struct ThinDisk {
     image: Image,
     memory: PathBuf,
     mount_point: PathBuf,
-    /// Where the largest request of the device is said, and what it was: as long as the device is ours.
+    /// The sysfs path of the device's request size limit, and its original value. `None` once the
+    /// limit has been restored.
     request_limit: Option<(PathBuf, String)>,
     _directory: tempfile::TempDir,
 }
 
-/// True if such a disk can be made here: root, a loop device and mkfs.ext4.
+/// Returns true if the requirements for a `ThinDisk` are met: root, loop devices and mkfs.ext4.
 pub(super) fn is_possible() -> bool {
-    // SAFETY: it cannot fail.
+    // SAFETY: `geteuid` has no preconditions and cannot fail.
     let is_root = unsafe { libc::geteuid() } == 0;
     let there = |path: &str| Path::new(path).exists();
     is_root
@@ -58,7 +62,7 @@ impl ThinDisk {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
         file.set_len(BYTES_SAID)?;
         let image = Image::make_in(file, &mount_point)?;
-        let device = image.device_name().expect("an image that was made is mounted");
+        let device = image.device_name().expect("a new image is mounted");
         let limit = Path::new("/sys/block").join(device).join("queue/max_sectors_kb");
         let before = std::fs::read_to_string(&limit)?;
         std::fs::write(&limit, REQUEST_KIB)?;
@@ -66,18 +70,19 @@ impl ThinDisk {
         Ok(ThinDisk { image, memory, mount_point, request_limit, _directory: directory })
     }
 
-    /// Where the database goes.
+    /// Returns the directory for the database.
     pub(super) fn directory(&self) -> PathBuf {
         self.mount_point.join("db")
     }
 
-    /// From now on the device takes everything.
+    /// Enlarges the backing memory so that all further writes succeed.
     pub(super) fn grow(&self) -> io::Result<()> {
         mount_memory(&self.memory, GROWN, libc::MS_REMOUNT)
     }
 
-    /// The power goes, `end` closes all files, and it comes back with a device that takes everything: a replay of the journal
-    /// that meets a full device is the file system's own misfortune.
+    /// Simulates a power failure, calls `close_files` to release all open files, and remounts the
+    /// file system. The device is enlarged first, because a journal replay on a full device would
+    /// test ext4 and not the database.
     pub(super) fn cut_power(&mut self, end: impl FnOnce()) -> io::Result<()> {
         self.image.pull(Plug::JournalLost)?;
         end();
@@ -89,8 +94,10 @@ impl ThinDisk {
 }
 
 impl ThinDisk {
-    /// While nobody else can have the device: another disk of this kind would lose its own limit, and meet requests that are taken
-    /// in part. Whoever has it next only loses speed if this fails.
+    /// Restores the device's request size limit. This must happen before the loop device is
+    /// released. Otherwise another `ThinDisk` could acquire the device, have its limit overwritten,
+    /// and see partial writes. An error is ignored because it only slows down the device's next
+    /// user.
     fn restore_limit(&mut self) {
         if let Some((path, before)) = self.request_limit.take() {
             let _slower = std::fs::write(path, before);
@@ -102,7 +109,8 @@ impl Drop for ThinDisk {
     fn drop(&mut self) {
         self.restore_limit();
         let Ok(path) = CString::new(self.memory.as_os_str().as_bytes()) else { return };
-        // SAFETY: a NUL-terminated path. If it fails, the end of the namespace does it.
+        // SAFETY: `path` is NUL-terminated. If the call fails, the mount is removed together with
+        // the namespace.
         unsafe { libc::umount2(path.as_ptr(), libc::MNT_DETACH) };
     }
 }
@@ -110,7 +118,7 @@ impl Drop for ThinDisk {
 fn mount_memory(path: &Path, options: &CStr, flags: libc::c_ulong) -> io::Result<()> {
     let target = CString::new(path.as_os_str().as_bytes())?;
     let kind = c"tmpfs".as_ptr();
-    // SAFETY: NUL-terminated strings.
+    // SAFETY: All pointers refer to NUL-terminated strings that outlive the call.
     let result =
         unsafe { libc::mount(kind, target.as_ptr(), kind, flags, options.as_ptr().cast()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }

@@ -1,4 +1,5 @@
-//! Transactions, and batches that are read: what they show of their own writes, and whether a commit is a conflict.
+//! Executes transactions and indexed batches. The runner records what their reads return, which
+//! includes their own writes, and whether each commit conflicts.
 
 use super::list::{Act, TRANSACTIONS};
 use super::play::Player;
@@ -8,13 +9,13 @@ use treering_lsm::{
     Error, IndexedBatch, Isolation, Keyspace, OverlayRange, PinnedSlice, Transaction, WriteOptions,
 };
 
-/// Isolation by the number of the transaction.
+/// The isolation level of each transaction slot.
 const ISOLATION: [Isolation; TRANSACTIONS] = [Isolation::Snapshot, Isolation::Serializable];
-/// Entries that are read of a range.
+/// The maximum number of entries read from a range.
 const RANGE_MAX: usize = 20;
 
-/// A batch that shows its own writes.
-trait Shows: Batch {
+/// A batch whose reads see its own uncommitted writes.
+trait ReadableBatch: Batch {
     fn value(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<PinnedSlice>, Error>;
     fn entries(
         &mut self,
@@ -23,9 +24,9 @@ trait Shows: Batch {
     ) -> Result<OverlayRange<'_>, Error>;
 }
 
-macro_rules! shows {
+macro_rules! impl_readable_batch {
     ($($kind:ty),*) => {$(
-        impl Shows for $kind {
+        impl ReadableBatch for $kind {
             fn value(
                 &mut self,
                 keyspace: &Keyspace,
@@ -45,7 +46,7 @@ macro_rules! shows {
     )*};
 }
 
-shows!(IndexedBatch, Transaction);
+impl_readable_batch!(IndexedBatch, Transaction);
 
 impl Player<'_> {
     pub(super) fn indexed_batch(&mut self, acts: &[Act]) -> Result<(), Error> {
@@ -74,9 +75,9 @@ impl Player<'_> {
         Ok(())
     }
 
-    fn act(&mut self, batch: &mut impl Shows, acts: &[Act]) -> Result<(), Error> {
-        for act in acts {
-            match act {
+    fn act(&mut self, batch: &mut impl ReadableBatch, acts: &[Act]) -> Result<(), Error> {
+        for access in acts {
+            match access {
                 Act::Write(change) => {
                     let added = change.add_to(batch, self.keyspace(change.keyspace.into()));
                     self.refusal(added)?;

@@ -1,16 +1,19 @@
-//! What a setting does beside the list: background work, other guard keys, and copies that must be equal to the original.
+//! Extra actions that a configuration inserts between operations and that must not change any
+//! result: background work, flushes, compactions, changes of guard keys (keys at which tables are
+//! split) and checkpoints.
 
 use super::play::Player;
 use crate::drive::Random;
 use crate::world::Keys;
 use treering_lsm::{Db, Error, ReadOptions};
 
-/// Guard keys at most, and how many keys they are drawn from.
+/// The maximum number of guard keys, and the number of distinct keys they are chosen from.
 const GUARDS_MAX: u64 = 8;
 const GUARD_KEYS: u64 = 1_000;
 
 impl Player<'_> {
-    /// What is done before the operation `id` is the same whatever else is in the list.
+    /// Returns a generator that depends only on the configuration and the step `id`. The actions
+    /// before a step therefore stay the same when other steps are removed from the list.
     pub(super) fn random(&self, id: u64) -> Random {
         Random::scrambled(self.setting.seed.wrapping_mul(1_000_003) ^ id)
     }
@@ -46,7 +49,8 @@ impl Player<'_> {
         if copy { self.copy() } else { Ok(()) }
     }
 
-    /// A checkpoint that is not equal to the original is an answer that no other setting gives.
+    /// Creates a checkpoint and compares it with the database. A mismatch is appended to the step's
+    /// output, where it shows up as a difference between configurations.
     fn copy(&mut self) -> Result<(), Error> {
         let (aside, environment) = (self.aside()?, self.environment()?);
         let copy = aside.checkpoint(self.db(), environment, &self.setting.options, contents)??;
@@ -57,7 +61,7 @@ impl Player<'_> {
     }
 }
 
-/// All that a database shows.
+/// Returns the names, keys and values of all keyspaces, concatenated.
 pub(super) fn contents(db: &Db) -> Result<Vec<u8>, Error> {
     let mut all = Vec::new();
     for name in db.keyspace_names() {

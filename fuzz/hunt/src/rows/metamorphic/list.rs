@@ -1,34 +1,38 @@
-//! A list of operations that means the same under every setting: explicit keys, values, bounds and moves.
+//! Generates random lists of operations. Every key, value, bound and cursor move is explicit, so a
+//! list has the same meaning under every configuration.
 //!
-//! The list is cut into chapters. Between two of them nobody holds a snapshot: there a setting may end the process.
+//! A list is divided into phases. No snapshot or transaction is held across the end of a phase, so
+//! a configuration may close or crash the database there.
 
 use crate::drive::Random;
 use crate::world::{Change, Keys, What, draw_keyspace_options, sorted};
 use std::ops::Bound;
 use treering_lsm::{Append, Counter, KeyspaceOptions};
 
-/// Snapshots that may be held at once.
+/// The maximum number of snapshots held at once.
 const SLOTS: u64 = 3;
-/// Transactions that may be open at once.
+/// The maximum number of transactions open at once.
 pub(super) const TRANSACTIONS: usize = 2;
-/// Keyspaces at most. A list that was reduced may have lost the making of some; with so few of them, what was written for one with
-/// values to append to never meets a counter then (see `Player::keyspace`).
+/// The maximum number of keyspaces. Reducing a list may remove a `CreateKeyspace`, and keyspace
+/// indexes then wrap around (see `Runner::keyspace`). With at most 4 keyspaces, a write meant for
+/// an append keyspace never wraps to a counter keyspace.
 const KEYSPACES_MAX: usize = 4;
-/// Bytes of a batch that is larger than the smallest memtables, and smaller than others.
+/// The size of a large batch. It exceeds the memtable size in some configurations but not in
+/// others.
 const LARGE_BATCH_BYTES: usize = 20 << 10;
-/// Changes of an ingest at most.
+/// The maximum number of changes in one ingest.
 const INGESTED_MAX: u64 = 60;
-/// Accesses to a transaction or to a batch that is read, at once and at most.
+/// The maximum number of accesses in one transaction step or indexed batch.
 const ACTS_MAX: u64 = 8;
 
-/// What a read looks at: a keyspace, now or at the snapshot of a slot.
+/// The target of a read: a keyspace and, optionally, the slot of the snapshot to read at.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Look {
     pub(super) at: usize,
     pub(super) slot: Option<u64>,
 }
 
-/// One move of a cursor.
+/// One cursor movement.
 #[derive(Clone, Debug)]
 pub(super) enum Move {
     First,
@@ -39,57 +43,60 @@ pub(super) enum Move {
     Prev,
 }
 
-/// One access to a transaction, or to a batch that is read.
+/// One read or write in a transaction or an indexed batch.
 #[derive(Clone, Debug)]
 pub(super) enum Act {
     Write(Change),
     Get(usize, Vec<u8>),
-    /// From a first key to before an end, which is empty where there is none.
+    /// Reads from a start key to an exclusive end key. An empty end key means unbounded.
     Range(usize, (Vec<u8>, Vec<u8>)),
 }
 
-/// One operation.
+/// One database operation. Keyspaces are identified by index.
 #[derive(Clone, Debug)]
 pub(super) enum Operation {
     Write(Change),
     Batch(Vec<Change>),
-    /// A batch that is read while it is made.
+    /// Builds an indexed batch, reads from it along the way, and writes it.
     IndexedBatch(Vec<Act>),
-    /// Goes on with the transaction of this number, or begins it.
+    /// Continues the transaction in the given slot, or begins one if the slot is empty.
     Transaction(usize, Vec<Act>),
-    /// Ends it. Whether it is a conflict depends on the list alone.
+    /// Commits the transaction in the given slot. Whether it conflicts depends only on the list.
     Commit(usize),
-    /// Files of sorted puts and deletes.
+    /// Ingests external SST files that contain the given sorted puts and deletes.
     Ingest(usize, Vec<Change>),
-    /// A range is exported, and ingested into a keyspace.
+    /// Exports a key range and ingests it into the given keyspace.
     Carry(Look, (Vec<u8>, Vec<u8>), usize),
     Get(Look, Vec<u8>),
     MultiGet(Look, Vec<Vec<u8>>),
-    /// A range; each true takes an entry from the front, each false one from the back.
+    /// Iterates over a range. Each `true` takes an entry from the front, and each `false` takes one
+    /// from the back.
     Range(Look, (Bound<Vec<u8>>, Bound<Vec<u8>>), Vec<bool>),
     Prefix(Look, Vec<u8>),
     Walk(Look, (Option<Vec<u8>>, Option<Vec<u8>>), Vec<Move>),
-    /// Everything, forward and backward.
+    /// Scans the whole keyspace forward and backward.
     Whole(Look),
     Snapshot(u64),
     Release(u64),
     CreateKeyspace,
-    /// Of the last one.
+    /// Drops the last keyspace.
     DropKeyspace,
-    /// Other options for a keyspace; `None`: those of the setting again.
+    /// Changes the options of a keyspace. `None` restores those of the configuration.
     SetOptions(usize, Option<Box<KeyspaceOptions>>),
-    /// The end of a chapter.
+    /// Ends a phase.
     Rest,
 }
 
-/// An operation and its place in the list as it was made: what a setting does besides depends on it, not on what is left of the list.
+/// An operation and its position in the original list. A configuration derives its extra actions
+/// from `id`, so they do not change when the list is reduced.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
     pub(super) id: u64,
     pub(super) operation: Operation,
 }
 
-/// The merge operator of a keyspace: every other one holds counters.
+/// Returns the name of a keyspace's merge operator. Odd keyspaces hold counters, and even ones use
+/// append.
 pub(super) fn operator_of(at: usize) -> &'static str {
     if has_counters(at) { Counter::NAME } else { Append::NAME }
 }
@@ -98,7 +105,7 @@ fn has_counters(at: usize) -> bool {
     !at.is_multiple_of(2)
 }
 
-/// Makes a list.
+/// Generates a random list that ends with a full scan of every keyspace.
 pub(super) fn make_list(random: &mut Random) -> Vec<Step> {
     let length = *random.pick(&[300, 1_000, 3_000]);
     let count = *random.pick(&[20, 200, 1_000, 3_000]);
@@ -117,7 +124,7 @@ struct Maker<'a> {
     random: &'a mut Random,
     keys: Keys,
     keyspaces: usize,
-    /// Operations of a chapter, about.
+    /// The average number of operations per phase.
     chapter: u64,
 }
 
@@ -178,7 +185,7 @@ impl Maker<'_> {
         }
     }
 
-    /// What takes long.
+    /// Returns one of the expensive operations, which are generated rarely.
     fn rare(&mut self) -> Operation {
         match self.random.below(8) {
             0 | 1 => self.large_batch(),
@@ -190,7 +197,7 @@ impl Maker<'_> {
             }
             5 | 6 => {
                 let (from, to) = (self.look(), self.keyspace());
-                // Counters go to counters.
+                // Counter values may only be ingested into a counter keyspace.
                 let to = if has_counters(from.at) || has_counters(to) { from.at } else { to };
                 Operation::Carry(from, self.keys.range(self.random), to)
             }
@@ -201,7 +208,8 @@ impl Maker<'_> {
         }
     }
 
-    /// Without merges, with which a batch is never too large for a memtable.
+    /// Returns a large batch. It has no merges, because a batch with merges never bypasses the
+    /// memtable.
     fn large_batch(&mut self) -> Operation {
         let (mut changes, mut bytes) = (Vec::new(), 0);
         while bytes < LARGE_BATCH_BYTES {
@@ -242,7 +250,7 @@ impl Maker<'_> {
         if a < b { (a, b) } else { (b, a) }
     }
 
-    /// A write; one of many is refused, for its key is empty.
+    /// Returns a random write. A few have an empty key, which the database must reject.
     fn write(&mut self) -> Change {
         let at = self.keyspace();
         self.write_to(at)

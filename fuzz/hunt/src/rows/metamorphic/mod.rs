@@ -1,10 +1,17 @@
-//! Row 10: one list of operations under many settings gives the same answers, and one setting gives the same trace twice.
+//! Suite 10: metamorphic testing. One list of operations must give the same results under every
+//! configuration, and running it twice under one configuration must give the same I/O trace.
 //!
-//! One case is one list, played on some seventy databases: with fixed options and drawn ones, with flushes, compactions and ends of the
-//! process put in or left out, on the simulated disk and on files. The list has every operation that changes what a database shows; what must
-//! not change it is a matter of the setting, also a time to live that nothing reaches, a filter that keeps everything, guard keys, and
-//! checkpoints, each of which must be equal to the original. Answers are hashed line by line. A list that shows a difference
-//! is reduced before it is reported.
+//! Each case generates one list and runs it on about 70 databases. The list contains every kind of
+//! operation that changes the visible data. A configuration varies everything that must not change
+//! it:
+//! - Options, both fixed and random, including a TTL that never elapses and a compaction filter
+//!   that keeps every entry.
+//! - Extra flushes, compactions, guard key changes, clean closes and process crashes.
+//! - Checkpoints, each of which must equal the database.
+//! - The simulated disk or real files.
+//!
+//! The output of each step is hashed and compared. A list that shows a difference is reduced to a
+//! shorter one before it is reported.
 
 mod acts;
 mod beside;
@@ -25,7 +32,7 @@ use treering_lsm::{Environment, IoChoice};
 pub(super) const ROW: Row = Row {
     number: 10,
     name: "metamorphic",
-    promise: "answers depend on no option, on no work behind the scenes and on no end of the process; traces repeat",
+    promise: "Results do not depend on options, background work or restarts, and the same seed produces the same I/O trace",
     unit: "databases",
     ci_cases: 2,
     nightly: 65_000,
@@ -33,11 +40,11 @@ pub(super) const ROW: Row = Row {
     run,
 };
 
-/// Drawn settings, beside the fixed ones.
+/// The number of random configurations, in addition to the fixed ones.
 const DRAWN: usize = 24;
-/// Reduced lists up to this length are printed.
+/// A reduced list is printed if it is shorter than this.
 const PRINTED_MAX: usize = 30;
-/// Bytes of an answer that are printed.
+/// The maximum number of bytes printed from the output of a step.
 const ANSWER_MAX: usize = 300;
 
 fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
@@ -47,7 +54,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     settings.extend((0..DRAWN).map(|_| setting::draw(&mut random)));
     let first = &settings[0];
     let expected = play(&list, first, Watch::default())
-        .map_err(|failure| format!("under {first:?}: {failure}"))?;
+        .map_err(|failure| format!("with configuration {first:?}: {failure}"))?;
     tally.checked(1);
     for setting in settings[1..].iter().filter(|setting| is_due(setting, seed)) {
         if !is_possible(setting) {
@@ -71,7 +78,8 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     Ok(Case::Done)
 }
 
-/// Real files are slow: each case takes one of the bodies.
+/// Returns true if the case with this seed runs the configuration. Real files are slow, so each
+/// case uses only one of the two I/O backends.
 fn is_due(setting: &Setting, seed: u64) -> bool {
     match setting.body {
         Body::Files(IoChoice::Posix) => seed.is_multiple_of(2),
@@ -80,7 +88,7 @@ fn is_due(setting: &Setting, seed: u64) -> bool {
     }
 }
 
-/// False for a setting whose I/O the machine refuses.
+/// Returns false if this machine does not support the configuration's I/O backend.
 fn is_possible(setting: &Setting) -> bool {
     match setting.body {
         Body::Files(choice) => Environment::system(choice).is_ok(),
@@ -88,7 +96,7 @@ fn is_possible(setting: &Setting) -> bool {
     }
 }
 
-/// Where two settings disagree about a list, if they do.
+/// Runs `list` under both configurations and describes the first difference or error, if any.
 fn disagreement(list: &[Step], a: &Setting, b: &Setting) -> Option<String> {
     let both = [a, b].map(|setting| play(list, setting, Watch::default()));
     let [Ok(left), Ok(right)] = both else {
@@ -103,18 +111,18 @@ fn disagreement(list: &[Step], a: &Setting, b: &Setting) -> Option<String> {
         Some(text)
     };
     let operation = &list[line].operation;
-    Some(format!("line {line} ({operation}): {:?} and {:?}", answer(a), answer(b)))
+    Some(format!("step {line} ({operation}): {:?} and {:?}", answer(a), answer(b)))
 }
 
 fn first_difference(a: &Outcome, b: &Outcome) -> Option<usize> {
     a.lines.iter().zip(&b.lines).position(|(left, right)| left != right)
 }
 
-/// Says what differs, under which settings, and after which reduced list.
+/// Builds the failure message: the first difference, the reduced list and both configurations.
 fn report(list: &[Step], a: &Setting, b: &Setting) -> Failure {
     let Some(found) = disagreement(list, a, b) else {
         return format!(
-            "{:?} once answered not as {:?} did, but not again: it is a matter of threads\n{b:?}",
+            "{:?} differed from {:?}, but not in a rerun; the cause is probably thread timing\n{b:?}",
             b.name, a.name
         );
     };
@@ -149,7 +157,7 @@ mod tests {
         losing.options.durability = Durability::None;
         losing.ends = vec![End::Kill];
         let text = report(&list, &honest, &losing);
-        assert!(text.contains("differ at line") && text.contains("reduced from"), "{text}");
+        assert!(text.contains("differ at step") && text.contains("reduced from"), "{text}");
     }
 
     #[test]

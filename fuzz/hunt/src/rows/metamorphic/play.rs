@@ -1,4 +1,7 @@
-//! Plays a list under a setting and writes down what every operation answered.
+//! Runs a list of operations under one configuration and records the output of every step.
+//!
+//! A session lasts from opening the database until it is closed or crashes. One run can have
+//! several sessions.
 
 use super::list::{Look, Move, Operation, Step, TRANSACTIONS, operator_of};
 use super::setting::{Body, End, Setting};
@@ -17,36 +20,37 @@ use treering_lsm::{
     ReadOptions, Snapshot, Transaction, WriteBatch, WriteOptions,
 };
 
-/// Entries of a prefix that are read.
+/// The maximum number of entries read by a prefix scan.
 const PREFIX_MAX: usize = 50;
-/// Files of an ingest at most.
+/// The maximum number of files in one ingest.
 const INGESTED_FILES: usize = 2;
 
-/// What is special about a play.
+/// Optional instrumentation for a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Watch {
-    /// Keep the answer of the operation with this place in the list as text.
+    /// The index of a step whose output is kept as text.
     pub(super) line: Option<usize>,
-    /// Cut the power in this life, at this I/O of its disk.
+    /// The session, and the I/O index within it, at which the power fails.
     pub(super) cut: Option<(usize, u64)>,
 }
 
-/// What came of a play.
+/// The result of a run.
 #[derive(Debug)]
 pub(super) struct Outcome {
-    /// Hashes of the answers.
+    /// The hash of each step's output.
     pub(super) lines: Vec<u64>,
-    /// The answer that was watched.
+    /// The output of the step selected by `RunOptions::capture_step`.
     pub(super) watched: Option<String>,
-    /// What happened behind the scenes: flushes, merges and moves by level, ends of the process.
+    /// A summary of internal activity: compactions, trivial moves and files per level, and
+    /// restarts. It shows whether two configurations really did different work.
     pub(super) behaviour: Vec<u64>,
-    /// Trace and count of I/Os of each life, on a simulated disk.
+    /// The trace hash and I/O count of each session. Empty for real files.
     pub(super) traces: Vec<(u64, u64)>,
-    /// The disk when the power was cut.
+    /// The disk at the time of the power failure, if there was one.
     pub(super) dead: Option<SimDisk>,
 }
 
-/// Where the files are.
+/// Where the database's files are stored.
 enum Ground {
     Sim(SimDisk),
     Files(TempDir),
@@ -60,15 +64,16 @@ pub(super) struct Player<'a> {
     pub(super) keyspaces: Vec<Keyspace>,
     snapshots: BTreeMap<u64, Snapshot>,
     pub(super) transactions: [Option<Transaction>; TRANSACTIONS],
-    /// The answer of the operation at hand.
+    /// The output of the current step.
     pub(super) answer: Vec<u8>,
     outcome: Outcome,
 }
 
-/// Plays a list.
+/// Runs `list` on a new database.
 ///
 /// # Errors
-/// An error of the engine that no operation of the list asks for; damage that `verify` finds.
+/// Fails if the engine returns an error that the list does not provoke, if `verify` finds
+/// corruption, or if a background thread panics.
 pub(super) fn play(list: &[Step], setting: &Setting, watch: Watch) -> Result<Outcome, Failure> {
     let panics = panic_count();
     let mut player = Player::new(setting, watch)?;
@@ -84,7 +89,7 @@ pub(super) fn play(list: &[Step], setting: &Setting, watch: Watch) -> Result<Out
         return Err("a background thread panicked".to_owned());
     }
     let at = player.outcome.lines.len();
-    result.map_err(|error| format!("line {at}: {error}"))?;
+    result.map_err(|error| format!("step {at}: {error}"))?;
     Ok(player.outcome)
 }
 
@@ -94,7 +99,7 @@ impl<'a> Player<'a> {
             Body::Sim | Body::SimThreads => Ground::Sim(SimDisk::new(setting.seed)),
             Body::Files(_) => {
                 let directory = tempfile::tempdir();
-                Ground::Files(directory.map_err(|error| format!("temporary directory: {error}"))?)
+                Ground::Files(directory.map_err(|error| format!("cannot create a temporary directory: {error}"))?)
             }
         };
         let outcome = Outcome {
@@ -150,7 +155,7 @@ impl<'a> Player<'a> {
                 }
                 Ok(environment)
             }
-            (Ground::Files(_), _) => unreachable!("files are made for settings with files"),
+            (Ground::Files(_), _) => unreachable!("only the `Files` backend creates a directory"),
         }
     }
 
@@ -165,7 +170,8 @@ impl<'a> Player<'a> {
         Ok(Aside::new(self.environment()?.disk, self.place("aside")))
     }
 
-    /// What the setting says of a keyspace, and the operator that the list wants.
+    /// Returns the configuration's options for a keyspace, with the merge operator that the list
+    /// requires.
     fn options_of(&self, at: usize) -> KeyspaceOptions {
         let setting = self.setting;
         let options = if at == 0 { &setting.options.default_keyspace } else { &setting.others };
@@ -275,7 +281,7 @@ impl<'a> Player<'a> {
                 Ok(())
             }
             Operation::DropKeyspace => match self.keyspaces.len() {
-                // A list that was reduced may have lost its making.
+                // Reducing the list may have removed the matching `CreateKeyspace`.
                 1 => Ok(()),
                 count => {
                     self.keyspaces.truncate(count - 1);
@@ -293,7 +299,8 @@ impl<'a> Player<'a> {
         }
     }
 
-    /// A list that was reduced may have lost the making of a keyspace.
+    /// Returns a keyspace by index. The index wraps around, because reducing the list may have
+    /// removed a `CreateKeyspace`.
     pub(super) fn keyspace(&self, at: usize) -> &Keyspace {
         &self.keyspaces[at % self.keyspaces.len()]
     }
@@ -309,7 +316,8 @@ impl<'a> Player<'a> {
         }
     }
 
-    /// A key that is too short is refused, under every setting and with the same words.
+    /// Records the rejection of an empty key as output, so that the error text must be the same
+    /// under every configuration. Other errors are returned.
     pub(super) fn refusal(&mut self, written: Result<(), Error>) -> Result<(), Error> {
         match written {
             Err(error @ Error::KeyTooLarge { .. }) => {
@@ -355,13 +363,13 @@ impl<'a> Player<'a> {
         Ok(())
     }
 
-    /// Nobody looks at an older moment any more.
+    /// Releases all snapshots and open transactions.
     fn let_go(&mut self) {
         self.snapshots.clear();
         self.transactions.fill_with(|| None);
     }
 
-    /// The end of a chapter: perhaps the process ends.
+    /// Ends a phase and, if the configuration asks for it, restarts the database.
     fn rest(&mut self, id: u64) -> Result<(), Error> {
         self.let_go();
         let (ends, mut random) = (&self.setting.ends, self.random(id ^ 1 << 40));
@@ -395,7 +403,7 @@ impl<'a> Player<'a> {
         self.open()
     }
 
-    /// Notes what happened behind the scenes of the life that ends.
+    /// Records the per-level statistics of the session that is ending.
     fn look_back(&mut self) {
         for keyspace in self.db().stats().keyspaces {
             for level in keyspace.levels {

@@ -1,9 +1,10 @@
-//! Reduces a list that shows something to a shorter one that still does.
+//! Test case reduction: shrinks a failing list to a shorter one that still fails.
 
-/// Tries at most.
+/// The maximum number of candidate lists to test.
 const TRIES_MAX: usize = 100;
 
-/// Leaves out pieces of the list, large ones first, as long as `shows` says that the rest still shows it.
+/// Removes chunks from `list`, largest first, keeping each removal for which `still_fails` returns
+/// true.
 pub(super) fn reduce<T: Clone>(mut list: Vec<T>, shows: impl Fn(&[T]) -> bool) -> Vec<T> {
     let mut tries = 0;
     let mut piece = list.len().div_ceil(2);

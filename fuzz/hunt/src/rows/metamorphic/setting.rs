@@ -1,4 +1,5 @@
-//! A setting: options of a database, the files that it stands on, and what is done to it beside the list.
+//! The configurations under which a list of operations runs. A configuration selects the database
+//! options, the storage backend, and the extra actions between operations.
 
 use crate::drive::Random;
 use crate::world::{draw_keyspace_options, keyspace_name, other_options, tiny_options};
@@ -9,33 +10,34 @@ use treering_lsm::{
     KeyspaceOptions, Options,
 };
 
-/// What a database stands on, and who works behind the scenes.
+/// Where the files are stored, and which threads do the background work.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Body {
-    /// The simulated disk and the list's own thread: deterministic.
+    /// The simulated disk, with background work on the calling thread. This is deterministic.
     Sim,
-    /// The simulated disk and the database's threads.
+    /// The simulated disk, with background threads.
     SimThreads,
-    /// Files in a temporary directory, and the database's threads.
+    /// Files in a temporary directory, with background threads.
     Files(IoChoice),
 }
 
-/// How a process ends between two chapters.
+/// How the database stops at the end of a phase.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum End {
     Close,
     Kill,
 }
 
-/// See the head of the file. "One in" counts operations of the list; 0 is never.
+/// One way to run a list of operations. Unless noted otherwise, a `*_one_in` field of N runs its
+/// action before one in N operations on average, and 0 disables the action.
 #[derive(Clone, Debug)]
 pub(super) struct Setting {
     pub(super) name: String,
     pub(super) body: Body,
     pub(super) options: Options,
-    /// Options of the keyspaces that the list makes.
+    /// The options of the keyspaces that the list creates.
     pub(super) others: KeyspaceOptions,
-    /// Decides about everything that is done beside the list, and about the simulated disk.
+    /// The seed for the extra actions and for the simulated disk.
     pub(super) seed: u64,
     pub(super) steps: u64,
     pub(super) step_one_in: u64,
@@ -44,16 +46,16 @@ pub(super) struct Setting {
     pub(super) compact_range_one_in: u64,
     pub(super) guards_one_in: u64,
     pub(super) checkpoint_one_in: u64,
-    /// How the process may end at the end of a chapter.
+    /// The ways in which the database may stop at the end of a phase. If empty, it never restarts.
     pub(super) ends: Vec<End>,
-    /// Chapters, of which one ends so.
+    /// One in this many phases ends with a restart.
     pub(super) end_one_in: u64,
-    /// Reads with `fill_cache` off, and with `read_ahead` off, once in so many.
+    /// One in this many reads disables `fill_cache` or `read_ahead`, respectively.
     pub(super) no_fill_one_in: u64,
     pub(super) no_ahead_one_in: u64,
 }
 
-/// A compaction filter that is asked and changes nothing.
+/// A compaction filter that keeps every entry.
 #[derive(Debug)]
 struct KeepAll;
 
@@ -63,7 +65,7 @@ impl CompactionFilter for KeepAll {
     }
 }
 
-/// Keyspaces that have it; there are not more.
+/// The number of keyspaces that get the filter, which is as many as a list can have.
 const FILTERED: usize = 4;
 
 impl Setting {
@@ -88,7 +90,7 @@ impl Setting {
         }
     }
 
-    /// Changes the options of all keyspaces.
+    /// Applies `change` to the options of all keyspaces.
     fn keyspaces(&mut self, change: impl Fn(&mut KeyspaceOptions)) {
         change(&mut self.options.default_keyspace);
         change(&mut self.others);
@@ -100,22 +102,25 @@ impl Setting {
         self.options.compaction_filters.extend((0..FILTERED).map(filter));
     }
 
-    /// On real files, where every flush and every opening waits for the device.
+    /// Switches to real files. Flushes and opens then wait for the disk, so this makes them less
+    /// frequent.
     fn on_files(&mut self, choice: IoChoice) {
         self.body = Body::Files(choice);
         self.options.write_buffer_bytes = Some(64 << 10);
         (self.ends, self.end_one_in) = (vec![End::Close], 4);
     }
 
-    /// True if the same list gives the same trace.
+    /// Returns true if the same list always produces the same I/O trace.
     pub(super) fn is_deterministic(&self) -> bool {
         self.body == Body::Sim
     }
 }
 
+/// The name of a fixed configuration, and a function that derives it from the baseline.
 type Change = (&'static str, fn(&mut Setting));
 
-/// The settings that every list is run under; each differs from the first in one thing, so that a difference names its cause.
+/// The configurations that every list runs under. Each differs from the first in one respect, so
+/// that a mismatch points to its cause.
 const FIXED: [Change; 45] = [
     ("tiny", |_| {}),
     ("default options", |s| s.options = Options::default()),
@@ -126,7 +131,7 @@ const FIXED: [Change; 45] = [
     ("blocks of 1 MiB", |s| s.keyspaces(|k| k.block_bytes = 1 << 20)),
     ("tables of 64 KiB", |s| s.keyspaces(|k| k.table_bytes = 64 << 10)),
     ("tables of 1 MiB", |s| s.keyspaces(|k| k.table_bytes = 1 << 20)),
-    ("base of 256 KiB", |s| s.keyspaces(|k| k.level_base_bytes = 256 << 10)),
+    ("level base 256 KiB", |s| s.keyspaces(|k| k.level_base_bytes = 256 << 10)),
     ("fanout 10", |s| s.keyspaces(|k| k.level_fanout = 10)),
     ("fanout 100", |s| s.keyspaces(|k| k.level_fanout = 100)),
     ("one L0 table", |s| s.keyspaces(|k| k.level0_tables = 1)),
@@ -139,8 +144,8 @@ const FIXED: [Change; 45] = [
         s.keyspaces(|k| k.compression = [zstd, none, lz4, none, lz4, zstd, none]);
     }),
     ("no filter", |s| s.keyspaces(|k| k.filter = FilterPolicy::None)),
-    ("prefixes of 1 byte in filters", |s| s.keyspaces(|k| k.prefix_bytes = Some(1))),
-    ("prefixes of 4 bytes in filters", |s| s.keyspaces(|k| k.prefix_bytes = Some(4))),
+    ("1-byte prefix filters", |s| s.keyspaces(|k| k.prefix_bytes = Some(1))),
+    ("4-byte prefix filters", |s| s.keyspaces(|k| k.prefix_bytes = Some(4))),
     ("blocked filter, 1 bit", |s| s.keyspaces(|k| k.filter = FilterPolicy::Blocked { bits: 1 })),
     ("blocked filter, 40 bits", |s| s.keyspaces(|k| k.filter = FilterPolicy::Blocked { bits: 40 })),
     ("standard filter, 1 bit", |s| s.keyspaces(|k| k.filter = FilterPolicy::Standard { bits: 1 })),
@@ -152,20 +157,20 @@ const FIXED: [Change; 45] = [
         s.options.change_log_bytes = 256 << 10;
         s.ends = vec![End::Close, End::Kill];
     }),
-    ("a hundred years to live", |s| s.keyspaces(|k| k.ttl = Some(TTL_MAX))),
-    ("a filter that keeps everything", Setting::filter_all),
+    ("TTL of 100 years", |s| s.keyspaces(|k| k.ttl = Some(TTL_MAX))),
+    ("keep-all compaction filter", Setting::filter_all),
     ("guard keys", |s| s.guards_one_in = 50),
     ("checkpoints", |s| s.checkpoint_one_in = 200),
-    ("class Sync", |s| s.options.durability = Durability::Sync),
-    ("class None", |s| s.options.durability = Durability::None),
-    ("no steps", |s| s.steps = 0),
-    ("many steps", |s| (s.steps, s.step_one_in) = (8, 1)),
+    ("durability Sync", |s| s.options.durability = Durability::Sync),
+    ("durability None", |s| s.options.durability = Durability::None),
+    ("no background steps", |s| s.steps = 0),
+    ("many background steps", |s| (s.steps, s.step_one_in) = (8, 1)),
     ("flushes", |s| s.flush_one_in = 10),
     ("compactions", |s| s.compact_one_in = 40),
-    ("compactions of ranges", |s| s.compact_range_one_in = 15),
+    ("range compactions", |s| s.compact_range_one_in = 15),
     ("closes", |s| s.ends = vec![End::Close]),
     ("kills", |s| s.ends = vec![End::Kill]),
-    ("closes and kills of class Sync, direct", |s| {
+    ("closes and kills, Sync, direct I/O", |s| {
         s.ends = vec![End::Close, End::Kill];
         s.options.durability = Durability::Sync;
         s.options.direct_io = true;
@@ -185,7 +190,7 @@ const FIXED: [Change; 45] = [
     }),
 ];
 
-/// The fixed settings; the first one is what the others are compared with.
+/// Returns the fixed configurations. The first is the baseline that the others are compared with.
 pub(super) fn fixed() -> Vec<Setting> {
     let make = |(number, (name, change)): (usize, &Change)| {
         let mut setting = Setting::tiny(name, number as u64);
@@ -195,9 +200,9 @@ pub(super) fn fixed() -> Vec<Setting> {
     FIXED.iter().enumerate().map(make).collect()
 }
 
-/// A setting with everything drawn.
+/// Returns a random configuration.
 pub(super) fn draw(random: &mut Random) -> Setting {
-    let mut setting = Setting::tiny("drawn", random.next_u64());
+    let mut setting = Setting::tiny("random", random.next_u64());
     let options = &mut setting.options;
     options.write_buffer_bytes = Some(16 << 10 << random.below(6));
     options.memory_limit = 4 << 20 << random.below(5);
@@ -233,7 +238,7 @@ pub(super) fn draw(random: &mut Random) -> Setting {
     setting.no_ahead_one_in = rare(random, 3);
     let ends = [&[][..], &[End::Close], &[End::Kill], &[End::Close, End::Kill]];
     setting.ends = random.pick(&ends).to_vec();
-    // A class that loses writes with the process only where no process ends.
+    // `Durability::None` loses writes on a restart, so use it only if there are no restarts.
     let classes = [Durability::Buffered, Durability::Sync, Durability::None];
     let possible = if setting.ends.is_empty() { &classes[..] } else { &classes[..2] };
     setting.options.durability = *random.pick(possible);

@@ -1,4 +1,5 @@
-//! An operation for a person: keys in words, values by their length.
+//! Formats operations for failure messages. Keys are escaped and truncated, and values are shown by
+//! length.
 
 use super::list::{Act, Look, Operation};
 use crate::world::{Change, What};
@@ -58,13 +59,13 @@ impl fmt::Display for Operation {
                 let bounds = [low, high].map(|bound| bound.as_deref().map(key));
                 write!(f, "cursor {} {bounds:?} {moves:?}", look(of))
             }
-            Operation::Whole(of) => write!(f, "whole {}", look(of)),
+            Operation::Whole(of) => write!(f, "full scan {}", look(of)),
             Operation::Snapshot(slot) => write!(f, "snapshot {slot}"),
             Operation::Release(slot) => write!(f, "release {slot}"),
             Operation::CreateKeyspace => f.write_str("create a keyspace"),
             Operation::DropKeyspace => f.write_str("drop a keyspace"),
-            Operation::SetOptions(at, options) => write!(f, "options of {at}: {options:?}"),
-            Operation::Rest => f.write_str("rest"),
+            Operation::SetOptions(at, options) => write!(f, "set options of {at}: {options:?}"),
+            Operation::Rest => f.write_str("end of phase"),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The same list under the same setting, twice: every I/O must be the same, also up to a power cut and in the recovery after it.
+//! Checks determinism by running the same list twice under the same configuration. Both runs must
+//! issue identical I/O, including up to a power failure and during the recovery from it.
 
 use super::beside::contents;
 use super::list::Step;
@@ -8,12 +9,12 @@ use crate::drive::{Random, Failure, Tally};
 use crate::world::open;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 
-/// Settings that are played twice.
+/// The number of configurations to check.
 const SETTINGS: usize = 3;
-/// Power cuts of each.
+/// The number of power failures per configuration.
 const CUTS: usize = 2;
 
-/// Plays some settings twice, whole and cut.
+/// Checks a few random deterministic configurations, each with and without power failures.
 pub(super) fn check(
     list: &[Step],
     settings: &[Setting],
@@ -23,7 +24,7 @@ pub(super) fn check(
     let possible: Vec<_> = settings.iter().filter(|setting| setting.is_deterministic()).collect();
     for _ in 0..SETTINGS {
         let setting = *random.pick(&possible);
-        let place = |failure: Failure| format!("under {setting:?}: {failure}");
+        let place = |failure: Failure| format!("with configuration {setting:?}: {failure}");
         let lives = same(list, setting, None, tally).map_err(place)?;
         for _ in 0..CUTS {
             let life = random.below(lives.len() as u64) as usize;
@@ -31,15 +32,17 @@ pub(super) fn check(
             let loss = (random.next_u64(), *random.pick(&LossModel::ALL));
             let cut = Some(((life, index), loss));
             same(list, setting, cut, tally)
-                .map_err(|failure| place(format!("cut in life {life} at {index}: {failure}")))?;
+                .map_err(|failure| place(format!("power failure in session {life} at I/O {index}: {failure}")))?;
         }
     }
     Ok(())
 }
 
+/// A power failure, as `((session, I/O index), (loss seed, loss model))`.
 type Cut = ((usize, u64), (u64, LossModel));
 
-/// Plays twice and compares; returns the traces of all lives.
+/// Runs the list twice and compares the runs. Returns the trace hash and I/O count of each session
+/// (one open of the database).
 fn same(
     list: &[Step],
     setting: &Setting,
@@ -52,13 +55,13 @@ fn same(
     tally.note("operations", (one.lines.len() + two.lines.len()) as u64);
     tally.note("traces_compared", one.traces.len() as u64);
     if one.lines != two.lines {
-        return Err("the same setting answered differently the second time".to_owned());
+        return Err("two runs with the same configuration returned different results".to_owned());
     }
     if let Some(life) = (0..one.traces.len().max(two.traces.len()))
         .find(|&life| one.traces.get(life) != two.traces.get(life))
     {
         return Err(format!(
-            "the trace of life {life} differs: {:?} and {:?}",
+            "the I/O trace of session {life} differs between runs: {:?} and {:?}",
             one.traces.get(life),
             two.traces.get(life)
         ));
@@ -68,14 +71,15 @@ fn same(
         let left = recover(&left.after_power_cut(loss.0, loss.1), setting)?;
         let right = recover(&right.after_power_cut(loss.0, loss.1), setting)?;
         if left != right {
-            return Err("two recoveries of the same cut differ".to_owned());
+            return Err("two recoveries from the same power failure differ".to_owned());
         }
         tally.note("recoveries_compared", 1);
     }
     Ok(one.traces)
 }
 
-/// Opens what a cut left, reads all of it, and closes; returns the trace and the contents.
+/// Opens a disk after a power failure, reads everything and closes the database. Returns the trace
+/// hash, the I/O count and the contents.
 fn recover(disk: &SimDisk, setting: &Setting) -> Result<(u64, u64, Vec<u8>), Failure> {
     let read = || {
         let db = open(disk, &setting.options)?;
@@ -83,6 +87,6 @@ fn recover(disk: &SimDisk, setting: &Setting) -> Result<(u64, u64, Vec<u8>), Fai
         db.close()?;
         Ok(all)
     };
-    let all = read().map_err(|error: treering_lsm::Error| format!("recovery: {error}"))?;
+    let all = read().map_err(|error: treering_lsm::Error| format!("recovery failed: {error}"))?;
     Ok((disk.trace(), disk.io_count(), all))
 }

@@ -1,9 +1,10 @@
-//! What a case has reached, from the statistics of the database and from what the reads say.
+//! Counts the engine states that a case exercised, based on the database's statistics and on where
+//! reads found their keys.
 
 use crate::drive::Tally;
 use treering_lsm::{Place, Stats};
 
-/// Counts of one case.
+/// The coverage counters of one case.
 #[derive(Debug, Default)]
 pub(super) struct Coverage {
     tally: Tally,
@@ -18,7 +19,7 @@ impl Coverage {
         self.tally.fired(kind, 1);
     }
 
-    /// A read that was looked at: what answered it.
+    /// Counts a sampled read by the memtable or level that served it.
     pub(super) fn answered(&mut self, place: Option<Place>) {
         match place {
             Some(Place::Memtable) => self.note("read_memtable", 1),
@@ -28,7 +29,7 @@ impl Coverage {
         }
     }
 
-    /// All counters of an opening; once, at its end.
+    /// Adds the database's statistics. Call this once per open, just before the database stops.
     pub(super) fn add(&mut self, stats: &Stats) {
         self.note("cache_hits", stats.block_cache_hits);
         self.note("cache_misses", stats.block_cache_misses);
@@ -48,7 +49,8 @@ impl Coverage {
                 match index {
                     _ if index == last => {
                         self.note("tombstones_dropped_last_level", level.tombstones_dropped);
-                        // Below the last level lies nothing: only a snapshot keeps one there.
+                        // There is no data below the last level, so only a snapshot can keep a
+                        // tombstone there.
                         self.note("tombstones_kept_for_a_snapshot", level.tombstones_kept);
                     }
                     0 => self.note("tombstones_flushed", level.tombstones_kept),

@@ -1,8 +1,12 @@
-//! A follower of the database: a copy that is kept by the change feed alone.
+//! Tests the change feed by maintaining a copy of the database from the feed alone.
 //!
-//! It begins with the empty database, applies what the feed tells, and is compared whenever the feed has no more. Where the feed says
-//! that something is missing it begins again, with what a scan finds. What a death may take back it must not have seen: then it begins
-//! again as well. Whoever stops in what a death has left may be sent away by the next feed, for it cannot know that he came later.
+//! The consumer starts with an empty copy and applies each change. Whenever it reaches the end of
+//! the feed, the copy is compared with the oracle. The consumer resynchronizes from a full scan if
+//! the feed reports that changes are no longer available, or if it has applied commits that a crash
+//! may have lost.
+//!
+//! A feed may also reject a position inside the range of sequence numbers that an earlier crash
+//! affected. It cannot know that the consumer read those commits after the crash.
 
 use super::oracle::{Entries, Time};
 use super::world::{World, failed};
@@ -11,33 +15,35 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use treering_lsm::{Change, ChangeFeed, ChangeSet, Db, Error, Keyspace, ReadOptions};
 
-/// Commits taken at once where not all are.
+/// The maximum number of commits consumed in a step that does not drain the feed.
 const COMMITS_MAX: u64 = 200;
-/// A log that loses nothing.
+/// A change log size so large that no change is ever discarded.
 const ALL: u64 = 1 << 30;
-/// What a database may keep of its changes.
+/// The values that a case chooses from for `Options::change_log_bytes`.
 pub(super) const CHANGE_LOGS: [u64; 4] = [0, 64 << 10, ALL, ALL];
 
-/// See the head of the file.
+/// A change feed consumer and its copy of the database.
 #[derive(Debug, Default)]
 pub(super) struct Follower {
-    /// By the id of the keyspace.
+    /// The copied entries, by keyspace id.
     copy: BTreeMap<u32, Entries>,
-    /// The last sequence number that is in the copy.
+    /// The last sequence number applied to the copy.
     last: u64,
-    /// What that is to the oracle, at least: the commits up to here are in the copy.
+    /// The oracle's time when the consumer last read the feed. The copy holds no later commit.
     time: Time,
     feed: Option<ChangeFeed>,
-    /// False if it must begin again.
+    /// False if the consumer must resynchronize.
     is_good: bool,
-    /// The first commit that the last death or close may have taken, and the number from which the next life went on.
+    /// The range affected by the last crash or close: the first commit that may have been lost, and
+    /// the sequence number at which the reopened database continued.
     loss: Option<(Time, u64)>,
-    /// It may have stopped between the two.
+    /// True if the consumer may have stopped inside that range, so the feed may reject its
+    /// position.
     may_be_refused: bool,
 }
 
 impl Follower {
-    /// One of a database that is new.
+    /// Returns a consumer for a new, empty database.
     pub(super) fn new() -> Follower {
         Follower { is_good: true, ..Follower::default() }
     }
@@ -45,7 +51,7 @@ impl Follower {
     fn apply(&mut self, set: &ChangeSet, db: &Db) -> Result<(), Failure> {
         if set.first() <= self.last {
             let (first, last) = (set.first(), set.last());
-            return Err(format!("the feed tells {first} to {last} after {}", self.last));
+            return Err(format!("the feed returned sequence numbers {first} to {last} after {}", self.last));
         }
         self.last = set.last();
         for change in set.changes() {
@@ -77,7 +83,7 @@ impl Follower {
                         copy.insert(key, value.to_vec());
                     }
                 }
-                other => return Err(format!("the feed tells {other:?}")),
+                other => return Err(format!("the feed returned an unexpected change: {other:?}")),
             }
         }
         Ok(())
@@ -85,7 +91,7 @@ impl Follower {
 }
 
 impl World {
-    /// Goes on with the follower; mostly up to where the feed has no more.
+    /// Consumes the change feed, usually to its end.
     pub(super) fn follow(&mut self) -> Result<(), Failure> {
         let commits = match self.random.one_in(3) {
             true => self.random.below(COMMITS_MAX),
@@ -94,7 +100,7 @@ impl World {
         self.follow_for(commits)
     }
 
-    /// For those who need that it has seen everything; nothing where there is no follower.
+    /// Consumes the change feed to its end. Does nothing if the case has no consumer.
     pub(super) fn follow_to_the_end(&mut self) -> Result<(), Failure> {
         self.follow_for(u64::MAX)
     }
@@ -128,7 +134,7 @@ impl World {
                 self.coverage.note("followed_to_the_end", 1);
                 return self.compare(follower);
             };
-            // Until the feed has no more, anything up to now may be in the copy.
+            // Until the feed is drained, the copy may hold any commit up to the current one.
             follower.time = self.oracle.now();
             follower.apply(&set, self.db())?;
             self.operations += 1;
@@ -138,20 +144,22 @@ impl World {
 
     fn compare(&self, follower: &Follower) -> Result<(), Failure> {
         let nothing = Entries::new();
-        // The feed tells neither what expires nor what a filter changes: the one the oracle knows to be right, the other is not compared.
+        // The feed reports neither expiry nor the effects of compaction filters. The oracle accepts
+        // expired entries in the copy, and keyspaces with a filter are skipped.
         let unfiltered = |(at, _): &(usize, &Keyspace)| self.filters[*at].is_none();
         for (at, keyspace) in self.keyspaces.iter().enumerate().filter(unfiltered) {
             let copy = follower.copy.get(&keyspace.id().0).unwrap_or(&nothing);
             let checked = self.oracle.check(at, copy, self.oracle.now());
-            checked.map_err(|failure| format!("the follower at {}: {failure}", follower.last))?;
+            checked.map_err(|failure| format!("change feed copy at sequence number {}: {failure}", follower.last))?;
         }
         Ok(())
     }
 
-    /// The feed has lost something: it may, where its log is small.
+    /// Handles `Error::ChangesGone` by resynchronizing. The error is only valid if the change log
+    /// is small or a crash affected the consumer's position.
     fn gone(&mut self, follower: &mut Follower) -> Result<(), Failure> {
         if self.change_log_bytes() >= ALL && !follower.may_be_refused {
-            return Err(format!("changes after {} are gone", follower.last));
+            return Err(format!("the feed unexpectedly lost the changes after sequence number {}", follower.last));
         }
         self.coverage.note("changes_gone", 1);
         self.begin_again(follower)
@@ -166,22 +174,25 @@ impl World {
         self.compare(follower)
     }
 
-    /// What has expired by now cannot be told from the copy any more: it begins again.
+    /// Forces the consumer to resynchronize. This is needed when a TTL changes, because the oracle
+    /// then drops the expired entries that the copy still holds.
     pub(super) fn follower_is_lost(&mut self) {
         self.follower.iter_mut().for_each(|follower| follower.is_good = false);
     }
 
-    /// The database is open again.
+    /// Records the sequence number at which the database continues after it is reopened.
     pub(super) fn follower_after_opening(&mut self) {
         let sequence = self.db().snapshot().sequence();
         let loss = self.follower.as_mut().and_then(|follower| follower.loss.as_mut());
         loss.into_iter().for_each(|(_, next)| *next = sequence.min(*next));
     }
 
-    /// The database is no more: what the follower has seen of class None may be gone, and its numbers be given out again.
+    /// Updates the consumer after a close or a crash. Commits with `Durability::None` that it has
+    /// applied may be lost, and their sequence numbers may be reused.
     pub(super) fn follower_after_end(&mut self) {
         let first = self.oracle.first_unlogged();
-        // Of a key that is not there nobody can say whether its value has expired or a delete of class None was kept. The copy could.
+        // For a missing key, the oracle cannot know whether the value expired or an unlogged delete
+        // survived. The copy distinguishes the two, so it may disagree with the oracle.
         let is_unsure = first.is_some() && self.oracle.lifetimes.end_anywhere();
         if let Some(follower) = &mut self.follower {
             let is_inside =

@@ -1,37 +1,40 @@
-//! Times to live in the model row: which entries may be gone, and which must be.
+//! Models TTL expiry for the oracle: which entries may have expired, and which must have.
 //!
-//! The promise (`KeyspaceOptions::ttl`): an entry is there until its time is over, and gone an eighth of that time later, or three seconds, if the
-//! database is open and gets its background work done meanwhile. In between either is right, and so it is for good for whoever holds an
-//! older moment: a snapshot loses what expires but for what is as old as itself. So a reader says what was found, and the answer is that,
-//! if it may be, or what should have been there.
+//! `KeyspaceOptions::ttl` guarantees that an entry is readable until its TTL elapses. It expires
+//! within another 1/8 of the TTL or 3 seconds, whichever is longer, provided that the database is
+//! open and its background work runs. In between, the entry may be present or absent. For a reader
+//! at a snapshot, both outcomes stay valid indefinitely.
 //!
-//! Operands expire one by one, from the oldest on, but for those that were folded, which go with the newest of them: what is left
-//! of a merged value is always an end of it.
+//! The expected result therefore depends on the actual one. The caller passes in what it read. The
+//! model returns that same value if it is allowed, and the correct value otherwise.
+//!
+//! Merge operands expire individually, oldest first, except that combined operands expire with the
+//! newest of them. What remains of an appended value is therefore always a suffix of it.
 
 use std::sync::Arc;
 use std::time::Duration;
 use treering_lsm::base::clock::{Clock, ManualClock};
 
-/// The shortest time within which an entry must be gone after its own is over.
+/// The lower bound on the time that the engine may take to expire an entry after its TTL elapses.
 const LATE_MIN: Duration = Duration::from_secs(3);
 
-/// When a value was written.
+/// The write times of the parts of a value.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Age {
-    /// The last of it.
+    /// The write time of the newest part.
     written: Duration,
-    /// What was merged before that: when, and where it ends. Oldest first.
+    /// The write time and end offset of each earlier part, oldest first.
     before: Vec<(Duration, usize)>,
 }
 
 impl Age {
-    /// The same with something more, written now behind the first `length` bytes.
+    /// Returns the write times after an operand is appended at `now` to a value of `length` bytes.
     pub(super) fn merged(mut self, length: usize, now: Duration) -> Age {
         self.before.push((self.written, length));
         Age { written: now, before: self.before }
     }
 
-    /// The same without the first `length` bytes, which have expired.
+    /// Returns the write times after the first `length` bytes have expired.
     pub(super) fn without(mut self, length: usize) -> Age {
         self.before.retain(|(_, end)| *end > length);
         self.before.iter_mut().for_each(|(_, end)| *end -= length);
@@ -43,13 +46,13 @@ impl Age {
     }
 }
 
-/// See the head of the file.
+/// The simulated clock and the TTL of each keyspace.
 #[derive(Debug, Default)]
 pub(super) struct Lifetimes {
     pub(super) clock: Arc<ManualClock>,
-    /// By keyspace.
+    /// The TTLs, by keyspace index.
     ttls: Vec<Option<Duration>>,
-    /// Before this moment the database may still have to catch up.
+    /// No entry is required to expire until the usual expiry delay after this time.
     busy_until: Duration,
 }
 
@@ -58,40 +61,43 @@ impl Lifetimes {
         self.ttls.push(ttl);
     }
 
-    /// A keyspace has another time to live from now on. What it makes too old at once may take its while.
+    /// Changes the TTL of a keyspace. Entries that already exceed the new TTL still get the usual
+    /// expiry delay.
     pub(super) fn set_ttl(&mut self, at: usize, ttl: Option<Duration>) {
         self.ttls[at] = ttl;
         self.busy_until = self.busy_until.max(self.clock.now());
     }
 
-    /// Forgets the last keyspace.
+    /// Removes the last keyspace.
     pub(super) fn drop_keyspace(&mut self) {
         self.ttls.pop();
     }
 
-    /// The age of what is written to a keyspace now, if it matters.
+    /// Returns the write times for a value written now, or `None` if the keyspace has no TTL.
     pub(super) fn age(&self, at: usize) -> Option<Box<Age>> {
         self.end(at).then(|| Box::new(Age::of(self.clock.now())))
     }
 
-    /// True if entries of the keyspace expire.
+    /// Returns true if the keyspace has a TTL.
     pub(super) fn end(&self, at: usize) -> bool {
         self.ttls[at].is_some()
     }
 
-    /// True if anything expires.
+    /// Returns true if any keyspace has a TTL.
     pub(super) fn end_anywhere(&self) -> bool {
         self.ttls.iter().any(Option::is_some)
     }
 
-    /// The database is open again. After a death it may take what was written last for written now.
+    /// Records a reopen. After a crash, the engine may treat the latest writes as written now,
+    /// which postpones their expiry by up to one TTL.
     pub(super) fn reopened(&mut self, after_death: bool) {
         let longest = self.ttls.iter().flatten().max().filter(|_| after_death);
         let until = self.clock.now() + longest.copied().unwrap_or_default();
         self.busy_until = self.busy_until.max(until);
     }
 
-    /// What is left of a value for somebody who found `found`; `is_now`: who sees everything up to now.
+    /// Returns the part of `value` that a reader should see, given that it read `found`.
+    /// `is_latest` is true if the reader does not use a snapshot.
     pub(super) fn left<'a>(
         &self,
         at: usize,

@@ -1,8 +1,10 @@
-//! Compaction filters of the model row: some values carry a mark by which they are removed or changed.
+//! The compaction filter of the `model` suite. It removes or replaces marked values, which it
+//! recognizes by their first byte.
 //!
-//! When a filter is asked is up to the compactions. But it notes what it has removed and changed, and since no snapshot is taken while one runs here, all of
-//! that takes effect, at once and for everybody who comes later. So the oracle is told after each piece of background work, and
-//! knows again exactly what everybody sees.
+//! The test cannot predict when a compaction calls the filter, so the filter logs each change that
+//! it makes. This suite never takes a snapshot while a compaction runs, so every logged change
+//! takes effect, atomically and for all later readers. The log is applied to the oracle after each
+//! piece of background work, which keeps the oracle exact.
 
 use super::oracle::Oracle;
 use super::world::World;
@@ -10,10 +12,10 @@ use crate::drive::{Random, Failure};
 use std::sync::{Arc, Mutex, PoisonError};
 use treering_lsm::{CompactionFilter, FilterEntry, FilterVerdict};
 
-/// Values that are shorter carry none: there may be two that are equal.
+/// Shorter values are never marked, because they are not unique and the oracle matches by value.
 const MARKED_BYTES_MIN: usize = 8;
 
-/// What a filter has made of a value: nothing, or another value.
+/// One change made by the filter. `replacement` is `None` if the value was removed.
 #[derive(Debug)]
 pub(super) struct Filtered {
     pub(super) key: Vec<u8>,
@@ -21,13 +23,13 @@ pub(super) struct Filtered {
     pub(super) left: Option<Vec<u8>>,
 }
 
-/// The filter of one keyspace.
+/// The compaction filter of one keyspace, with the changes that the oracle has not yet applied.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     done: Mutex<Vec<Filtered>>,
 }
 
-/// What is to become of a value. Nothing more becomes of what is left.
+/// Returns the filter's decision for a value. A replacement value is never marked itself.
 fn verdict(value: &[u8]) -> FilterVerdict {
     match value.first() {
         Some(first) if value.len() >= MARKED_BYTES_MIN => match first % 16 {
@@ -39,7 +41,7 @@ fn verdict(value: &[u8]) -> FilterVerdict {
     }
 }
 
-/// True if a filter that is asked lets the value be.
+/// Returns true if the filter keeps the value unchanged.
 pub(super) fn is_unmarked(value: &[u8]) -> bool {
     verdict(value) == FilterVerdict::Keep
 }
@@ -59,14 +61,15 @@ impl CompactionFilter for Marks {
     }
 }
 
-/// Filters for some of `count` keyspaces, in some databases.
+/// Returns an optional filter for each of `count` keyspaces. Only 1 in 3 databases uses filters.
 pub(super) fn draw(random: &mut Random, count: usize) -> Vec<Option<Arc<Marks>>> {
     let has_any = random.one_in(3);
     (0..count).map(|_| (has_any && random.one_in(2)).then(Arc::default)).collect()
 }
 
 impl World {
-    /// Tells the oracle what compactions have filtered. After everything that may compact.
+    /// Applies the filters' logged changes to the oracle. Call this after anything that may
+    /// compact.
     pub(super) fn note_filtered(&mut self) {
         for (at, marks) in self.filters.iter().enumerate() {
             let Some(marks) = marks else { continue };
@@ -78,7 +81,8 @@ impl World {
         }
     }
 
-    /// After a compaction of everything, with nobody who looks at an older moment, no value with a mark is left.
+    /// Checks that no marked value remains. This holds after a full compaction with no snapshots
+    /// open.
     pub(super) fn check_filtered(&self) -> Result<(), Failure> {
         let filtered = self.filters.iter().zip(0..self.keyspaces.len());
         let mut filtered = filtered.filter_map(|(marks, at)| marks.as_ref().map(|_| at));

@@ -1,9 +1,16 @@
-//! Row 9: random operations against sorted maps that remember versions.
+//! Suite 9: model-based testing. Runs random operations and compares every result with an oracle,
+//! an in-memory multi-version sorted map.
 //!
-//! One case is one disk and 50,000 operations on it: writes of every class and kind (merges, batches larger than a memtable, ingests of files, optimistic transactions), reads of every kind, old moments held by snapshots,
-//! cursors and pinned values, entries that expire as time passes or that compaction filters change, options that change, a copy that follows the change feed, and now and then a close or a death of the process, with a
-//! look at what is left by somebody who may not change it. Limits are so small that up to seven
-//! levels exist. What was reached on the way (levels that answered, merges, tombstones, versions for snapshots) is noted.
+//! Each case runs 50,000 operations on one simulated disk. They cover:
+//! - Writes of every kind and durability mode, including merges, batches larger than a memtable,
+//!   file ingestion and optimistic transactions.
+//! - Reads of every kind, with long-lived snapshots, cursors and pinned values.
+//! - TTL expiry, compaction filters, option changes and a change feed consumer.
+//! - Clean closes and process crashes, some followed by a read-only open.
+//!
+//! Size limits are small enough to fill up to 7 levels. The suite also reports its coverage, such
+//! as the levels that served reads, compactions, dropped tombstones and versions kept for
+//! snapshots.
 
 mod coverage;
 mod follower;
@@ -23,7 +30,7 @@ use world::World;
 pub(super) const ROW: Row = Row {
     number: 9,
     name: "model",
-    promise: "whatever happens behind the scenes, the database answers as a sorted map that remembers versions",
+    promise: "Every read returns what a multi-version sorted map would return, regardless of flushes, compactions and restarts",
     unit: "operations",
     ci_cases: 24,
     nightly: 1_000_000_000,
@@ -31,7 +38,7 @@ pub(super) const ROW: Row = Row {
     run,
 };
 
-/// Operations of one case: writes, and reads of one key or one step of a cursor, each compared.
+/// The number of operations per case. Each write, each key read and each cursor move counts as one.
 const OPERATIONS: u64 = 50_000;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -67,7 +74,7 @@ enum Kind {
     Reopen,
 }
 
-/// How often each kind is drawn.
+/// The relative frequency of each operation.
 const WEIGHTS: [(Kind, u64); 29] = [
     (Kind::Put, 34_000),
     (Kind::Delete, 9_000),

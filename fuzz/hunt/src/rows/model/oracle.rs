@@ -1,16 +1,19 @@
-//! What the database should answer: sorted maps that remember versions.
+//! The oracle: a multi-version sorted map per keyspace that predicts the result of every read.
 //!
-//! Time is the number of the commit. A key keeps its newest version, those that a held snapshot or cursor sees, and those that a
-//! death of the process may bring back: a write of class None is lost with its memtable, and what it hid is seen again. Flushes go in the order
-//! of the commits, so a death loses exactly the writes of class None after some moment.
+//! Time is logical and counts commits. For each key the oracle keeps the newest version, the
+//! versions that an open snapshot or cursor sees, and the versions that a crash may expose again.
+//! An unlogged write (`Durability::None`) is lost with its memtable, which uncovers the previous
+//! version. Memtables are flushed in commit order, so a crash loses exactly the unlogged writes
+//! after some commit.
 //!
 //! ```text
 //!   commits:     1 put a   2 put b (None)   3 delete a (None)   4 put c   5 put b (None)
-//!   a death with all up to 2 flushed leaves:   a@1  b@2  c@4
+//!   a crash with commits 1 and 2 flushed leaves:   a@1  b@2  c@4
 //! ```
 //!
-//! Where entries expire, an answer depends on what the reader found: see `lifetimes.rs`. What a compaction filter has changed is seen by those who
-//! come later, and found after a death.
+//! In a keyspace with a TTL, the expected result also depends on what the reader found; see
+//! `TtlModel`. A change made by a compaction filter is visible to later readers and survives a
+//! crash.
 
 use super::lifetimes::{Age, Lifetimes};
 use super::marks::{Filtered, is_unmarked};
@@ -22,27 +25,28 @@ use std::ops::Bound;
 use std::time::Duration;
 use treering_lsm::base::clock::Clock as _;
 
-/// Number of a commit.
+/// A logical time: the number of a commit.
 pub(super) type Time = u64;
-/// Of a reader who holds no older moment.
+/// The time of a reader that does not use a snapshot.
 pub(super) const NOW: Time = Time::MAX;
-/// What a scan of a keyspace found.
+/// The keys and values returned by a scan of a keyspace.
 pub(super) type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
 
 #[derive(Clone, Debug)]
 struct Version {
     time: Time,
     value: Option<Vec<u8>>,
-    /// Survives a death of the process; false for class None.
+    /// True if the version survives a process crash. False for `Durability::None`.
     logged: bool,
-    /// Where entries expire.
+    /// The write times, if the keyspace has a TTL.
     age: Option<Box<Age>>,
-    /// What a compaction filter has left of the value, and since when.
+    /// The time at which a compaction filter changed the value, and the new value (`None` if
+    /// removed).
     filtered: Option<Box<(Time, Option<Vec<u8>>)>>,
 }
 
 impl Version {
-    /// The value for a reader at `time`.
+    /// Returns the value that a reader at `time` sees.
     fn value_at(&self, time: Time) -> Option<&[u8]> {
         match &self.filtered {
             Some(filtered) if filtered.0 <= time => filtered.1.as_deref(),
@@ -51,20 +55,21 @@ impl Version {
     }
 }
 
-/// See the head of the file.
+/// The expected contents of the database, with all versions that a reader can still observe.
 #[derive(Debug, Default)]
 pub(super) struct Oracle {
-    /// By keyspace; versions oldest first, never none.
+    /// One map per keyspace. Each version list is non-empty and ordered oldest first.
     maps: Vec<BTreeMap<Vec<u8>, Vec<Version>>>,
     now: Time,
-    /// Moments that somebody still looks at, with how many do.
+    /// The times that open snapshots, cursors and transactions read at, with reference counts.
     pinned: BTreeMap<Time, usize>,
-    /// Everything up to here is certainly in tables.
+    /// All commits up to this time are known to be flushed.
     flushed: Time,
-    /// Keys with writes of class None since then.
+    /// The keys that have unlogged writes after `flushed`.
     unlogged: BTreeSet<(usize, Vec<u8>)>,
     first_unlogged: Option<Time>,
-    /// Moments after which somebody asks what was changed, and what was, oldest first.
+    /// The start times of open transactions. For conflict detection, `changed` holds the key spans
+    /// written after the oldest of them, in commit order.
     watched: BTreeSet<Time>,
     changed: VecDeque<(Time, Span)>,
     pub(super) lifetimes: Lifetimes,
@@ -77,7 +82,7 @@ impl Oracle {
         self.lifetimes.add_keyspace(ttl);
     }
 
-    /// Forgets the last keyspace.
+    /// Removes the last keyspace.
     pub(super) fn drop_keyspace(&mut self) {
         self.maps.pop();
         self.lifetimes.drop_keyspace();
@@ -86,22 +91,22 @@ impl Oracle {
         self.changed.retain(|(_, span)| span.keyspace < left);
     }
 
-    /// True if a death may still take a write to the key.
+    /// Returns true if the key has a write that a crash may lose.
     pub(super) fn is_unsure(&self, at: usize, key: &[u8]) -> bool {
         self.unlogged.contains(&(at, key.to_vec()))
     }
 
-    /// The oldest commit that a death may take.
+    /// Returns the oldest commit that a crash may lose.
     pub(super) fn first_unlogged(&self) -> Option<Time> {
         self.first_unlogged
     }
 
-    /// The newest commit.
+    /// Returns the time of the latest commit.
     pub(super) fn now(&self) -> Time {
         self.now
     }
 
-    /// Keeps what is seen at `time` until it is unpinned.
+    /// Retains the versions visible at `time` until the matching `unpin`.
     pub(super) fn pin(&mut self, time: Time) {
         *self.pinned.entry(time).or_default() += 1;
     }
@@ -115,7 +120,7 @@ impl Oracle {
         }
     }
 
-    /// Keeps the changes after all of these moments, from now on.
+    /// Replaces the set of watched times. From now on, changes after the oldest one are retained.
     pub(super) fn watch(&mut self, moments: impl IntoIterator<Item = Time>) {
         self.watched = moments.into_iter().collect();
         let oldest = self.watched.first().copied().unwrap_or(Time::MAX);
@@ -123,20 +128,20 @@ impl Oracle {
         self.changed.drain(..passed);
     }
 
-    /// What was changed after a watched moment, oldest first.
+    /// Returns the spans changed after the watched time `since`, oldest first.
     pub(super) fn changed_after(&self, since: Time) -> impl Iterator<Item = &Span> {
         let from = self.changed.partition_point(|(time, _)| *time <= since);
         self.changed.range(from..).map(|(_, span)| span)
     }
 
-    /// Everything written so far is in tables.
+    /// Records that all commits so far are flushed.
     pub(super) fn flush(&mut self) {
         self.flushed = self.now;
         self.unlogged.clear();
         self.first_unlogged = None;
     }
 
-    /// One commit.
+    /// Applies one commit.
     pub(super) fn write(&mut self, changes: impl IntoIterator<Item = Change>, logged: bool) {
         self.now += 1;
         if !logged {
@@ -153,7 +158,7 @@ impl Oracle {
                 What::Merge(operand) => self.add(at, key, &operand, logged),
                 What::Delete => self.set(at, key, None, logged),
                 What::DeleteTo(end) => {
-                    // To the memory of old versions it is a delete of every key that has any.
+                    // Model a range delete as a point delete of every known key in the range.
                     let inside = self.entries(at, bounds(&key, &end)).into_iter().flatten();
                     let inside: Vec<_> = inside.map(|(key, _)| key.clone()).collect();
                     inside.into_iter().for_each(|key| self.set(at, key, None, logged));
@@ -162,7 +167,7 @@ impl Oracle {
         }
     }
 
-    /// Adds to the newest version of a key, by the newest commit.
+    /// Appends a merge operand to the newest value of a key, as part of the current commit.
     fn add(&mut self, at: usize, key: Vec<u8>, operand: &[u8], logged: bool) {
         let before = self.maps[at].get(&key).and_then(|versions| versions.last());
         let value = before.and_then(|last| last.value_at(NOW));
@@ -175,12 +180,12 @@ impl Oracle {
         }
     }
 
-    /// A compaction has filtered values of a keyspace.
+    /// Applies the changes that a compaction filter made in a keyspace.
     pub(super) fn filter(&mut self, at: usize, done: &[Filtered]) {
         self.now += 1;
         for Filtered { key, value, left } in done {
             for version in self.maps[at].get_mut(key).into_iter().flatten() {
-                // What was merged since then stays behind it.
+                // Keep any operands that were appended after the filtered value.
                 let rest = version.value_at(NOW).and_then(|whole| whole.strip_prefix(&value[..]));
                 if let Some(rest) = rest {
                     let is_gone = left.is_none() && rest.is_empty();
@@ -191,19 +196,20 @@ impl Oracle {
         }
     }
 
-    /// After a compaction of everything that nobody held back.
+    /// Checks that the compaction filter has processed every current value. Call this after a full
+    /// compaction with no snapshots open.
     ///
     /// # Errors
-    /// A value that the filter would not have let be.
+    /// Fails if a value remains that the filter would remove or replace.
     pub(super) fn check_marks(&self, at: usize) -> Result<(), Failure> {
         let newest = |versions: &'_ Vec<Version>| versions.last()?.value_at(NOW).map(is_unmarked);
         match self.maps[at].iter().find(|(_, versions)| newest(versions) == Some(false)) {
-            Some((key, _)) => Err(format!("keyspace {at}: {} was not filtered", show(key))),
+            Some((key, _)) => Err(format!("keyspace {at}: the compaction filter was not applied to {}", show(key))),
             None => Ok(()),
         }
     }
 
-    /// The newest version of a key, by the newest commit.
+    /// Adds a new version of a key, as part of the current commit.
     fn set(&mut self, at: usize, key: Vec<u8>, value: Option<Vec<u8>>, logged: bool) {
         if !logged {
             self.unlogged.insert((at, key.clone()));
@@ -216,7 +222,7 @@ impl Oracle {
             }
             return;
         };
-        // Within a batch the later one wins.
+        // Within a batch, the last write to a key wins.
         if versions.last().is_some_and(|last| last.time == version.time) {
             versions.pop();
         }
@@ -227,12 +233,12 @@ impl Oracle {
         }
     }
 
-    /// The value of a key at a moment, as if nothing expired.
+    /// Returns the value of a key at `time`, ignoring TTL expiry.
     pub(super) fn value_at(&self, at: usize, key: &[u8], time: Time) -> Option<&[u8]> {
         self.maps[at].get(key).and_then(|versions| seen(versions, time))?.value_at(time)
     }
 
-    /// What a reader at `time` should have found, who has found `found`.
+    /// Returns the value that a reader at `time` should see, given that it read `found`.
     pub(super) fn answer(
         &self,
         at: usize,
@@ -255,7 +261,7 @@ impl Oracle {
         self.lifetimes.left(at, value, version.age.as_deref(), found, time == NOW)
     }
 
-    /// All entries between the bounds at a moment, for a reader who has found `found`.
+    /// Returns the expected entries within `bounds` at `time`, given that the reader saw `found`.
     pub(super) fn all_in(
         &self,
         at: usize,
@@ -264,14 +270,15 @@ impl Oracle {
         found: &Entries,
     ) -> Entries {
         let entries = self.entries(at, bounds).into_iter().flatten();
-        let seen = |(key, versions): (&Vec<u8>, &Vec<Version>)| {
+        let visible = |(key, versions): (&Vec<u8>, &Vec<Version>)| {
             let found = found.get(key).map(Vec::as_slice);
             Some((key.clone(), self.answer_of(at, versions, time, found)?.to_vec()))
         };
-        entries.filter_map(seen).collect()
+        entries.filter_map(visible).collect()
     }
 
-    /// The first entry between the bounds at a moment, for a reader who has found `found`.
+    /// Returns the first expected entry within `bounds` at `time`, given that the reader saw
+    /// `found`.
     pub(super) fn first_in(
         &self,
         at: usize,
@@ -283,7 +290,8 @@ impl Oracle {
         entries.find_map(|entry| self.entry(at, entry, time, found))
     }
 
-    /// The last entry between the bounds at a moment, for a reader who has found `found`.
+    /// Returns the last expected entry within `bounds` at `time`, given that the reader saw
+    /// `found`.
     pub(super) fn last_in(
         &self,
         at: usize,
@@ -306,7 +314,8 @@ impl Oracle {
         Some((&key[..], self.answer_of(at, versions, time, found)?))
     }
 
-    /// `None` for bounds that leave nothing between them.
+    /// Returns the keys within `bounds` and their versions, or `None` if the bounds are inverted or
+    /// empty in a way that makes `BTreeMap::range` panic.
     fn entries(
         &self,
         at: usize,
@@ -321,10 +330,12 @@ impl Oracle {
         (!nothing).then(|| self.maps[at].range::<[u8], _>(bounds))
     }
 
-    /// Judges what a scan of every keyspace found after a death or a close, and takes it for the only version that there is.
+    /// Checks the scans of all keyspaces after a crash or a close, and makes the recovered state
+    /// the only version of each key.
     ///
     /// # Errors
-    /// There is no moment after which exactly the writes of class None are lost.
+    /// Fails unless the scans equal the state in which exactly the unlogged writes after some
+    /// commit are lost.
     pub(super) fn settle(&mut self, found: &[Entries]) -> Result<(), Failure> {
         let last_flushed = self.last_flushed(found)?;
         for (at, key) in std::mem::take(&mut self.unlogged) {
@@ -348,10 +359,11 @@ impl Oracle {
         found.iter().enumerate().try_for_each(|(at, found)| self.check(at, found, NOW))
     }
 
-    /// A keyspace has another time to live from now on, and `found` in it. Nobody looks at an older moment, and no death takes anything back.
+    /// Changes the TTL of a keyspace and adopts `found` as its contents. The caller must ensure
+    /// that no snapshot is open and that no write can be lost in a crash.
     ///
     /// # Errors
-    /// What was found is not what the old time to live allows.
+    /// Fails if `found` is not valid under the old TTL.
     pub(super) fn set_ttl(
         &mut self,
         at: usize,
@@ -378,12 +390,13 @@ impl Oracle {
         Ok(())
     }
 
-    /// Up to which commit the writes of class None survived: the latest possible moment.
+    /// Returns the latest time such that `found` is consistent with all unlogged writes up to that
+    /// time surviving, and all later ones being lost.
     fn last_flushed(&self, found: &[Entries]) -> Result<Time, Failure> {
         if self.unlogged.is_empty() {
             return Ok(self.now);
         }
-        // How many keys allow each moment, as differences.
+        // A difference array: the prefix sum at a time is the number of keys consistent with it.
         let mut allowed = vec![0i64; (self.now - self.flushed) as usize + 2];
         let place = |time: Time| time.saturating_sub(self.flushed) as usize;
         for (at, key) in &self.unlogged {
@@ -419,14 +432,14 @@ impl Oracle {
         }
         latest.ok_or_else(|| {
             let keys = self.unlogged.len();
-            format!("{keys} keys had writes of class None; no moment of the flush fits more than {most} of them")
+            format!("{keys} keys had unlogged writes, but no flush point is consistent with more than {most} of them")
         })
     }
 
-    /// Compares a scan of a keyspace at a moment with what it held then.
+    /// Compares a scan of a keyspace with its expected contents at `time`.
     ///
     /// # Errors
-    /// The first difference.
+    /// Returns a description of the first difference.
     pub(super) fn check(&self, at: usize, found: &Entries, time: Time) -> Result<(), Failure> {
         let expected = self.maps[at].iter().filter_map(|(key, versions)| {
             let found = found.get(key).map(Vec::as_slice);
@@ -436,18 +449,18 @@ impl Oracle {
     }
 }
 
-/// The version that a reader at `time` sees.
+/// Returns the version that a reader at `time` sees.
 fn seen(versions: &[Version], time: Time) -> Option<&Version> {
     versions.iter().rev().find(|version| version.time <= time)
 }
 
-/// Versions up to the newest one that a death of the process cannot take.
+/// Returns the number of versions up to and including the newest one that survives a crash.
 fn sure_count(versions: &[Version], flushed: Time) -> usize {
     let sure = versions.iter().rposition(|version| version.logged || version.time <= flushed);
     sure.map_or(0, |index| index + 1)
 }
 
-/// Forgets versions that nobody can see any more.
+/// Removes the versions that no reader can see and no crash can expose.
 fn prune(versions: &mut Vec<Version>, flushed: Time, pinned: &BTreeMap<Time, usize>) {
     let sure = sure_count(versions, flushed).saturating_sub(1);
     let mut kept = 0;
@@ -464,7 +477,7 @@ fn prune(versions: &mut Vec<Version>, flushed: Time, pinned: &BTreeMap<Time, usi
     versions.truncate(kept);
 }
 
-/// Compares what should be there with what is.
+/// Compares the expected entries with the actual ones and reports the first difference.
 fn compare<'a>(
     expected: impl Iterator<Item = (&'a Vec<u8>, &'a [u8])>,
     found: &Entries,
@@ -473,27 +486,27 @@ fn compare<'a>(
     for (key, value) in expected {
         match found.next() {
             Some((other, _)) if other < key => {
-                return Err(format!("{} was invented", show(other)));
+                return Err(format!("found unexpected key {}", show(other)));
             }
             Some((other, there)) if other == key && there == value => {}
             Some((other, there)) if other == key => {
                 return Err(format!(
-                    "{} has the value {}, {} was written",
+                    "key {} has the value {}, expected {}",
                     show(key),
                     show(there),
                     show(value)
                 ));
             }
-            _ => return Err(format!("{} is lost", show(key))),
+            _ => return Err(format!("key {} is missing", show(key))),
         }
     }
     match found.next() {
-        Some((key, _)) => Err(format!("{} was invented", show(key))),
+        Some((key, _)) => Err(format!("found unexpected key {}", show(key))),
         None => Ok(()),
     }
 }
 
-/// Bytes for a person, shortened.
+/// Formats bytes for a message, escaped and truncated to 40 bytes.
 pub(super) fn show(bytes: &[u8]) -> String {
     let rest =
         if bytes.len() > 40 { format!("... ({} bytes)", bytes.len()) } else { String::new() };
@@ -512,7 +525,7 @@ mod tests {
         [entries.iter().map(|(key, value)| (key.as_bytes().to_vec(), (*value).into())).collect()]
     }
 
-    /// The commits drawn at the head of the file.
+    /// Returns an oracle with the commits of the example in the module documentation.
     fn drawn() -> Oracle {
         let mut oracle = Oracle::default();
         oracle.add_keyspace(None);

@@ -1,4 +1,5 @@
-//! The point reads and ranges of the model row, now or at a held moment.
+//! The read operations of the `model` suite: point reads, cursors and range scans, with or without
+//! a snapshot.
 
 use super::oracle::{NOW, Time, show};
 use super::walk::Walk;
@@ -7,16 +8,17 @@ use crate::drive::Failure;
 use std::ops::Bound;
 use treering_lsm::ReadOptions;
 
-/// Keys of a multi_get at most.
+/// The maximum number of keys in a `multi_get`.
 const MULTI_GET_MAX: u64 = 16;
-/// Entries taken from a range at most.
+/// The limit on the entries read from one range.
 const RANGE_MAX: u64 = 40;
-/// Moves of a cursor at once, at most.
+/// The limit on the cursor moves in one operation.
 const MOVES_MAX: u64 = 24;
-/// One get in so many is asked what answered it.
+/// One in this many gets also calls `locate` to record which memtable or level served it.
 const LOCATE_ONE_IN: u64 = 32;
 
-/// What to read: a keyspace, as of when (`NOW` without a snapshot), and the options that ask for it.
+/// The parameters of a read: the keyspace, the oracle time (`NOW` without a snapshot) and the
+/// matching read options.
 struct Reading {
     at: usize,
     time: Time,
@@ -51,7 +53,7 @@ impl World {
         if self.random.one_in(LOCATE_ONE_IN) {
             let place = keyspace.locate(&self.key, &options).map_err(failed)?;
             if place.is_none() && expected.is_some() {
-                return Err(format!("{} is there and nowhere", show(&self.key)));
+                return Err(format!("get found {}, but locate did not", show(&self.key)));
             }
             self.coverage.answered(place);
         }
@@ -65,7 +67,7 @@ impl World {
         let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
         let found = self.keyspaces[at].multi_get(&slices, &options);
         if found.len() != keys.len() {
-            return Err(format!("{} answers for {} keys", found.len(), keys.len()));
+            return Err(format!("multi_get returned {} results for {} keys", found.len(), keys.len()));
         }
         for (key, found) in keys.iter().zip(found) {
             let found = found.map_err(failed)?;
@@ -78,7 +80,7 @@ impl World {
         Ok(())
     }
 
-    /// A cursor, moved about; some are held for later.
+    /// Opens a cursor and moves it randomly. Some cursors are kept for `resume_cursor`.
     pub(super) fn walk(&mut self) -> Result<(), Failure> {
         let Reading { at, time, mut options } = self.reading();
         let time = time.min(self.oracle.now());
@@ -101,7 +103,7 @@ impl World {
         Ok(())
     }
 
-    /// Goes on with a cursor that was held; perhaps for the last time.
+    /// Moves one of the retained cursors, and sometimes releases it.
     pub(super) fn walk_on(&mut self) -> Result<(), Failure> {
         if self.walks.is_empty() {
             return Ok(());
@@ -118,7 +120,7 @@ impl World {
         Ok(())
     }
 
-    /// A range or a prefix, from both ends.
+    /// Reads a range or a prefix from both ends.
     pub(super) fn range(&mut self) -> Result<(), Failure> {
         let Reading { at, time, options } = self.reading();
         let (mut low, mut high) = (Vec::new(), Vec::new());
@@ -161,7 +163,7 @@ impl World {
             if entry != expected {
                 let side = if at_front { "front" } else { "back" };
                 return Err(format!(
-                    "the {side} of a range at {}: {:?}, expected {:?}",
+                    "the {side} of a range at time {}: found {:?}, expected {:?}",
                     show_time(time),
                     entry.map(|(key, value)| (show(key), show(value))),
                     expected.map(|(key, value)| (show(key), show(value)))
@@ -201,7 +203,7 @@ fn wrong(
     expected: Option<&[u8]>,
 ) -> Failure {
     format!(
-        "keyspace {at}, {} at {}: {:?}, expected {:?}",
+        "keyspace {at}, key {} at time {}: found {:?}, expected {:?}",
         show(key),
         show_time(time),
         found.map(show),

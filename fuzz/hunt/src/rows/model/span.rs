@@ -1,8 +1,10 @@
-//! A stretch of keys: what a change changes and what a transaction relies on.
+//! Key ranges for predicting transaction conflicts. A span describes the keys that a write modifies
+//! or that a transaction depends on.
 
 use crate::world::{Change, What};
 
-/// The keys of a keyspace from a first one on and before an end, which is empty where there is none.
+/// The keys of one keyspace from `start` up to but not including `end`. An empty `end` means
+/// unbounded.
 #[derive(Clone, Debug)]
 pub(super) struct Span {
     pub(super) keyspace: usize,
@@ -11,17 +13,17 @@ pub(super) struct Span {
 }
 
 impl Span {
-    /// One key alone.
+    /// Returns the span of a single key.
     pub(super) fn key(keyspace: usize, key: &[u8]) -> Span {
         Span { keyspace, start: key.to_vec(), end: [key, &[0]].concat() }
     }
 
     pub(super) fn range(keyspace: usize, start: &[u8], end: &[u8]) -> Span {
-        // There is no key before this one.
+        // Keys cannot be empty, so `[0]` is the smallest key.
         Span { keyspace, start: start.max(&[0]).to_vec(), end: end.to_vec() }
     }
 
-    /// The keys of which a change says what becomes of them.
+    /// Returns the span that `change` modifies.
     pub(super) fn of(change: &Change) -> Span {
         let at = usize::from(change.keyspace);
         match &change.what {
@@ -30,7 +32,7 @@ impl Span {
         }
     }
 
-    /// True if there may be a key in both.
+    /// Returns true if some key belongs to both spans.
     pub(super) fn meets(&self, other: &Span) -> bool {
         let start = (&self.start).max(&other.start);
         let is_before = |end: &[u8]| end.is_empty() || &start[..] < end;
@@ -51,7 +53,7 @@ mod tests {
         };
         assert!(meets(("a", "c"), ("b", "")) && meets(("", ""), ("", "b")));
         assert!(!meets(("a", "b"), ("b", "c")) && !meets(("", "b"), ("b", "")));
-        assert!(!meets(("", "\0"), ("", "")), "the empty key is none");
+        assert!(!meets(("", "\0"), ("", "")), "the empty key is not a valid key");
         let key = Span::key(0, b"b");
         assert!(key.meets(&Span::of(&Change::delete_range(0, "a", "b\0"))));
         assert!(!key.meets(&Span::of(&Change::delete_range(0, "a", "b"))));

@@ -1,8 +1,9 @@
-//! Optimistic transactions of the model row: what they read while others write, and whether their commits are refused when they
-//! must be, and only then.
+//! The optimistic transactions of the `model` suite. These operations check what a transaction
+//! reads while other writes commit, and that its commit fails if and only if there is a conflict.
 //!
-//! A session is a transaction beside what it should know: the moment of its snapshot, its own writes in their order, and the spans of
-//! keys that it relies on. Its commit is a conflict exactly if a later commit changed a key of these.
+//! For each open transaction the suite tracks the time of its snapshot, its own writes in order,
+//! and the key spans that it depends on. The commit must conflict exactly when a later commit has
+//! changed a key in one of those spans.
 
 use super::oracle::{Entries, Time, show};
 use super::span::Span;
@@ -11,43 +12,45 @@ use crate::drive::Failure;
 use crate::world::{Change, What, bounds};
 use treering_lsm::{Error, Isolation, Transaction, WriteOptions};
 
-/// Transactions held at most.
+/// The maximum number of transactions open at once.
 const SESSIONS_MAX: usize = 3;
-/// Operations of a session at once, at most.
+/// The maximum number of operations that a transaction performs in one step.
 const OPERATIONS_MAX: u64 = 6;
-/// Entries that are compared of a range, at most.
+/// The maximum number of entries compared in a range read.
 const RANGE_MAX: usize = 40;
-/// Operands that a session adds to a value make it at most so long.
+/// A merge is skipped if it would make the value longer than this.
 const MERGED_BYTES_MAX: usize = 2000;
 
-/// See the head of the file.
+/// An open transaction and the state needed to predict its results.
 #[derive(Debug)]
 pub(super) struct Session {
     transaction: Transaction,
     isolation: Isolation,
     since: Time,
-    /// Merges stand here as puts of what they make.
+    /// The transaction's writes, in order. A merge is stored as a put of the merged value.
     own: Vec<Change>,
-    /// Of what was merged, for what a death may still take from below it.
+    /// The keys merged on top of a stored value, which a crash might still lose.
     merged: Vec<(usize, Vec<u8>)>,
-    /// Spans whose change is a conflict even if nothing is written, and those of which it is one otherwise.
+    /// A change to a `guarded` span always causes a conflict. A change to a `read` span causes one
+    /// only if the transaction has writes.
     guarded: Vec<Span>,
     read: Vec<Span>,
 }
 
 impl Session {
-    /// The last own write that says what becomes of a key.
+    /// Returns the transaction's last write that covers `key`.
     fn own(&self, at: usize, key: &[u8]) -> Option<&Change> {
         self.own.iter().rev().find(|change| change.holds(at as u8, key))
     }
 
-    /// True if what is stored does not matter for the key.
+    /// Returns true if the transaction's writes determine the value of `key`, regardless of the
+    /// stored value.
     fn decides(&self, at: usize, key: &[u8]) -> bool {
         let is_merged = self.merged.iter().any(|(of, merged)| *of == at && merged == key);
         self.own(at, key).is_some() && !is_merged
     }
 
-    /// What a commit relies on.
+    /// Returns the spans in which another commit's change causes a conflict.
     fn relied(&self) -> Vec<Span> {
         let mut spans = self.guarded.clone();
         if !self.own.is_empty() {
@@ -59,7 +62,8 @@ impl Session {
 }
 
 impl World {
-    /// Begins a transaction, goes on with one, or ends one.
+    /// Picks an open or new transaction and runs a few operations in it. Then commits it, rolls it
+    /// back or leaves it open.
     pub(super) fn transaction(&mut self) -> Result<(), Failure> {
         if self.sessions.is_empty() || (self.sessions.len() < SESSIONS_MAX && self.random.one_in(2))
         {
@@ -126,7 +130,8 @@ impl World {
                 session.merged.retain(|(of, key)| !change.holds(*of as u8, key));
                 session.own.push(change);
             }
-            // What a merge makes of a value that may expire at any moment nobody knows when it is written.
+            // Skip the merge, because the stored value could expire at any time and make the result
+            // unpredictable.
             _ if self.oracle.lifetimes.end(at) => {}
             _ => {
                 let operand = format!("~{}", self.random.below(1000)).into_bytes();
@@ -146,12 +151,12 @@ impl World {
         Ok(())
     }
 
-    /// What the session should see of the key that was drawn.
+    /// Returns the value that the transaction should read for `self.key`.
     fn value_in(&self, session: &Session, at: usize, found: Option<&[u8]>) -> Option<Vec<u8>> {
         match session.own(at, &self.key).map(|change| &change.what) {
             Some(What::Put(value)) => Some(value.clone()),
             Some(What::Delete | What::DeleteTo(_)) => None,
-            Some(What::Merge(_)) => unreachable!("merges stand here as puts of what they make"),
+            Some(What::Merge(_)) => unreachable!("merges are stored as puts of the merged value"),
             None => self.oracle.answer(at, &self.key, session.since, found).map(<[u8]>::to_vec),
         }
     }
@@ -168,7 +173,7 @@ impl World {
         if found.as_deref() != expected.as_deref() {
             let (found, expected) = (found.as_deref().map(show), expected.as_deref().map(show));
             let key = show(key);
-            return Err(format!("{key} in a transaction: {found:?}, expected {expected:?}"));
+            return Err(format!("key {key} in a transaction: found {found:?}, expected {expected:?}"));
         }
         if !session.decides(at, key) {
             match (is_guarded, session.isolation) {
@@ -207,12 +212,12 @@ impl World {
         };
         if found.len() != expected.len().min(RANGE_MAX) {
             let counts = (found.len(), expected.len());
-            return Err(format!("entries of a range in a transaction, and expected: {counts:?}"));
+            return Err(format!("a range in a transaction has the wrong length; (found, expected) = {counts:?}"));
         }
         for (found, expected) in found.into_iter().zip(expected) {
             if (&found.0, &found.1) != expected {
                 let (key, expected) = (show(&found.0), show(expected.0));
-                return Err(format!("a range in a transaction has {key}, expected {expected}"));
+                return Err(format!("a range in a transaction returned a wrong entry: found key {key}, expected key {expected}"));
             }
         }
         if session.isolation == Isolation::Serializable {
@@ -223,7 +228,7 @@ impl World {
 
     fn commit(&mut self, session: Session) -> Result<(), Failure> {
         self.oracle.unpin(session.since);
-        // What a merge makes must not depend on what a death may take.
+        // The result of a merge must not depend on a write that a crash may lose.
         if session.merged.iter().any(|(at, key)| self.oracle.is_unsure(*at, key)) {
             self.flush()?;
         }
@@ -241,28 +246,29 @@ impl World {
             }
             (Err(Error::Conflict { keyspace, key }), changed) => {
                 let at = self.keyspaces.iter().position(|known| known.name() == keyspace);
-                // What has expired since then has changed.
+                // An entry that expired since the snapshot counts as changed.
                 let expires = at.is_some_and(|at| self.oracle.lifetimes.end(at));
                 if changed.is_none() && !expires {
-                    return Err(format!("a conflict over {}, but nothing changed", show(&key)));
+                    return Err(format!("the commit reported a conflict on {}, but no key that it depends on changed", show(&key)));
                 }
                 let told = Span::key(at.unwrap_or(usize::MAX), &key);
                 let mut changed = self.oracle.changed_after(session.since);
                 let is_changed = expires || changed.any(|span| span.meets(&told));
                 if !met(&&told) || !is_changed {
-                    return Err(format!("a conflict over {}, which is none", show(&key)));
+                    return Err(format!("the commit reported a conflict on {}, which is not a conflicting key", show(&key)));
                 }
                 self.coverage.note("conflicts", 1);
                 Ok(())
             }
             (Ok(()), Some(span)) => {
-                Err(format!("a transaction ({:?}) passed over {span:?}", session.isolation))
+                Err(format!("a {:?} transaction committed despite a conflicting change to {span:?}", session.isolation))
             }
-            (Err(error), _) => Err(format!("the commit of a transaction: {error}")),
+            (Err(error), _) => Err(format!("a transaction failed to commit: {error}")),
         }
     }
 
-    /// Ends the sessions that have to do with a keyspace which was dropped: those that rely on it must not commit.
+    /// Ends the transactions that used a dropped keyspace, and checks that those which depend on it
+    /// fail to commit.
     pub(super) fn refuse_sessions_with(&mut self, at: usize) -> Result<(), Failure> {
         let is_with = |span: &Span| span.keyspace == at;
         let (ended, left): (Vec<_>, Vec<_>) = std::mem::take(&mut self.sessions)
@@ -276,26 +282,26 @@ impl World {
             }
             match session.transaction.commit(&WriteOptions::default()) {
                 Err(Error::Conflict { .. } | Error::KeyspaceDropped { .. }) => {}
-                other => return Err(format!("over a dropped keyspace a commit says {other:?}")),
+                other => return Err(format!("a commit that depends on a dropped keyspace returned {other:?}")),
             }
         }
         self.watch_sessions();
         Ok(())
     }
 
-    /// Ends all sessions after the database was closed.
+    /// Checks that every open transaction fails to commit after the database is closed.
     pub(super) fn refuse_sessions_closed(&mut self) -> Result<(), Failure> {
         for session in std::mem::take(&mut self.sessions) {
             match session.transaction.commit(&WriteOptions::default()) {
                 Err(Error::Closed) => {}
-                other => return Err(format!("after a close a commit says {other:?}")),
+                other => return Err(format!("a commit after close returned {other:?}")),
             }
         }
         self.watch_sessions();
         Ok(())
     }
 
-    /// Lets all sessions go.
+    /// Drops all open transactions without committing them.
     pub(super) fn forget_sessions(&mut self) {
         for session in self.sessions.drain(..) {
             self.oracle.unpin(session.since);

@@ -1,4 +1,4 @@
-//! A cursor beside the oracle, moved about at random.
+//! Moves a cursor randomly and checks each position against the oracle.
 
 use super::oracle::{Oracle, Time, show};
 use super::world::failed;
@@ -7,7 +7,8 @@ use crate::world::Keys;
 use std::ops::Bound;
 use treering_lsm::{Cursor, Error, Keyspace, ReadOptions};
 
-/// See the head of the file.
+/// A database cursor with its keyspace, read time and bounds, from which the oracle predicts each
+/// move.
 #[derive(Debug)]
 pub(super) struct Walk {
     cursor: Cursor,
@@ -15,11 +16,11 @@ pub(super) struct Walk {
     time: Time,
     lower: Option<Vec<u8>>,
     upper: Option<Vec<u8>>,
-    /// Where it stands.
+    /// The current key, or `None` if the cursor is not positioned on an entry.
     here: Option<Vec<u8>>,
 }
 
-/// A move of a cursor.
+/// One cursor movement.
 #[derive(Clone, Copy, Debug)]
 enum Move {
     First,
@@ -31,7 +32,7 @@ enum Move {
 }
 
 impl Walk {
-    /// A cursor over a keyspace as of a moment; the options ask for just that moment.
+    /// Opens a cursor. `options` must select the state that corresponds to the oracle's `time`.
     pub(super) fn new(
         keyspace: &Keyspace,
         at: usize,
@@ -43,17 +44,17 @@ impl Walk {
         Ok(Walk { cursor, at, time, lower, upper, here: None })
     }
 
-    /// Number of the keyspace that it walks over.
+    /// Returns the index of the cursor's keyspace.
     pub(super) fn keyspace(&self) -> usize {
         self.at
     }
 
-    /// The moment that it sees.
+    /// Returns the oracle time that the cursor reads at.
     pub(super) fn time(&self) -> Time {
         self.time
     }
 
-    /// Makes `moves` moves, most of them in one direction, and compares each.
+    /// Performs `moves` random moves, mostly in one direction, and checks each result.
     pub(super) fn wander(
         &mut self,
         moves: u64,
@@ -75,7 +76,7 @@ impl Walk {
                 7 => Move::Prev,
                 _ => ahead,
             };
-            // A cursor that stands nowhere does not move on.
+            // An unpositioned cursor cannot step, so seek instead.
             if self.here.is_none() && matches!(step, Move::Next | Move::Prev) {
                 step = Move::Seek;
             }
@@ -116,7 +117,7 @@ impl Walk {
         };
         if found != expected || moved != found.is_some() {
             return Err(format!(
-                "{step:?} {} of a cursor at {time} (bounds {:?}, {:?}): stands on {:?}, expected {:?}",
+                "{step:?} {} on a cursor at time {time} (bounds {:?}, {:?}): found {:?}, expected {:?}",
                 show(target),
                 self.lower.as_deref().map(show),
                 self.upper.as_deref().map(show),

@@ -1,4 +1,6 @@
-//! The database of a case and what is known about it; its lives, and the work behind the scenes.
+//! The test harness of the `model` suite. It owns the database and the oracle, and implements the
+//! operations that manage the database: keyspace and option changes, background work, snapshots and
+//! restarts. Sibling modules add the reads, writes and transactions.
 
 use super::coverage::Coverage;
 use super::follower::{CHANGE_LOGS, Follower};
@@ -17,26 +19,27 @@ use treering_lsm::{
     WriteBatch,
 };
 
-/// Keyspaces at most.
+/// The maximum number of keyspaces.
 const KEYSPACES_MAX: usize = 5;
-/// Snapshots held at most.
+/// The maximum number of snapshots held at once.
 const SNAPSHOTS_MAX: usize = 4;
-/// Cursors held at most.
+/// The maximum number of cursors held at once.
 pub(super) const WALKS_MAX: usize = 3;
-/// Values held at most.
+/// The maximum number of pinned values held at once.
 const PINS_MAX: usize = 8;
 
-/// So long the clock moves at once.
+/// The amount by which the simulated clock advances in one tick.
 const TICK: Duration = Duration::from_millis(250);
-/// Ticks of one operation at most.
+/// The maximum number of ticks in one operation.
 const TICKS_MAX: u64 = 8;
-/// Seconds that the database may stay closed.
+/// The limit on the simulated time that passes while the database is closed.
 const CLOSED_SECONDS_MAX: u64 = 20;
 
-/// A value that must not change while it is held, and a copy of it.
+/// A pinned value and a copy of it. The two must stay equal for as long as the pin is held.
 pub(super) type Pin = (PinnedSlice, Vec<u8>);
 
-/// See the head of the file.
+/// The state of one case: the database, the oracle, and all open snapshots, cursors and
+/// transactions.
 #[derive(Debug)]
 pub(super) struct World {
     pub(super) random: Random,
@@ -48,29 +51,30 @@ pub(super) struct World {
     pub(super) snapshots: Vec<(Snapshot, Time)>,
     pub(super) walks: Vec<Walk>,
     pub(super) sessions: Vec<Session>,
-    /// There is one if the database keeps its changes.
+    /// The change feed consumer. Present if the database has a change log.
     pub(super) follower: Option<Follower>,
     pub(super) batch: WriteBatch,
-    /// Compaction filters, by keyspace.
+    /// The compaction filters, by keyspace index.
     pub(super) filters: Vec<Option<Arc<Marks>>>,
-    /// Some keyspaces have a time to live.
+    /// True if this case may give keyspaces a TTL.
     has_ttls: bool,
-    /// Scratch for the key of an operation.
+    /// A reusable buffer for the key of the current operation.
     pub(super) key: Vec<u8>,
     pins: Vec<Pin>,
     pub(super) disk: SimDisk,
     db: Option<Db>,
     options: Options,
-    /// Work behind the scenes comes once in so many tries.
+    /// Only one in this many `step` operations runs background work, so that a backlog can build
+    /// up.
     idle: u64,
 }
 
 pub(super) fn failed(error: Error) -> Failure {
-    format!("an error: {error}")
+    format!("unexpected error: {error}")
 }
 
 impl World {
-    /// A new database.
+    /// Creates a database with random options.
     pub(super) fn new(mut random: Random) -> Result<World, Failure> {
         let mut options = Options::default();
         let filters = marks::draw(&mut random, KEYSPACES_MAX);
@@ -114,7 +118,8 @@ impl World {
         self.db.as_ref().expect("the database is open between operations")
     }
 
-    /// Options of a keyspace. One with a filter has no time to live: who has removed something would not be known.
+    /// Returns random options for a keyspace. A keyspace with a compaction filter gets no TTL,
+    /// because the oracle could not determine which of the two removed an entry.
     fn draw_options(&mut self, at: usize) -> KeyspaceOptions {
         let mut options = draw_keyspace_options(&mut self.random);
         if self.has_ttls && self.filters.get(at).is_some_and(Option::is_none) {
@@ -124,7 +129,7 @@ impl World {
         options
     }
 
-    /// The disk as it is now, under the one clock of all openings.
+    /// Returns an environment with the current disk and the clock that persists across reopens.
     fn environment(&self) -> Environment {
         let clock = self.oracle.lifetimes.clock.clone();
         Environment { clock, ..Environment::manual(Arc::new(self.disk.clone())) }
@@ -134,7 +139,7 @@ impl World {
         Db::open_in(self.environment(), DIRECTORY, self.options.clone())
     }
 
-    /// Opens the database with what an opening may change drawn anew.
+    /// Opens the database with new random values for the options that may change between opens.
     fn open(&mut self) -> Result<(), Failure> {
         let random = &mut self.random;
         self.options.write_buffer_bytes = Some(*random.pick(&[16 << 10, 32 << 10, 128 << 10]));
@@ -154,7 +159,7 @@ impl World {
         if self.keyspaces.len() >= KEYSPACES_MAX {
             return match self.db().create_keyspace(&self.keyspaces[1].name(), options) {
                 Err(Error::KeyspaceExists { .. }) => Ok(()),
-                other => Err(format!("a keyspace was made twice: {other:?}")),
+                other => Err(format!("creating a keyspace that already exists returned {other:?}")),
             };
         }
         let (name, ttl) = (keyspace_name(self.keyspaces.len()), options.ttl);
@@ -165,15 +170,16 @@ impl World {
         Ok(())
     }
 
-    /// Drops the last keyspace, unless it is the default one; the next one that is made has its name.
+    /// Drops the last keyspace, whose name the next new keyspace reuses. If only the default
+    /// keyspace exists, checks that it cannot be dropped.
     pub(super) fn drop_keyspace(&mut self) -> Result<(), Failure> {
         if self.keyspaces.len() == 1 {
             return match self.db().drop_keyspace("default") {
                 Err(Error::InvalidOption { .. }) => Ok(()),
-                other => Err(format!("the default keyspace was dropped: {other:?}")),
+                other => Err(format!("dropping the default keyspace returned {other:?}")),
             };
         }
-        let gone = self.keyspaces.pop().expect("there are two");
+        let gone = self.keyspaces.pop().expect("there are at least 2 keyspaces");
         let left = self.keyspaces.len();
         self.db().drop_keyspace(&gone.name()).map_err(failed)?;
         self.refuse_sessions_with(left)?;
@@ -183,13 +189,13 @@ impl World {
         self.oracle.drop_keyspace();
         match (gone.get(b"key"), gone.put(b"key", b"value")) {
             (Err(Error::KeyspaceDropped { .. }), Err(Error::KeyspaceDropped { .. })) => {}
-            other => return Err(format!("a dropped keyspace answers {other:?}")),
+            other => return Err(format!("a get and a put on a dropped keyspace returned {other:?}")),
         }
         self.coverage.note("keyspaces_dropped", 1);
         Ok(())
     }
 
-    /// Says anew where tables are cut.
+    /// Sets random guard keys, which are keys at which tables are split.
     pub(super) fn guard_keys(&mut self) -> Result<(), Failure> {
         let at = self.which();
         let mut guards = Vec::new();
@@ -202,17 +208,19 @@ impl World {
         guards.dedup();
         match self.keyspaces[at].guard_keys() == guards {
             true => Ok(()),
-            false => Err("the guard keys are not those that were set".to_owned()),
+            false => Err("the guard keys read back differ from those that were set".to_owned()),
         }
     }
 
-    /// Gives a keyspace other options. A change of its time to live shows nothing else now, and decides what may expire later.
+    /// Gives a keyspace new random options. A TTL change must not alter the visible data
+    /// immediately. It only determines what may expire later.
     pub(super) fn set_options(&mut self) -> Result<(), Failure> {
         let at = self.which();
         let (old, new) = (self.keyspaces[at].options().map_err(failed)?, self.draw_options(at));
         let ttl = new.ttl;
         if old.ttl != ttl {
-            // What is found now is all that the oracle goes on with. So nobody may look at an older moment, and no death may take anything back.
+            // The oracle keeps only the contents found after the change. Release all snapshots and
+            // flush unlogged writes, so that no older version can be observed.
             self.let_go();
             if self.oracle.first_unlogged().is_some() {
                 self.flush()?;
@@ -221,7 +229,7 @@ impl World {
         }
         self.keyspaces[at].set_options(new.clone()).map_err(failed)?;
         if self.keyspaces[at].options().map_err(failed)? != new {
-            return Err("the options are not those that were set".to_owned());
+            return Err("the options read back differ from those that were set".to_owned());
         }
         if old.ttl != ttl {
             let found = contents(&self.keyspaces[at..=at])?.remove(0);
@@ -232,7 +240,7 @@ impl World {
         Ok(())
     }
 
-    /// Makes a checkpoint, reads all of it without changing it, and removes it.
+    /// Creates a checkpoint, checks its contents through a read-only open, and deletes it.
     pub(super) fn checkpoint(&mut self) -> Result<(), Failure> {
         let look = |copy: &Db| {
             let keyspaces = copy.keyspace_names().into_iter().map(|name| copy.keyspace(&name));
@@ -242,23 +250,24 @@ impl World {
         };
         let aside = Aside::on(&self.disk);
         let seen = aside.checkpoint(self.db(), self.environment(), &self.options, look);
-        seen.map_err(failed)?.map_err(|failure| format!("the copy: {failure}"))?;
+        seen.map_err(failed)?.map_err(|failure| format!("in the checkpoint: {failure}"))?;
         self.oracle.flush();
         self.coverage.note("checkpoints", 1);
         Ok(())
     }
 
-    /// Bytes of a memtable.
+    /// Returns the size of a memtable.
     pub(super) fn write_buffer_bytes(&self) -> u64 {
         self.options.write_buffer_bytes()
     }
 
-    /// Bytes that are kept of the changes.
+    /// Returns the size limit of the change log.
     pub(super) fn change_log_bytes(&self) -> u64 {
         self.options.change_log_bytes
     }
 
-    /// A keyspace: mostly the first, which is the deepest.
+    /// Returns the index of a random keyspace. The first is favoured so that it fills the most
+    /// levels.
     pub(super) fn which(&mut self) -> usize {
         match self.random.one_in(4) {
             true => self.random.below(self.keyspaces.len() as u64) as usize,
@@ -280,7 +289,8 @@ impl World {
         Ok(())
     }
 
-    /// Time passes, if anything expires. The database gets all its background work done at every tick, or it could not be held to its promise.
+    /// Advances the clock if any keyspace has a TTL. All background work is completed before each
+    /// tick, because the expiry deadline only holds if background work keeps up.
     pub(super) fn pass(&mut self) -> Result<(), Failure> {
         if !self.oracle.lifetimes.end_anywhere() {
             return Ok(());
@@ -310,7 +320,7 @@ impl World {
         if is_alone { self.check_filtered() } else { Ok(()) }
     }
 
-    /// Nobody looks at an older moment any more.
+    /// Releases all snapshots, cursors and transactions.
     fn let_go(&mut self) {
         let snapshots = self.snapshots.drain(..).map(|(_, time)| time);
         let walks = self.walks.drain(..).map(|walk| walk.time());
@@ -330,7 +340,7 @@ impl World {
         Ok(())
     }
 
-    /// Takes a snapshot, or lets one go.
+    /// Takes a snapshot, or releases one if the maximum is held.
     pub(super) fn snapshot(&mut self) -> Result<(), Failure> {
         if self.snapshots.len() < SNAPSHOTS_MAX {
             let now = self.oracle.now();
@@ -344,7 +354,7 @@ impl World {
         Ok(())
     }
 
-    /// Holds a value, and looks whether an older one has changed.
+    /// Pins a value. If too many are pinned, releases one and checks that it has not changed.
     pub(super) fn pin(&mut self) -> Result<(), Failure> {
         let at = self.which();
         self.keys.draw(&mut self.random, &mut self.key);
@@ -362,16 +372,16 @@ impl World {
     fn unpin(&mut self, index: usize) -> Result<(), Failure> {
         let (pinned, copy) = self.pins.swap_remove(index);
         if pinned != copy {
-            return Err("a pinned value has changed".to_owned());
+            return Err("a pinned value changed while it was held".to_owned());
         }
         self.coverage.note("values_held", 1);
         Ok(())
     }
 
-    /// Ends the process, by its will or not, and begins another.
+    /// Closes or crashes the database, reopens it and checks the recovered contents.
     pub(super) fn reopen(&mut self) -> Result<(), Failure> {
         if self.random.one_in(4) && self.try_open().is_ok() {
-            return Err("a database was opened twice".to_owned());
+            return Err("a second open succeeded while the database was open".to_owned());
         }
         self.coverage.add(&self.db().stats());
         let is_closed = self.random.one_in(2);
@@ -399,14 +409,15 @@ impl World {
         self.follower_after_opening();
         let found = self.contents()?;
         if shown.is_some_and(|shown| shown != found) {
-            return Err("opened for writing it shows something else than read-only".to_owned());
+            return Err("a read-write open recovered different contents than a read-only open".to_owned());
         }
         self.oracle.settle(&found)?;
         self.coverage.note("recoveries", 1);
         Ok(())
     }
 
-    /// Everything that the database shows to somebody who may not change it, and does not.
+    /// Opens the database read-only and returns its contents. Also checks that writes are rejected
+    /// and that no file changes.
     fn read_only(&mut self) -> Result<Vec<Entries>, Failure> {
         let files = files_of(&self.disk).map_err(|error| error.to_string())?;
         let open = || {
@@ -423,29 +434,30 @@ impl World {
             db.create_keyspace("new", draw_keyspace_options(&mut self.random)),
         ) {
             (Err(Error::ReadOnly), Err(Error::ReadOnly), Err(Error::ReadOnly)) => {}
-            other => return Err(format!("read-only it takes writes: {other:?}")),
+            other => return Err(format!("writes to a read-only database returned {other:?}")),
         }
         if another.get(&self.key).map_err(failed)?.as_deref()
             != found[0].get(&self.key).map(Vec::as_slice)
         {
-            return Err("two read-only openings show different things".to_owned());
+            return Err("two concurrent read-only opens returned different values".to_owned());
         }
         db.close().map_err(failed)?;
         drop(another);
         if files_of(&self.disk).map_err(|error| error.to_string())? != files {
-            return Err("opening read-only changed a file".to_owned());
+            return Err("a read-only open modified a file".to_owned());
         }
         self.coverage.note("read_only", 1);
         Ok(found)
     }
 
-    /// Closes the database. Who holds a handle is told so; who holds a cursor reads on.
+    /// Closes the database. Checks that other handles then return `Error::Closed` and that open
+    /// cursors keep working.
     fn close(&mut self) -> Result<(), Failure> {
         let db = self.db.take().expect("the database is open between operations");
         db.close().map_err(failed)?;
         match self.keyspaces[0].get(b"key") {
             Err(Error::Closed) => {}
-            other => return Err(format!("a closed database answers {other:?}")),
+            other => return Err(format!("a get after close returned {other:?}")),
         }
         self.refuse_sessions_closed()?;
         self.follower_after_end();
@@ -458,19 +470,19 @@ impl World {
         Ok(())
     }
 
-    /// Everything that scans find, by keyspace.
+    /// Returns the contents of each keyspace.
     pub(super) fn contents(&self) -> Result<Vec<Entries>, Failure> {
         contents(&self.keyspaces)
     }
 
-    /// Compares everything once more.
+    /// Runs the final checks and adds the coverage counters to `tally`.
     pub(super) fn finish(&mut self, tally: &mut Tally) -> Result<(), Failure> {
         for (at, found) in self.contents()?.iter().enumerate() {
             self.oracle
                 .check(at, found, NOW)
-                .map_err(|failure| format!("at the end: {failure}"))?;
+                .map_err(|failure| format!("final check: {failure}"))?;
         }
-        self.follow_to_the_end().map_err(|failure| format!("at the end: {failure}"))?;
+        self.follow_to_the_end().map_err(|failure| format!("final check: {failure}"))?;
         self.db().verify().map_err(failed)?;
         self.coverage.add(&self.db().stats());
         while !self.pins.is_empty() {
@@ -481,7 +493,7 @@ impl World {
     }
 }
 
-/// Everything that scans of keyspaces find.
+/// Scans each of `keyspaces` and returns their contents.
 fn contents(keyspaces: &[Keyspace]) -> Result<Vec<Entries>, Failure> {
     let scan = |keyspace: &Keyspace| {
         let range = keyspace.range(.., &ReadOptions::default()).map_err(failed)?;

@@ -1,4 +1,5 @@
-//! The writes of the model row.
+//! The write operations of the `model` suite. Each one is applied to both the database and the
+//! oracle.
 
 use super::world::{World, failed};
 use crate::drive::Failure;
@@ -6,15 +7,15 @@ use crate::world::{Aside, Change, bounds, draw_keyspace_options, sorted};
 use treering_lsm::limits::KEY_BYTES_MAX;
 use treering_lsm::{Durability, Error, IngestOptions, WriteOptions};
 
-/// Operations of a batch at most.
+/// The maximum number of changes in a batch.
 const BATCH_MAX: u64 = 12;
-/// Operations of an ingest at most.
+/// The maximum number of changes in an ingest.
 const INGESTED_MAX: u64 = 60;
-/// A value that merges have made so long is deleted.
+/// Once a value is longer than this, a merge on it is replaced by a delete.
 const MERGED_BYTES_MAX: usize = 2000;
 
 impl World {
-    /// Options of a write, and whether it goes to the log.
+    /// Returns random write options, and whether a write with them is logged to the WAL.
     pub(super) fn durability(&mut self) -> (WriteOptions, bool) {
         let durability = match self.random.below(24) {
             0 => Some(Durability::Sync),
@@ -51,7 +52,8 @@ impl World {
         Ok(())
     }
 
-    /// Appends to a value. What the value will be must not depend on what a death may take.
+    /// Appends to a value. Flushes first if the key has an unlogged write, so that the result does
+    /// not depend on a write that a crash may lose.
     pub(super) fn merge(&mut self) -> Result<(), Failure> {
         let at = self.which();
         self.keys.draw(&mut self.random, &mut self.key);
@@ -69,14 +71,15 @@ impl World {
         Ok(())
     }
 
-    /// Takes files in: a commit of sorted puts and deletes of one keyspace.
+    /// Ingests sorted puts and deletes into one keyspace as a single commit.
     pub(super) fn ingest(&mut self) -> Result<(), Failure> {
         let at = self.which();
         let count = 1 + self.random.below(INGESTED_MAX);
         let changes = sorted((0..count).map(|_| self.change(at as u8, None)));
         let files = 1 + self.random.below(3) as usize;
         let like = draw_keyspace_options(&mut self.random);
-        // What an ingest brought is read when it is told: nothing may have come between.
+        // The feed consumer reads ingested data from the database when it sees the ingest. Drain
+        // the feed before and after, so that no other write intervenes.
         self.follow_to_the_end()?;
         let mut options = IngestOptions::default();
         (options.verify, options.copy) = (self.random.one_in(2), self.random.one_in(3));
@@ -91,7 +94,9 @@ impl World {
         Ok(())
     }
 
-    /// A batch that no memtable holds; it is durable whatever its class, but where a change log has it take a memtable all the same.
+    /// Writes a batch that is larger than a memtable. Such a batch is durable in every durability
+    /// mode, unless the change log is enabled, in which case it goes through a memtable like any
+    /// other.
     pub(super) fn large_batch(&mut self) -> Result<(), Failure> {
         self.batch.clear();
         let (options, logged) = self.durability();
@@ -124,14 +129,14 @@ impl World {
         Ok(())
     }
 
-    /// One change of a batch, after the one before it.
+    /// Returns a random change for a batch whose last change so far is `previous`.
     fn change(&mut self, keyspace: u8, before: Option<&Change>) -> Change {
         if self.random.one_in(40) {
             let (start, end) = self.keys.range(&mut self.random);
             return Change::delete_range(keyspace, start, end);
         }
         match before {
-            // The same key again.
+            // Sometimes write the same key twice in one batch.
             Some(before) if !before.key.is_empty() && self.random.one_in(8) => {
                 self.key.clone_from(&before.key);
             }
@@ -143,7 +148,8 @@ impl World {
         }
     }
 
-    /// Writes that must be refused and change nothing.
+    /// Checks that a write with an empty or oversized key is rejected. The oracle is left
+    /// unchanged.
     pub(super) fn refused(&mut self) -> Result<(), Failure> {
         let at = self.which();
         let keyspace = &self.keyspaces[at];
@@ -158,7 +164,7 @@ impl World {
         };
         match result {
             Err(Error::KeyTooLarge { length, .. }) if length == key.len() => Ok(()),
-            other => Err(format!("a key of {} bytes: {other:?}", key.len())),
+            other => Err(format!("a write with an invalid key of {} bytes returned {other:?}", key.len())),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The child: opens the database and works until the file system goes.
+//! The child process of the `power-cut` suite. It opens the database and runs the workload until
+//! the file system fails.
 
 use super::writers::{Pen, Script, words_of};
 use super::{OPEN, OPENING, WORDS_FIRST, io, options};
@@ -12,7 +13,9 @@ use std::time::Duration;
 use treering_lsm::base::clock::{Clock, SystemClock};
 use treering_lsm::{Db, Error, WriteBatch, WriteOptions};
 
-/// Words: directory outside the image, seed, life, writers, mode.
+/// Runs the child. The arguments are the directory outside the file system under test, the seed,
+/// the cycle number, the number of writers and the mode. In mode `open`, the child only opens the
+/// database.
 pub(in crate::rows) fn run(words: &[String]) -> ExitCode {
     match work(words) {
         Ok(never) => match never {},
@@ -21,7 +24,7 @@ pub(in crate::rows) fn run(words: &[String]) -> ExitCode {
 }
 
 fn work(arguments: &[String]) -> Result<Infallible, End> {
-    let wrong = || End::Found(format!("arguments of the child: {arguments:?}"));
+    let wrong = || End::Found(format!("invalid child arguments: {arguments:?}"));
     let [outside, seed, life, writers, mode] = arguments else { return Err(wrong()) };
     let number = |text: &String| text.parse::<u64>().map_err(|_| wrong());
     let (seed, life, writers) = (number(seed)?, number(life)?, number(writers)? as usize);
@@ -49,14 +52,14 @@ fn work(arguments: &[String]) -> Result<Infallible, End> {
         }
         let db = &db;
         scope.spawn(move || sender.send(look_after(db, &mut Random::scrambled(seed ^ life))));
-        // The first thread that fails ends the process: nothing is closed in an orderly way when the power goes.
-        let result = failed.recv().expect("the threads end only by sending");
+        // Exit as soon as one thread fails. A power failure allows no orderly shutdown.
+        let result = failed.recv().expect("a thread sends its result before it exits");
         let end = End::of(result.err().unwrap_or(Error::Closed));
         std::process::exit(i32::from(end.say()))
     })
 }
 
-/// Writes until something fails.
+/// Writes commits until one fails.
 fn write(db: &Db, mut script: Script, mut pen: Pen<'_>) -> Result<(), Error> {
     loop {
         let (commit, durability) = script.next_commit();
@@ -67,7 +70,7 @@ fn write(db: &Db, mut script: Script, mut pen: Pen<'_>) -> Result<(), Error> {
     }
 }
 
-/// Flushes, compacts, reads and waits until something fails.
+/// Flushes, compacts, scans and sleeps at random until an operation fails.
 fn look_after(db: &Db, random: &mut Random) -> Result<(), Error> {
     loop {
         match random.below(8) {

@@ -1,14 +1,17 @@
-//! Row 3: the plug is pulled on a real ext4 under a real io_uring.
+//! Suite 3: power failures on a real ext4 file system, with real io_uring and POSIX I/O.
 //!
-//! One case is one file system, a loop device over memory, with several lives. In each a child writes with several threads,
-//! flushes, compacts and reads until the power goes: the device stops, or `FS_IOC_SHUTDOWN` ends the file system. What ext4 had
-//! not put on the device is gone. The child is killed, the file system mounted again (which replays its journal), the
-//! database opened and compared with what stands outside of it. Openings are cut too.
+//! Each case creates one file system on a memory-backed loop device and puts it through several
+//! crash cycles. In each cycle, a child process writes from several threads, flushes, compacts and
+//! reads until the power fails. The failure is simulated by stopping the device or by
+//! `FS_IOC_SHUTDOWN`, so anything that ext4 has not written to the device is lost. The parent then
+//! kills the child, remounts the file system (which replays its journal), opens the database and
+//! compares it with the expected state. The power also fails during recovery.
 //!
-//! What is asked (see `writers`): each writer's commits are there as a prefix that holds every promised one, and so are all
-//! writers' commits together. Two recoveries of one image come to the same.
+//! The surviving commits must be a prefix that includes every durable commit, both per writer and
+//! across all writers (see `writers`). Two recoveries of the same disk state must produce the same
+//! contents.
 
-#![allow(clippy::disallowed_methods, reason = "the files of the row are real ones")]
+#![allow(clippy::disallowed_methods, reason = "this suite uses real files")]
 
 mod child;
 mod writers;
@@ -30,7 +33,7 @@ use writers::{Writers, words_of};
 pub(super) const ROW: Row = Row {
     number: 3,
     name: "power-cut",
-    promise: "after the plug is pulled on ext4 the database opens and holds a prefix of its commits with every promised one",
+    promise: "After a power failure on ext4, the database opens and holds a prefix of its commits that includes every durable one",
     unit: "cuts",
     ci_cases: 6,
     nightly: 10_000,
@@ -38,32 +41,33 @@ pub(super) const ROW: Row = Row {
     run,
 };
 
-/// An ext4 on a loop device was made here.
+/// Set once this process has created an ext4 file system on a loop device.
 static MADE: AtomicBool = AtomicBool::new(false);
 
-/// Name of the child's task.
+/// The task name that selects this suite's child process.
 pub(super) const TASK: &str = "power-cut";
 
-/// How the power goes, the same in all lives of a file system, so that a case of the first kind can never be excused.
+/// The two groups of power failure methods. A case uses only one group, because `FS_IOC_SHUTDOWN`
+/// can corrupt ext4 itself and that must never excuse a failure after a device stop.
 const DEVICE: &[Plug] = &[Plug::DeviceStopped];
 const FILE_SYSTEM: &[Plug] = &[Plug::JournalFlushed, Plug::JournalLost];
 
-/// Lives of one file system.
+/// The number of crash cycles per case.
 const LIVES: u64 = 12;
 const IMAGE_BYTES: u64 = 64 << 20;
-/// The longest that writers work before a cut.
+/// The maximum time that the writers run before a power failure.
 const WORK_MICROS_MAX: u64 = 60_000;
-/// The longest wait for a child to get somewhere.
+/// The timeout for the child to reach an expected stage.
 const CHILD_SECONDS_MAX: u64 = 60;
 
-/// What the child is at: `words[0]`.
+/// The child's stages, which it publishes in the first shared word.
 const STARTED: u64 = 0;
 const OPENING: u64 = 1;
 const OPEN: u64 = 2;
-/// Words before those of the writers.
+/// The number of shared words that precede the writers' counters.
 const WORDS_FIRST: usize = 8;
 
-/// Options of a case; parent and child draw the same.
+/// Returns the database options. The parent and the child derive the same options from the seed.
 fn options(seed: u64, io: IoChoice) -> Options {
     let mut options = crate::world::tiny_options();
     options.io = io;
@@ -73,20 +77,20 @@ fn options(seed: u64, io: IoChoice) -> Options {
     options
 }
 
-/// io_uring and plain calls take turns.
+/// Alternates between io_uring (where available) and POSIX I/O.
 fn io(life: u64) -> IoChoice {
     if life.is_multiple_of(2) { IoChoice::Auto } else { IoChoice::Posix }
 }
 
 fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
-    let outside = outside_directory().map_err(|error| format!("temporary directory: {error}"))?;
+    let outside = outside_directory().map_err(|error| format!("cannot create a temporary directory: {error}"))?;
     let done = in_private_mounts(|| {
         let mount_point = outside.path().join("mount");
         fs::create_dir(&mount_point).map_err(|error| error.to_string())?;
         let image = match Image::make(IMAGE_BYTES, &mount_point) {
             Ok(image) => image,
-            // A machine that has made one can make another.
-            Err(error) if MADE.load(Ordering::Relaxed) => return Err(format!("an image: {error}")),
+            // An earlier case succeeded, so the machine supports this suite and the error is real.
+            Err(error) if MADE.load(Ordering::Relaxed) => return Err(format!("cannot create the ext4 image: {error}")),
             Err(_) => return Ok(Case::Impossible),
         };
         MADE.store(true, Ordering::Relaxed);
@@ -112,20 +116,21 @@ impl Power<'_> {
         let plugs = if random.one_in(3) { FILE_SYSTEM } else { DEVICE };
         let writers = Writers::new(1 + random.below(3) as usize);
         let words = Words::open(&outside.join("words"), WORDS_FIRST + words_of(writers.count()))
-            .map_err(|error| format!("words: {error}"))?;
+            .map_err(|error| format!("cannot map the shared counters: {error}"))?;
         Ok(Power { seed, random, plugs, outside, image, words, writers, clock: SystemClock::new() })
     }
 
     fn run(mut self, tally: &mut Tally) -> Result<Case, Failure> {
         for life in 0..LIVES {
             if let Err(failure) = self.live(life, tally) {
-                return self.blame(format!("life {life}: {failure}"), tally);
+                return self.blame(format!("cycle {life}: {failure}"), tally);
             }
         }
         Ok(Case::Done)
     }
 
-    /// Whose fault it was.
+    /// Returns `failure`, unless `FS_IOC_SHUTDOWN` has corrupted ext4 itself. That outcome is
+    /// counted but not blamed on the database.
     fn blame(&mut self, failure: Failure, tally: &mut Tally) -> Result<Case, Failure> {
         let excused = self.plugs != DEVICE && self.image.is_damaged().unwrap_or(false);
         if !excused {
@@ -150,12 +155,13 @@ impl Power<'_> {
         }
         let found = self.look(life)?;
         if reference.is_some_and(|reference| reference != found) {
-            return Err("two recoveries of one image came to different contents".to_owned());
+            return Err("two recoveries of the same disk state produced different contents".to_owned());
         }
         self.writers.check(&found, tally)
     }
 
-    /// Starts a child and pulls the plug under it: `work` microseconds after it has opened the database, or while it is opening.
+    /// Starts a child and cuts the power. The cut comes `work_micros` after the child has opened
+    /// the database or, if that is `None`, at a random time after it starts to open it.
     fn cut(
         &mut self,
         life: u64,
@@ -168,7 +174,7 @@ impl Power<'_> {
         let writers = self.writers.count().to_string();
         let path = self.outside.to_string_lossy().into_owned();
         let words = [path, seed, life, writers, mode.to_owned()];
-        let mut child = Child::start(TASK, words).map_err(|error| format!("child: {error}"))?;
+        let mut child = Child::start(TASK, words).map_err(|error| format!("cannot start the child process: {error}"))?;
         self.wait_for(&mut child, if work.is_some() { OPEN } else { OPENING })?;
         let wait = work.unwrap_or_else(|| self.random.below(12_000));
         self.clock.sleep(Duration::from_micros(wait));
@@ -177,12 +183,13 @@ impl Power<'_> {
         }
         let plug = *self.random.pick(self.plugs);
         let was_open = self.words[0].load(Ordering::Acquire) == OPEN;
-        self.image.pull(plug).map_err(|error| format!("shutdown: {error}"))?;
-        // A Sync write that is acknowledged from now on is a lie; give it the time to be told.
+        self.image.pull(plug).map_err(|error| format!("cannot simulate the power failure: {error}"))?;
+        // A `Sync` write acknowledged from now on cannot be durable. Give the child time to expose
+        // such a bug.
         self.clock.sleep(Duration::from_micros(self.random.below(2_000)));
         child.kill(true)?;
         let again = self.image.unmount().and_then(|()| self.image.mount());
-        again.map_err(|error| format!("the file system does not come back: {error}"))?;
+        again.map_err(|error| format!("cannot remount the file system: {error}"))?;
         let kind = match plug {
             Plug::DeviceStopped => "device_stopped",
             Plug::JournalFlushed => "journal_flushed",
@@ -201,38 +208,38 @@ impl Power<'_> {
                 return child.kill(false);
             }
             if (self.clock.now() - begin).as_secs() > CHILD_SECONDS_MAX {
-                return Err("the child does not open the database".to_owned());
+                return Err("timed out waiting for the child process to open the database".to_owned());
             }
             self.clock.sleep(Duration::from_micros(100));
         }
         Ok(())
     }
 
-    /// Opens the database, reads and verifies all of it, and closes it.
+    /// Opens, scans, verifies and closes the database. Returns its contents.
     fn look(&self, life: u64) -> Result<Map, Failure> {
         let path = self.outside.join("mount/db");
         let db = Db::open(path, options(self.seed, io(life + 1)))
-            .map_err(|error| format!("does not open: {error}"))?;
-        let found = contents(&db).map_err(|error| format!("scan: {error}"))?;
-        db.verify().map_err(|error| format!("verify: {error}"))?;
-        db.close().map_err(|error| format!("close: {error}"))?;
+            .map_err(|error| format!("recovery failed: {error}"))?;
+        let found = contents(&db).map_err(|error| format!("scan failed: {error}"))?;
+        db.verify().map_err(|error| format!("verify failed: {error}"))?;
+        db.close().map_err(|error| format!("close failed: {error}"))?;
         Ok(found)
     }
 
-    /// What a copy of the directory shows when it is opened.
+    /// Recovers a copy of the database directory and returns its contents.
     fn contents_of_a_copy(&self) -> Result<Map, Failure> {
         let copy = self.outside.join("copy");
         let copied = copy_directory(&self.outside.join("mount/db"), &copy);
-        copied.map_err(|error| format!("copy: {error}"))?;
+        copied.map_err(|error| format!("cannot copy the database directory: {error}"))?;
         let opened = Db::open(&copy, options(self.seed, IoChoice::Posix));
         let found = opened.and_then(|db| contents(&db));
-        let found = found.map_err(|error| format!("the copy does not open: {error}"))?;
+        let found = found.map_err(|error| format!("recovery of the copy failed: {error}"))?;
         fs::remove_dir_all(&copy).map_err(|error| error.to_string())?;
         Ok(found)
     }
 }
 
-/// Copies the files of a directory, which may not be there.
+/// Copies the files of `from` into the new directory `to`. A missing `from` counts as empty.
 fn copy_directory(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir(to)?;
     let entries = match fs::read_dir(from) {

@@ -1,33 +1,37 @@
-//! What several writers of one database were promised, and whether it was kept.
+//! Tracks which commits of several concurrent writers must survive a power failure, and checks them
+//! after recovery.
 //!
-//! Each writer has keys of its own (a prefix), numbers its commits and follows its own seed, so that its commits can be made
-//! again outside. Shared numbers say how many of them it tried, how many were acknowledged, and how many are promised.
+//! Each writer has its own key prefix, numbers its commits and generates them from its own seed, so
+//! the parent process can regenerate them. Counters in shared memory record how many commits each
+//! writer has attempted, how many were acknowledged, and how many are known to be durable.
 //!
-//! - A Sync commit that is acknowledged promises itself and, because the log is one order, every commit of every writer
-//!   that was acknowledged before it began.
-//! - Every commit carries how many commits of each writer were acknowledged before it began. If it survived, so did they:
-//!   what survives is a prefix of one order of all commits.
+//! - The WAL orders all commits. An acknowledged `Sync` commit is therefore durable together with
+//!   every commit, of any writer, that was acknowledged before it started.
+//! - Every commit stores how many commits of each writer were acknowledged before it started. If it
+//!   survives, those commits must survive too, because recovery yields a prefix of a single order.
 
 use crate::drive::{Random, Failure, Tally};
 use crate::world::{Change, Commit, History, Map, What, make_commit};
 use std::sync::atomic::{AtomicU64, Ordering};
 use treering_lsm::Durability;
 
-/// Numbers of one writer.
+/// The number of shared words per writer, followed by the indexes of its counters.
 const WORDS: usize = 8;
 const TRIED: usize = 0;
 const ACKNOWLEDGED: usize = 1;
 const PROMISED: usize = 2;
 
-/// The key under which a commit says what it had seen, after the writer's prefix.
+/// The key, after the writer's prefix, under which a commit stores its own number and the
+/// acknowledged counts that it observed.
 const SEEN: &[u8] = b"~seen";
 
-/// Prefix of a writer's keys.
+/// Returns the key prefix of a writer.
 fn prefix(writer: usize) -> u8 {
     b'a' + writer as u8
 }
 
-/// The commits of a writer in one life: what it writes follows from the seed, and so does how.
+/// Generates the commits of one writer in one crash cycle. The seed determines both their contents
+/// and their durability modes.
 pub(super) struct Script {
     random: Random,
     number: usize,
@@ -39,7 +43,7 @@ impl Script {
         Script { random: Random::scrambled(seed), number }
     }
 
-    /// The next commit, without its writer's prefix.
+    /// Returns the next commit, without the writer's key prefix, and its durability mode.
     pub(super) fn next_commit(&mut self) -> (Commit, Durability) {
         let commit = make_commit(&mut self.random, self.number);
         self.number += 1;
@@ -48,7 +52,7 @@ impl Script {
     }
 }
 
-/// What a writer in the child says while it works.
+/// Publishes the progress of one writer in the child process through the shared counters.
 pub(super) struct Pen<'a> {
     words: &'a [AtomicU64],
     writers: usize,
@@ -65,12 +69,14 @@ impl Pen<'_> {
         &self.words[writer * WORDS + index]
     }
 
-    /// Commits tried before this life.
+    /// Returns the number of commits attempted before this cycle. Call this before the first
+    /// commit.
     pub(super) fn first(&self) -> usize {
         self.word(self.writer, TRIED).load(Ordering::Acquire) as usize
     }
 
-    /// The commit is about to be written; adds the writer's prefix and what it has seen.
+    /// Counts a commit as attempted. Returns it with the writer's key prefix and the observed
+    /// counts added.
     pub(super) fn try_commit(&mut self, commit: Commit) -> Commit {
         let number = self.word(self.writer, TRIED).fetch_add(1, Ordering::AcqRel);
         self.seen = (0..self.writers)
@@ -82,7 +88,8 @@ impl Pen<'_> {
         commit.into_iter().chain([mark]).map(|change| prefixed(change, self.writer)).collect()
     }
 
-    /// The commit was acknowledged.
+    /// Counts the last attempted commit as acknowledged and, for `Sync`, updates the durable
+    /// counts.
     pub(super) fn acknowledged(&self, durability: Durability) {
         let count = self.word(self.writer, TRIED).load(Ordering::Acquire);
         if durability == Durability::Sync {
@@ -95,7 +102,8 @@ impl Pen<'_> {
     }
 }
 
-/// The same for the keys of a writer; what has no end ends where the next writer's begin.
+/// Adds a writer's prefix to the keys of a change. An unbounded range ends at the next writer's
+/// prefix.
 fn prefixed(mut change: Change, writer: usize) -> Change {
     change.key.insert(0, prefix(writer));
     if let What::DeleteTo(end) = &mut change.what {
@@ -105,15 +113,15 @@ fn prefixed(mut change: Change, writer: usize) -> Change {
     change
 }
 
-/// Shared numbers of so many writers.
+/// Returns the number of shared words that `writers` writers need.
 pub(super) fn words_of(writers: usize) -> usize {
     writers * WORDS
 }
 
-/// All writers, as the parent knows them.
+/// The parent process's record of all writers' commits.
 pub(super) struct Writers {
     histories: Vec<History>,
-    /// Commits of each before this life.
+    /// The number of commits of each writer at the start of this cycle.
     begun: Vec<usize>,
 }
 
@@ -126,7 +134,8 @@ impl Writers {
         self.histories.len()
     }
 
-    /// A life begins.
+    /// Starts a cycle by resetting the shared counters to the number of commits that survived so
+    /// far.
     pub(super) fn begin(&mut self, words: &[AtomicU64]) {
         self.begun = self.histories.iter().map(|history| history.commits.len()).collect();
         for (history, words) in self.histories.iter().zip(words.chunks(WORDS)) {
@@ -137,7 +146,7 @@ impl Writers {
         }
     }
 
-    /// A life has ended: makes its commits again, and takes down what was promised.
+    /// Ends a cycle by regenerating its commits and reading the acknowledged and durable counts.
     pub(super) fn end(&mut self, seed: u64, life: u64, words: &[AtomicU64]) -> Result<(), Failure> {
         for (writer, history) in self.histories.iter_mut().enumerate() {
             let word =
@@ -149,18 +158,19 @@ impl Writers {
             history.acknowledged = word(ACKNOWLEDGED);
             history.synced = word(PROMISED);
             if history.synced > history.commits.len() {
-                return Err(format!("writer {writer} was promised more than it tried"));
+                return Err(format!("writer {writer} has more durable commits than attempted ones"));
             }
         }
         Ok(())
     }
 
-    /// Checks what was found after a recovery, which makes all of it promised.
+    /// Checks the contents found after a recovery. The surviving commits count as durable from then
+    /// on.
     pub(super) fn check(&mut self, found: &Map, tally: &mut Tally) -> Result<(), Failure> {
         let mut parts = vec![Map::new(); self.count()];
         for ((keyspace, key), value) in found {
             let writer = key[0].wrapping_sub(b'a') as usize;
-            let part = parts.get_mut(writer).ok_or_else(|| format!("invented key {key:?}"))?;
+            let part = parts.get_mut(writer).ok_or_else(|| format!("found key {key:?}, which belongs to no writer"))?;
             part.insert((*keyspace, key[1..].to_vec()), value.clone());
         }
         let marks: Vec<_> = parts.iter_mut().map(|part| part.remove(&(0, SEEN.to_vec()))).collect();
@@ -178,14 +188,15 @@ impl Writers {
         for (writer, history) in self.histories.iter_mut().enumerate() {
             let count = survived[writer] as usize;
             tally.note("commits_kept", (count - self.begun[writer]) as u64);
-            // Without any of these the device is kinder than the promise, and the row proves less.
+            // If no buffered commit is ever lost, the device is more durable than required and the
+            // suite proves less.
             tally.note("buffered_lost", history.acknowledged.saturating_sub(count) as u64);
             history.settle(count);
         }
         Ok(())
     }
 
-    /// The last commit of `writer` that survived had seen these commits of others.
+    /// Checks that all commits observed by the last surviving commit of `writer` also survived.
     fn check_seen(
         &self,
         writer: usize,
@@ -196,20 +207,20 @@ impl Writers {
             return match survived[writer] {
                 0 => Ok(()),
                 count => {
-                    Err(format!("writer {writer}: {count} commits survived without their mark"))
+                    Err(format!("writer {writer}: {count} commits survived, but the key with their observed counts is missing"))
                 }
             };
         };
         let text = String::from_utf8_lossy(&mark);
         let numbers: Vec<u64> = text.split(' ').filter_map(|word| word.parse().ok()).collect();
         if numbers.len() != 1 + survived.len() || numbers[0] + 1 != survived[writer] {
-            return Err(format!("writer {writer}: {survived:?} survived, its mark says {text:?}"));
+            return Err(format!("writer {writer}: the surviving counts {survived:?} contradict the observed counts {text:?}"));
         }
         let later = (0..survived.len()).find(|other| survived[*other] < numbers[1 + other]);
         match later {
             None => Ok(()),
             Some(other) => Err(format!(
-                "commit {} of writer {writer} survived, commits of writer {other} that were acknowledged before it did not: {survived:?}, seen {text:?}",
+                "commit {} of writer {writer} survived, but earlier acknowledged commits of writer {other} did not: survived {survived:?}, observed {text:?}",
                 numbers[0]
             )),
         }

@@ -1,15 +1,19 @@
-//! Row 1: every short sequence of operations, cut after every I/O, with every subset of what was not durable.
+//! Suite 1: exhaustive crash testing. Runs every short sequence of operations, cuts the power at
+//! every I/O call, and recovers from every subset of the unsynced changes.
 //!
-//! Small and exhaustive beats large and random: 24 of 26 known crash bugs of file systems need at most three operations
-//! (CrashMonkey, Mohan et al., OSDI 2018). Seeds count the sequences, the shorter first:
+//! Short sequences find most bugs: 24 of 26 known file system crash-consistency bugs need at most 3
+//! operations (CrashMonkey, Mohan et al., OSDI 2018). Seeds enumerate the sequences, shortest
+//! first:
 //!
 //! ```text
-//! seeds 1 to 20: one operation     21 to 420: two     421 to 8420: three     8421 to 168420: four
+//! seeds 1 to 20: 1 operation     21 to 420: 2     421 to 8420: 3     8421 to 168420: 4
 //! ```
 //!
-//! A world is run once to its end, then once more for every I/O of it, with the power cut there. Up to ten pending changes
-//! are kept and lost in all subsets, more in 64 drawn ones; a few images more have torn writes, and one is that of a death
-//! without a power cut. Images that are equal are opened once.
+//! A sequence first runs to completion. It then runs once per I/O call, with a power failure at
+//! that call. Each failure yields several crash images, which are the disk states it could leave.
+//! With up to 10 unsynced changes, there is one image per subset and a few more with torn writes.
+//! With more changes, there are 64 random images. One further image models a process crash without
+//! a power failure. Identical images are checked only once.
 
 mod world;
 
@@ -23,8 +27,8 @@ use world::{Past, World};
 
 pub(super) const ROW: Row = Row {
     number: 1,
-    name: "small-worlds",
-    promise: "no short sequence of operations, cut anywhere, loses, tears or invents a commit",
+    name: "crash-exhaustive",
+    promise: "A crash at any I/O call of any short sequence of operations never loses a durable commit, applies part of a commit or invents data",
     unit: "images",
     ci_cases: 60,
     nightly: 2_000_000,
@@ -32,53 +36,54 @@ pub(super) const ROW: Row = Row {
     run,
 };
 
-/// Longest sequence.
+/// The maximum length of a sequence.
 const LENGTH_MAX: u32 = 4;
-/// Pending changes of which all subsets are tried.
+/// The maximum number of unsynced changes for which all subsets are tested.
 const SUBSET_BITS_MAX: usize = 10;
-/// Drawn subsets where there are more.
+/// The number of random images if there are more unsynced changes than that.
 const SAMPLES: u64 = 64;
-/// Images with torn writes, after each cut.
+/// The number of images with torn writes that are tested in addition to all subsets.
 const TORN: u64 = 4;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// Buffered.
+    /// A buffered put.
     Put,
     SyncedPut,
-    /// Buffered, over both keyspaces.
+    /// A buffered batch that writes to both keyspaces.
     Batch,
-    /// Buffered.
+    /// A buffered delete.
     Delete,
-    /// Buffered, over both keyspaces; one range has no end.
+    /// Buffered range deletes in both keyspaces. One range is unbounded.
     DeleteRange,
-    /// So large that the second fills the memtable and starts a new log segment.
+    /// A put so large that a second one fills the memtable and starts a new WAL segment.
     LargePut,
-    /// Buffered, over both keyspaces, by a batch that can be read.
+    /// Buffered merges in both keyspaces, through an indexed batch.
     Merge,
-    /// Larger than the memtable, over both keyspaces.
+    /// A batch that is larger than the memtable and writes to both keyspaces.
     LargeBatch,
-    /// Buffered, over both keyspaces.
+    /// A buffered transaction that writes to both keyspaces.
     Transaction,
-    /// A sorted file for the first keyspace.
+    /// Ingests an external SST file into the default keyspace.
     Ingest,
-    /// Buffered; one entry is of a keyspace with a time to live, a compaction filter and guard keys.
+    /// A buffered batch that also writes to a keyspace with a TTL, a compaction filter and guard
+    /// keys (keys at which tables are split).
     Passing,
-    /// That keyspace is dropped and made anew.
+    /// Drops and recreates the keyspace with the TTL.
     DropKeyspace,
-    /// A third of its time to live passes.
+    /// Advances the clock by 1/3 of that TTL.
     Wait,
     Flush,
     Compact,
-    /// One unit of background work.
+    /// Runs one step of background work.
     Background,
-    /// A snapshot that is held, and must go on to show what it showed.
+    /// Takes and holds a snapshot, whose contents must never change.
     Snapshot,
-    /// Other options for the first keyspace.
+    /// Changes the options of the default keyspace.
     SetOptions,
-    /// A checkpoint that stays, and must go on to show what it showed.
+    /// Creates and keeps a checkpoint, whose contents must never change.
     Checkpoint,
-    /// Close and open.
+    /// Closes and reopens the database.
     Reopen,
 }
 
@@ -105,7 +110,7 @@ const STEPS: [Step; 20] = [
     Step::Reopen,
 ];
 
-/// The sequence of a seed.
+/// Returns the sequence for a seed, or `None` if the seed is out of range.
 fn sequence(seed: u64) -> Option<Vec<Step>> {
     let mut index = seed.checked_sub(1)?;
     let base = STEPS.len() as u64;
@@ -133,44 +138,45 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
         let past = play_until_cut(&disk, &steps, start + index).map_err(named)?;
         tally.fired("cut", u64::from(disk.power_is_cut()));
         check_images(&disk, &past, seed ^ (index << 32), &mut seen, tally)
-            .map_err(|failure| named(format!("cut at I/O {index} of {count}: {failure}")))?;
+            .map_err(|failure| named(format!("power failure at I/O {index} of {count}: {failure}")))?;
     }
     tally.note(&format!("worlds_of_{}", steps.len()), 1);
     Ok(Case::Done)
 }
 
-/// A disk with a closed database of two keyspaces; each call gives one of its own.
+/// Returns a fresh copy of a disk that holds a closed, empty database with the test keyspaces.
 fn base() -> SimDisk {
     static BASE: OnceLock<SimDisk> = OnceLock::new();
     let base = BASE.get_or_init(|| {
         let disk = SimDisk::new(1);
-        let db = open(&disk, &tiny_options()).expect("a fresh disk takes a database");
-        db.create_keyspace("other", other_options()).expect("a new name");
-        Passing::default().make(&db).expect("a new name");
-        db.close().expect("nothing fails yet");
+        let db = open(&disk, &tiny_options()).expect("opening a database on an empty disk succeeds");
+        db.create_keyspace("other", other_options()).expect("the keyspace does not exist yet");
+        Passing::default().make(&db).expect("the keyspace does not exist yet");
+        db.close().expect("no fault has been injected yet");
         disk.after_power_cut(1, LossModel::DropAll)
     });
     base.after_kill()
 }
 
-/// The world without a cut: everything succeeds, and after each step the database shows what it should.
+/// Runs the sequence without faults. Every step must succeed and leave the expected contents.
 fn play_whole(disk: &SimDisk, steps: &[Step]) -> Result<(), Failure> {
-    let mut world = World::open(disk).map_err(|error| format!("open: {error}"))?;
+    let mut world = World::open(disk).map_err(|error| format!("open failed: {error}"))?;
     for step in steps {
-        world.step(*step).map_err(|error| format!("{step:?} without a cut: {error}"))?;
+        world.step(*step).map_err(|error| format!("{step:?} failed without a power failure: {error}"))?;
         world.check().map_err(|failure| format!("after {step:?}: {failure}"))?;
     }
     Ok(())
 }
 
-/// The world with the power cut at an I/O: what was tried and promised by then.
+/// Runs the sequence with a power failure at I/O call `index`. Returns what had been attempted and
+/// acknowledged by then.
 fn play_until_cut(disk: &SimDisk, steps: &[Step], index: u64) -> Result<Past, Failure> {
     disk.cut_power_at(index);
     let Ok(mut world) = World::open(disk) else { return Ok(Past::default()) };
     for step in steps {
         if let Err(error) = world.step(*step) {
             if !disk.power_is_cut() {
-                return Err(format!("{step:?} failed before the cut: {error}"));
+                return Err(format!("{step:?} failed before the power failure: {error}"));
             }
             break;
         }
@@ -178,7 +184,7 @@ fn play_until_cut(disk: &SimDisk, steps: &[Step], index: u64) -> Result<Past, Fa
     Ok(world.past)
 }
 
-/// Opens every image of the disk as it is now and compares.
+/// Recovers and checks every crash image of the disk's current state.
 fn check_images(
     disk: &SimDisk,
     past: &Past,
@@ -227,29 +233,30 @@ fn check_images(
             LossModel::ALL[sample as usize % LossModel::ALL.len()]
         };
         let image = disk.after_power_cut(seed.wrapping_add(sample), model);
-        check(image, history.synced, &|| format!("{model:?} number {sample}"))?;
+        check(image, history.synced, &|| format!("{model:?}, sample {sample}"))?;
     }
     Ok(())
 }
 
 fn check_image(image: SimDisk, past: &Past, promised: usize, again: bool) -> Result<(), Failure> {
     past.check_copies(&image)?;
-    let db = past.passing.open(&image).map_err(|error| format!("does not open: {error}"))?;
-    let found = contents(&db).map_err(|error| format!("scan: {error}"))?;
+    let db = past.passing.open(&image).map_err(|error| format!("recovery failed: {error}"))?;
+    let found = contents(&db).map_err(|error| format!("scan failed: {error}"))?;
     let survived = past.history.check_prefix(&found, promised)?;
     past.passing.check(&db, survived)?;
     past.check_options(&db)?;
-    db.verify().map_err(|error| format!("verify: {error}"))?;
+    db.verify().map_err(|error| format!("verify failed: {error}"))?;
     if again {
-        // It is a database like any other: what it takes now survives as well.
+        // The recovered database must be fully usable: a new `Sync` write must survive another
+        // power failure.
         let put = db.default_keyspace().put_with(b"after", b"1", &WriteOptions::sync());
-        put.map_err(|error| format!("takes no write: {error}"))?;
+        put.map_err(|error| format!("a write after recovery failed: {error}"))?;
         drop(db);
         let image = image.after_power_cut(1, LossModel::DropAll);
-        let db = open(&image, &tiny_options()).map_err(|error| format!("second open: {error}"))?;
-        let kept = db.get(b"after").map_err(|error| format!("second open: {error}"))?;
+        let db = open(&image, &tiny_options()).map_err(|error| format!("the second recovery failed: {error}"))?;
+        let kept = db.get(b"after").map_err(|error| format!("a get after the second recovery failed: {error}"))?;
         if kept.as_deref() != Some(b"1") {
-            return Err("a Sync write after the recovery is lost".to_owned());
+            return Err("a Sync write after recovery was lost in the next power failure".to_owned());
         }
     }
     Ok(())
@@ -263,7 +270,7 @@ mod tests {
     fn every_sequence_has_one_seed() {
         let count = (1..=LENGTH_MAX).map(|length| (STEPS.len() as u64).pow(length)).sum::<u64>();
         let all: HashSet<String> =
-            (1..=count).map(|seed| format!("{:?}", sequence(seed).expect("in range"))).collect();
+            (1..=count).map(|seed| format!("{:?}", sequence(seed).expect("the seed is in range"))).collect();
         assert_eq!(all.len() as u64, count);
         assert!(sequence(0).is_none() && sequence(count + 1).is_none());
     }

@@ -1,4 +1,5 @@
-//! A database on its way through a few steps, and what it has promised.
+//! Executes the steps of one sequence on a database and tracks the state that recovery must
+//! preserve.
 
 use super::Step;
 use crate::drive::Failure;
@@ -9,33 +10,35 @@ use std::sync::Arc;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{Db, Durability, Environment, Error, ReadOptions, Snapshot};
 
-/// A checkpoint.
+/// A checkpoint that was attempted.
 struct Copy {
     directory: String,
-    /// Commits before it.
+    /// The number of commits before the checkpoint.
     commits: usize,
-    /// The call has returned.
+    /// True once `Db::checkpoint` has returned successfully.
     is_made: bool,
 }
 
-/// What was tried and what was promised.
+/// The commits, checkpoints and option changes that were attempted, and which of them succeeded.
 #[derive(Default)]
 pub(super) struct Past {
     pub(super) history: History,
     pub(super) passing: Passing,
     copies: Vec<Copy>,
-    /// Changes of options: those that were tried, and those that were promised.
+    /// The number of option changes that were attempted and the number that succeeded.
     options_tried: u32,
     options_set: u32,
 }
 
 impl Past {
-    /// Checkpoints and changes of options that were promised.
+    /// Returns the number of checkpoints and option changes that succeeded and must therefore
+    /// survive.
     pub(super) fn promises(&self) -> usize {
         self.copies.iter().filter(|copy| copy.is_made).count() + self.options_set as usize
     }
 
-    /// A checkpoint that was made shows what was written before it; one that was not is no database, or shows the same.
+    /// Checks that each completed checkpoint contains exactly the commits before it. An interrupted
+    /// checkpoint must either contain the same or fail to open.
     pub(super) fn check_copies(&self, disk: &SimDisk) -> Result<(), Failure> {
         for Copy { directory, commits, is_made } in &self.copies {
             let environment = Environment::manual(Arc::new(disk.clone()));
@@ -45,27 +48,28 @@ impl Past {
             };
             let found = found.map_err(|error| format!("{directory}: {error}"))?;
             if found != self.history.state_after(*commits) {
-                return Err(format!("{directory} does not show the first {commits} commits"));
+                return Err(format!("checkpoint {directory} does not match the first {commits} commits"));
             }
         }
         Ok(())
     }
 
-    /// The options are those of a change that was tried, and of none before the last one that was promised.
+    /// Checks that the options come from the last successful change or from a later attempted one.
+    /// The block size encodes the number of the change.
     pub(super) fn check_options(&self, db: &Db) -> Result<(), Failure> {
         let options = db.default_keyspace().options().map_err(|error| error.to_string())?;
         let found = options.block_bytes / tiny_options().default_keyspace.block_bytes - 1;
         match (self.options_set..=self.options_tried).contains(&found) {
             true => Ok(()),
             false => Err(format!(
-                "the options are those of change {found}, {} were promised and {} tried",
+                "found the options of change {found}, but {} changes succeeded and {} were attempted",
                 self.options_set, self.options_tried
             )),
         }
     }
 }
 
-/// A database on its way through the steps.
+/// An open database that executes steps, and its expected state.
 pub(super) struct World<'a> {
     disk: &'a SimDisk,
     db: Db,
@@ -74,7 +78,7 @@ pub(super) struct World<'a> {
 }
 
 impl<'a> World<'a> {
-    /// Opens the database of a disk.
+    /// Opens the database on `disk`.
     pub(super) fn open(disk: &'a SimDisk) -> Result<World<'a>, Error> {
         let mut past = Past::default();
         let db = past.passing.open(disk)?;
@@ -116,7 +120,7 @@ impl<'a> World<'a> {
                     put(0, "a", 9_000),
                     Change::delete_range(1, "a", "b"),
                     put(0, "b", 9_000),
-                    // Of two operations on a key the last one counts.
+                    // The last write to a key in a batch wins.
                     put(0, "a", 20),
                     put(1, "b", 20),
                 ];
@@ -163,17 +167,17 @@ impl<'a> World<'a> {
             Step::Checkpoint => {
                 let directory = format!("/copy {}", self.past.copies.len());
                 self.past.copies.push(Copy { directory, commits: number, is_made: false });
-                let copy = self.past.copies.last_mut().expect("it was just put there");
+                let copy = self.past.copies.last_mut().expect("a checkpoint was just pushed");
                 self.db.checkpoint(&copy.directory)?;
                 copy.is_made = true;
                 Ok(())
             }
             Step::Reopen => {
-                // A snapshot belongs to one opening.
+                // Snapshots do not survive a reopen.
                 self.snapshots.clear();
                 self.db.clone().close()?;
                 self.db = self.past.passing.open(self.disk)?;
-                // Closing made everything durable.
+                // Closing made all commits durable.
                 self.past.history.synced = number;
                 Ok(())
             }
@@ -197,20 +201,21 @@ impl<'a> World<'a> {
         way.write(&self.db, &mut self.past.history, commit, durability)
     }
 
-    /// What the open database shows is what was written, now and at every snapshot.
+    /// Checks the open database, its snapshots, its options and its checkpoints against the
+    /// expected state.
     pub(super) fn check(&self) -> Result<(), Failure> {
         let history = &self.past.history;
         let now = history.state_after(history.commits.len());
-        let found = contents(&self.db).map_err(|error| format!("scan: {error}"))?;
+        let found = contents(&self.db).map_err(|error| format!("scan failed: {error}"))?;
         if found != now {
-            return Err("the open database does not show what was written".to_owned());
+            return Err("the contents of the open database differ from what was written".to_owned());
         }
         for (snapshot, state) in &self.snapshots {
             let options =
                 ReadOptions { snapshot: Some(snapshot.clone()), ..ReadOptions::default() };
-            let found = scan(&self.db, &options).map_err(|error| format!("scan: {error}"))?;
+            let found = scan(&self.db, &options).map_err(|error| format!("scan at a snapshot failed: {error}"))?;
             if found != *state {
-                return Err(format!("snapshot {} changed", snapshot.sequence()));
+                return Err(format!("the contents of the snapshot at sequence number {} changed", snapshot.sequence()));
             }
         }
         self.past.passing.check(&self.db, history.commits.len())?;

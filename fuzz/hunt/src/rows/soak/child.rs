@@ -1,6 +1,10 @@
-//! The process that lives through the soak.
+//! The long-running child process of the `soak` suite.
+//!
+//! After loading the database, it repeats rounds until its time is up. A round opens the database,
+//! runs one or more disk-full cycles under load, closes the database and checks for leaks. It then
+//! lets a second process write to the database and kills that process.
 
-#![allow(clippy::disallowed_methods, reason = "looks at a directory from outside")]
+#![allow(clippy::disallowed_methods, reason = "inspects the database directory directly")]
 
 use super::filler::Filler;
 use super::process::{Memory, descriptors};
@@ -18,21 +22,22 @@ use std::time::Duration;
 use treering_lsm::base::clock::{Clock, SystemClock};
 use treering_lsm::{Db, Error};
 
-/// After space has come back, every writer writes again within this time.
+/// Every writer must resume within this time after space is freed.
 const RESUME_MAX: Duration = Duration::from_secs(5);
-/// Within this time writers notice that the disk is full.
+/// Every writer must get an out-of-space error within this time after the disk fills up.
 const NOTICE_MAX: Duration = Duration::from_secs(60);
-/// The longest wait for the process that is killed to get to work.
+/// The timeout for the second process to open the database and start writing.
 const TAKE_OVER_MAX: Duration = Duration::from_secs(60);
-/// Of the disk, so much is left when nobody fills it.
+/// The share of the disk that is free while the filler file is empty.
 const FREE_PERCENT: u64 = 20;
-/// Load before it is known what the database at work needs.
+/// How long the workload runs to measure the database's peak disk usage.
 const WARM_UP: Duration = Duration::from_secs(20);
-/// Tries to open the database on a full disk.
+/// The number of attempts to open the database on a full disk.
 const OPENS_WHILE_FULL: usize = 3;
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Words: directory outside the image, seconds, seed.
+/// Runs the soak and prints its counters for the parent to parse. The arguments are the directory
+/// outside the file system under test, the duration in seconds and the seed.
 pub(in crate::rows) fn run(words: &[String]) -> ExitCode {
     let mut tally = Tally::default();
     let result = soak(words, &mut tally);
@@ -46,7 +51,7 @@ pub(in crate::rows) fn run(words: &[String]) -> ExitCode {
 }
 
 fn soak(arguments: &[String], tally: &mut Tally) -> Result<(), Failure> {
-    let wrong = || format!("arguments of the child: {arguments:?}");
+    let wrong = || format!("invalid child arguments: {arguments:?}");
     let [outside, seconds, seed] = arguments else { return Err(wrong()) };
     let number = |text: &String| text.parse::<u64>().map_err(|_| wrong());
     let (length, seed) = (Duration::from_secs(number(seconds)?), number(seed)?);
@@ -62,7 +67,7 @@ fn soak(arguments: &[String], tally: &mut Tally) -> Result<(), Failure> {
         filler: Filler::new(outside.join("mount/filler")),
         occupant: Filler::new(outside.join("mount/occupant")),
         image_bytes: sizes.image_bytes,
-        ledger: Arc::new(ledger.map_err(|error| format!("ledger: {error}"))?),
+        ledger: Arc::new(ledger.map_err(|error| format!("cannot open the ledger: {error}"))?),
         memory: Memory::default(),
         descriptors: None,
     };
@@ -81,14 +86,14 @@ struct Soak {
     length: Duration,
     outside: PathBuf,
     path: PathBuf,
-    /// Takes the last of the space, and gives it back.
+    /// A file that temporarily takes all remaining space.
     filler: Filler,
-    /// Has the rest of four fifths of it, for good.
+    /// A file that permanently takes enough space to keep the disk 80% full.
     occupant: Filler,
     image_bytes: u64,
     ledger: Arc<Ledger>,
     memory: Memory,
-    /// With the database closed.
+    /// The number of open file descriptors after the first round closed the database.
     descriptors: Option<u64>,
 }
 
@@ -109,7 +114,7 @@ impl Soak {
         Db::open(&self.path, options())
     }
 
-    /// Makes the database and writes every key; then the disk is brought to four fifths.
+    /// Creates the database, writes every key, and then fills the disk to 80%.
     fn load(&mut self) -> Result<(), Failure> {
         let db = self.open().map_err(|error| error.to_string())?;
         let made = db.create_keyspace(NAMES[1], keyspace_options());
@@ -119,7 +124,7 @@ impl Soak {
             let load = Load::new(&db, ledger, thread, Random::scrambled(0));
             match load.map_err(|error| error.to_string())?.fill() {
                 Ok(()) => Ok(()),
-                Err(Trouble::Refused(error)) => Err(format!("filling: {error}")),
+                Err(Trouble::Refused(error)) => Err(format!("the initial load failed: {error}")),
                 Err(Trouble::Found(failure)) => Err(failure),
             }
         };
@@ -132,10 +137,11 @@ impl Soak {
             })
         })?;
         self.leave_a_fifth(&db)?;
-        db.close().map_err(|error| format!("close: {error}"))
+        db.close().map_err(|error| format!("close failed: {error}"))
     }
 
-    /// Lets somebody else have what the database at work does not need of four fifths of the disk.
+    /// Measures the database's peak disk usage under load, then grows the padding file so that 20%
+    /// of the disk is free at that peak.
     fn leave_a_fifth(&mut self, db: &Db) -> Result<(), Failure> {
         let session = Session::new(self.ledger.plan().threads);
         let until = self.clock.now() + if self.is_long() { WARM_UP } else { WARM_UP / 10 };
@@ -151,13 +157,13 @@ impl Soak {
         });
         session.check()?;
         let left = self.image_bytes * FREE_PERCENT / 100;
-        let spare = least.checked_sub(left).ok_or("the disk is too small for this load")?;
-        self.occupant.take(spare).map_err(|error| format!("occupant: {error}"))
+        let spare = least.checked_sub(left).ok_or("the disk is too small for this workload")?;
+        self.occupant.take(spare).map_err(|error| format!("cannot grow the padding file: {error}"))
     }
 
-    /// Some cycles on one opening, then what is done while it is closed.
+    /// Runs one round, as described in the module documentation.
     fn round(&mut self, tally: &mut Tally) -> Result<(), Failure> {
-        let db = self.open().map_err(|error| format!("open: {error}"))?;
+        let db = self.open().map_err(|error| format!("open failed: {error}"))?;
         let ledger = Arc::clone(&self.ledger);
         ledger.verify(&db).map_err(|failure| format!("after opening: {failure}"))?;
         let cycles = if self.is_long() { 3 + self.random.below(6) } else { 1 };
@@ -173,7 +179,7 @@ impl Soak {
             session.stop();
             result
         });
-        // What a thread has found explains more than what came of it.
+        // Report a worker's failure first, because it is the likely cause of any other error.
         session.check().and(result)?;
         tally.note("operations", session.operations.into_inner());
         tally.note("reads_while_full", session.reads_while_full.into_inner());
@@ -186,7 +192,8 @@ impl Soak {
         self.let_another_be_killed(seed, tally)
     }
 
-    /// Load, a full disk, and back.
+    /// Runs the workload for a while, fills the disk, frees the space, and checks that writes
+    /// resume.
     fn cycle(&mut self, session: &Session, tally: &mut Tally) -> Result<(), Failure> {
         let most = if self.is_long() { 8_000 } else { 800 };
         let until = self.clock.now() + Duration::from_millis(most / 4 + self.random.below(most));
@@ -211,7 +218,7 @@ impl Soak {
                 let free = self.filler.free_bytes().map_err(|error| error.to_string())?;
                 let held = self.directory_bytes()?;
                 return Err(format!(
-                    "writers do not resume within {RESUME_MAX:?}; {free} bytes are free, the database holds {held}"
+                    "writers did not resume within {RESUME_MAX:?}; {free} bytes are free and the database uses {held}"
                 ));
             }
             self.clock.sleep(PAUSE);
@@ -221,14 +228,14 @@ impl Soak {
         Ok(())
     }
 
-    /// Takes all space until every writer is refused.
+    /// Keeps taking all free space until every writer gets an out-of-space error.
     fn fill_up(&mut self, session: &Session) -> Result<(), Failure> {
         let begin = self.clock.now();
         while !session.all_refused() {
             self.take_all()?;
             session.check()?;
             if self.clock.now() - begin > NOTICE_MAX {
-                return Err(format!("writers go on for {NOTICE_MAX:?} on a full disk"));
+                return Err(format!("some writer got no out-of-space error within {NOTICE_MAX:?} on a full disk"));
             }
             self.clock.sleep(PAUSE);
         }
@@ -236,18 +243,20 @@ impl Soak {
     }
 
     fn take_all(&mut self) -> Result<(), Failure> {
-        self.filler.take(u64::MAX).map_err(|error| format!("filler: {error}"))
+        self.filler.take(u64::MAX).map_err(|error| format!("cannot grow the filler file: {error}"))
     }
 
     fn give_back(&mut self) -> Result<(), Failure> {
-        self.filler.empty().map_err(|error| format!("filler: {error}"))
+        self.filler.empty().map_err(|error| format!("cannot delete the filler file: {error}"))
     }
 
-    /// Closes and opens on the full disk: that works or is refused and changes nothing, and works once there is space.
+    /// Closes and reopens the database on a full disk. Each open must either succeed, or fail with
+    /// an out-of-space error without growing the directory. Once space is freed, the open must
+    /// succeed.
     fn reopen_while_full(&mut self, db: Db, tally: &mut Tally) -> Result<Db, Failure> {
         match db.close() {
             Ok(()) | Err(Error::NoSpace { .. }) => {}
-            Err(error) => return Err(format!("close on a full disk: {error}")),
+            Err(error) => return Err(format!("close failed on a full disk: {error}")),
         }
         let mut bytes = self.directory_bytes()?;
         for _ in 0..OPENS_WHILE_FULL {
@@ -256,10 +265,10 @@ impl Soak {
                 Ok(db) => {
                     tally.note("opened_while_full", 1);
                     let verified = self.ledger.verify(&db);
-                    verified.map_err(|failure| format!("opened on a full disk: {failure}"))?;
+                    verified.map_err(|failure| format!("after opening on a full disk: {failure}"))?;
                     match db.close() {
                         Ok(()) | Err(Error::NoSpace { .. }) => {}
-                        Err(error) => return Err(format!("close on a full disk: {error}")),
+                        Err(error) => return Err(format!("close failed on a full disk: {error}")),
                     }
                     bytes = self.directory_bytes()?;
                 }
@@ -267,15 +276,15 @@ impl Soak {
                     tally.note("open_refused_while_full", 1);
                     let now = self.directory_bytes()?;
                     if now > bytes {
-                        return Err(format!("an open that was refused left {} bytes", now - bytes));
+                        return Err(format!("a failed open grew the directory by {} bytes", now - bytes));
                     }
                     bytes = now;
                 }
-                Err(error) => return Err(format!("open on a full disk: {error}")),
+                Err(error) => return Err(format!("open failed on a full disk: {error}")),
             }
         }
         self.give_back()?;
-        let db = self.open().map_err(|error| format!("open once there is space: {error}"))?;
+        let db = self.open().map_err(|error| format!("open failed after space was freed: {error}"))?;
         Ok(db)
     }
 
@@ -286,13 +295,14 @@ impl Soak {
         sizes.sum::<std::io::Result<u64>>().map_err(failed)
     }
 
-    /// Compares everything, closes, and looks at what is left.
+    /// Verifies and closes the database, then checks for orphaned files and leaked file
+    /// descriptors.
     fn come_to_rest(&mut self, db: Db, tally: &mut Tally) -> Result<(), Failure> {
         self.wait_for_compactions(&db)?;
         tally.note_max("max_keys", self.ledger.verify(&db)?);
-        db.verify().map_err(|error| format!("verify: {error}"))?;
+        db.verify().map_err(|error| format!("verify failed: {error}"))?;
         let stats = db.stats();
-        db.close().map_err(|error| format!("close: {error}"))?;
+        db.close().map_err(|error| format!("close failed: {error}"))?;
         tally.note_max("max_disk_mb", check_directory(&self.path, &stats)? >> 20);
         let now = descriptors()?;
         let first = *self.descriptors.get_or_insert(now);
@@ -300,11 +310,12 @@ impl Soak {
         if now == first {
             Ok(())
         } else {
-            Err(format!("{now} descriptors after closing, {first} the first time"))
+            Err(format!("{now} file descriptors are open after close, but {first} were after the first round"))
         }
     }
 
-    /// Waits until no compaction is due. One that met the full disk is tried again by itself, but first its error shows.
+    /// Waits until no compaction is pending. A compaction that ran out of space is retried
+    /// automatically, but its error is reported first, so that error is tolerated for a while.
     fn wait_for_compactions(&self, db: &Db) -> Result<(), Failure> {
         let begin = self.clock.now();
         loop {
@@ -313,25 +324,26 @@ impl Soak {
                 Err(Error::NoSpace { .. }) if self.clock.now() - begin < RESUME_MAX => {
                     self.clock.sleep(PAUSE);
                 }
-                Err(error) => return Err(format!("compactions: {error}")),
+                Err(error) => return Err(format!("waiting for compactions failed: {error}")),
             }
         }
     }
 
-    /// Another process opens the database, writes, and is killed: half of the time on a full disk.
+    /// Starts a second process that writes to the database, and kills it. In half of the rounds the
+    /// disk is full at that time.
     fn let_another_be_killed(&mut self, seed: u64, tally: &mut Tally) -> Result<(), Failure> {
         self.ledger.state().store(0, Ordering::Release);
         let path = self.outside.to_string_lossy().into_owned();
         let words = [path, self.length.as_secs().to_string(), seed.to_string()];
         let child = Child::start(KILLED_TASK, words);
-        let mut child = child.map_err(|error| format!("child: {error}"))?;
+        let mut child = child.map_err(|error| format!("cannot start the second process: {error}"))?;
         let begin = self.clock.now();
         while self.ledger.state().load(Ordering::Acquire) != AT_WORK {
             if child.has_ended() {
                 return child.kill(false);
             }
             if self.clock.now() - begin > TAKE_OVER_MAX {
-                return Err("the other process does not open the database".to_owned());
+                return Err("timed out waiting for the second process to open the database".to_owned());
             }
             self.clock.sleep(PAUSE);
         }

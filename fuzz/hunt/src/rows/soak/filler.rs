@@ -1,6 +1,6 @@
-//! Somebody else's files, which take the space of the database.
+//! A file that competes with the database for disk space.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "somebody else's files")]
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "not a database file")]
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use treering_lsm::io::posix::PosixDisk;
 use treering_lsm::io::{Disk, parent};
 
-/// The first piece that is tried; each failure halves it.
+/// The size of the first allocation attempt. Each out-of-space error halves it.
 const PIECE_BYTES: u64 = 4 << 20;
 const BLOCK_BYTES: u64 = 4 << 10;
 
-/// A file that grows and goes.
+/// A file that can grow until the disk is full and then be deleted.
 #[derive(Debug)]
 pub(super) struct Filler {
     path: PathBuf,
@@ -26,7 +26,7 @@ impl Filler {
         Filler { path, file: None, bytes: 0 }
     }
 
-    /// Takes `bytes` more, or all that there is.
+    /// Allocates `bytes` more, or as much as fits on the disk.
     pub(super) fn take(&mut self, bytes: u64) -> io::Result<()> {
         let (mut piece, mut left) = (PIECE_BYTES, bytes);
         while piece >= BLOCK_BYTES && left >= BLOCK_BYTES {
@@ -39,7 +39,7 @@ impl Filler {
         Ok(())
     }
 
-    /// Bytes free on the file system.
+    /// Returns the free space of the file system.
     pub(super) fn free_bytes(&self) -> io::Result<u64> {
         PosixDisk::new().free_bytes(&parent(&self.path))
     }
@@ -52,7 +52,7 @@ impl Filler {
                 self.file.insert(file)
             }
         };
-        // SAFETY: a plain system call on a descriptor that we own.
+        // SAFETY: `fallocate` takes no pointers, and `file` keeps the descriptor open.
         let result =
             unsafe { libc::fallocate(file.as_raw_fd(), 0, self.bytes as i64, bytes as i64) };
         if result != 0 {
@@ -62,7 +62,7 @@ impl Filler {
         Ok(())
     }
 
-    /// Gives all of it back.
+    /// Deletes the file, which frees all of its space.
     pub(super) fn empty(&mut self) -> io::Result<()> {
         if self.file.take().is_some() {
             self.bytes = 0;

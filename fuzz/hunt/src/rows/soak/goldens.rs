@@ -1,4 +1,5 @@
-//! Every database of every release that ever was opens, and shows what it held.
+//! Checks backward compatibility: the golden database of every release must open and hold the
+//! contents listed in the text file next to it.
 
 use crate::drive::{Failure, Tally};
 use std::fs;
@@ -6,7 +7,7 @@ use std::path::{Path, PathBuf};
 use treering_lsm::base::checksum;
 use treering_lsm::{Db, Error, IoChoice, Options, ReadOptions};
 
-/// Values up to so many bytes stand in the description as they are.
+/// The listing shows values up to this size in full, and longer ones as length and checksum.
 const SHOWN_BYTES_MAX: usize = 200;
 
 fn directory() -> PathBuf {
@@ -14,7 +15,7 @@ fn directory() -> PathBuf {
 }
 
 pub(super) fn run(tally: &mut Tally) -> Result<(), Failure> {
-    let failed = |error: std::io::Error| format!("goldens: {error}");
+    let failed = |error: std::io::Error| format!("cannot list the golden databases: {error}");
     let mut count = 0;
     for entry in fs::read_dir(directory()).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
@@ -26,10 +27,11 @@ pub(super) fn run(tally: &mut Tally) -> Result<(), Failure> {
         }
     }
     tally.note("goldens", count);
-    if count == 0 { Err("there are no golden databases".to_owned()) } else { Ok(()) }
+    if count == 0 { Err("no golden databases were found in lsm/tests/golden".to_owned()) } else { Ok(()) }
 }
 
-/// Opens a copy twice, first from the log and then from tables, and compares it with the text beside the original.
+/// Opens a copy of a golden database twice and compares it with its listing. The first open replays
+/// the WAL, and the second reads the same data from tables.
 fn open(golden: &Path, io: IoChoice) -> Result<(), Failure> {
     let failed = |error: std::io::Error| error.to_string();
     let copy = tempfile::tempdir().map_err(failed)?;
@@ -50,15 +52,15 @@ fn open(golden: &Path, io: IoChoice) -> Result<(), Failure> {
             .find(|at| shown.get(*at).map(String::as_str) != described.get(*at).copied())
         {
             let (shown, described) = (shown.get(at), described.get(at));
-            return Err(format!("shows {shown:?}, the description says {described:?}"));
+            return Err(format!("found {shown:?}, but the listing has {described:?}"));
         }
-        db.verify().map_err(|error| format!("verify: {error}"))?;
-        db.close().map_err(|error| format!("close: {error}"))?;
+        db.verify().map_err(|error| format!("verify failed: {error}"))?;
+        db.close().map_err(|error| format!("close failed: {error}"))?;
     }
     Ok(())
 }
 
-/// The contents as lines of a description.
+/// Returns the contents of the database in the listing's format, one entry per line.
 fn describe(db: &Db) -> Result<Vec<String>, Error> {
     let mut names: Vec<String> =
         db.stats().keyspaces.into_iter().map(|keyspace| keyspace.name).collect();

@@ -1,11 +1,14 @@
-//! Row 17: a long life on a small disk that fills up again and again, and the files of old releases.
+//! Suite 17: a soak test on a small disk that repeatedly fills up. It also opens the databases of
+//! earlier releases.
 //!
-//! One case lasts as long as the run has time. A process of its own keeps a database under mixed load on an ext4 that is
-//! four fifths full. A filler takes the rest until writes are refused; reads go on and are compared; the filler goes, and
-//! writing must come back by itself. In between the database is closed, looked at from outside, written by a process that is
-//! killed, reopened and compared whole. The process that lives through all of it must not grow, nor keep descriptors.
+//! A single case uses the whole time budget. A child process runs a mixed workload on an ext4 file
+//! system that is 80% full. A filler file takes the remaining space until writes fail, while reads
+//! continue and are checked. The filler is then deleted, and writes must resume without
+//! intervention. Between these cycles the database is closed, checked for orphaned files, written
+//! by a second process that is killed, reopened and fully verified. The long-running child must not
+//! leak memory or file descriptors.
 
-#![allow(clippy::disallowed_methods, reason = "the files of the row are real ones")]
+#![allow(clippy::disallowed_methods, reason = "this suite uses real files")]
 
 mod child;
 mod filler;
@@ -27,7 +30,7 @@ use treering_lsm::{KeyspaceOptions, Options};
 pub(super) const ROW: Row = Row {
     number: 17,
     name: "soak",
-    promise: "a full disk loses nothing and passes by itself; memory, descriptors and files stay what they were; old files open",
+    promise: "A full disk loses no data and writes resume when space is freed; memory, file descriptors and files do not leak; databases of earlier releases open",
     unit: "seconds",
     ci_cases: 1,
     nightly: 10_800,
@@ -35,16 +38,17 @@ pub(super) const ROW: Row = Row {
     run,
 };
 
-/// Name of the task of the process that soaks, and of the one that is killed.
+/// The task names that select the long-running child and the process that it kills.
 pub(super) const TASK: &str = "soak";
 pub(super) const KILLED_TASK: &str = "soak-killed";
 
-/// A run without a time.
+/// The minimum duration, which is also used if the run has no limit.
 const SHORTEST: Duration = Duration::from_secs(15);
-/// From here on the disk is large, and growth of memory can be told from noise.
+/// A soak of at least this duration uses a larger disk and checks memory growth. In shorter ones,
+/// growth cannot be distinguished from noise.
 const LONG: Duration = Duration::from_secs(300);
 
-/// Sizes of a soak, from its length.
+/// The disk and workload sizes, which depend on the duration of the soak.
 #[derive(Clone, Copy, Debug)]
 struct Sizes {
     image_bytes: u64,
@@ -59,7 +63,8 @@ impl Sizes {
     }
 }
 
-/// Small next to the disk, so that a compaction needs a part of it only.
+/// Returns options with sizes that are small relative to the disk, so that a compaction needs only
+/// a fraction of it.
 fn options() -> Options {
     let mut options = Options::default();
     options.memory_limit = 24 << 20;
@@ -80,7 +85,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     goldens::run(tally)?;
     let units = tally.left.units.map(Duration::from_secs);
     let length = tally.left.time.or(units).unwrap_or(SHORTEST).max(SHORTEST);
-    let outside = outside_directory().map_err(|error| format!("temporary directory: {error}"))?;
+    let outside = outside_directory().map_err(|error| format!("cannot create a temporary directory: {error}"))?;
     let done = in_private_mounts(|| {
         let mount_point = outside.path().join("mount");
         fs::create_dir(&mount_point).map_err(|error| error.to_string())?;
@@ -95,9 +100,9 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
 fn soak(seed: u64, length: Duration, outside: &Path, tally: &mut Tally) -> Result<Case, Failure> {
     let path = outside.to_string_lossy().into_owned();
     let child = Child::start(TASK, [path, length.as_secs().to_string(), seed.to_string()]);
-    let (output, result) = child.map_err(|error| format!("child: {error}"))?.finish();
+    let (output, result) = child.map_err(|error| format!("cannot start the child process: {error}"))?.finish();
     for line in output.lines() {
-        let wrong = || format!("the child said {line:?}");
+        let wrong = || format!("cannot parse the child's output line {line:?}");
         let words: Vec<&str> = line.split(' ').collect();
         let [kind, name, count] = words[..] else { return Err(wrong()) };
         let count = count.parse().map_err(|_| wrong())?;

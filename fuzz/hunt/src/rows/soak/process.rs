@@ -1,34 +1,35 @@
-//! What this process holds: resident memory and descriptors.
+//! Measures this process's resident memory and open file descriptors to detect leaks.
 //!
-//! Memory is sampled at the same point of every cycle, under load and with a full block cache. The first tenth of the samples
-//! is warming up. Of the rest, the median of the first third is compared with that of the last: an allocator's
-//! odd page moves neither, a leak moves the last one.
+//! Memory is sampled at the same point of every cycle, under load and with a full block cache. The
+//! first 10% of the samples are discarded as warm-up. Of the rest, the median of the first third is
+//! compared with the median of the last third. Allocator noise moves neither median, but a leak
+//! raises the second.
 
-#![allow(clippy::disallowed_methods, reason = "asks the kernel")]
+#![allow(clippy::disallowed_methods, reason = "reads /proc")]
 
 use crate::drive::{Failure, Tally};
 use std::fs;
 
-/// How much the memory may grow.
+/// The maximum allowed growth of resident memory.
 const GROWTH_PERCENT_MAX: u64 = 5;
-/// Samples without which growth is not judged.
+/// The minimum number of samples needed to check for growth.
 const SAMPLES_MIN: usize = 20;
 
-/// Open descriptors.
+/// Returns the number of open file descriptors.
 pub(super) fn descriptors() -> Result<u64, Failure> {
     let entries = fs::read_dir("/proc/self/fd").map_err(|error| error.to_string())?;
-    // The listing itself has one open.
+    // Exclude the descriptor that the directory listing itself uses.
     Ok(entries.count() as u64 - 1)
 }
 
-/// Resident memory over time.
+/// Samples of the resident set size, in kB.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     samples: Vec<u64>,
 }
 
 impl Memory {
-    /// Takes a sample.
+    /// Records the current resident set size.
     pub(super) fn sample(&mut self) -> Result<(), Failure> {
         let status = fs::read_to_string("/proc/self/status").map_err(|error| error.to_string())?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -38,7 +39,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Notes where it stood first and last; with `judge`, it must not have grown.
+    /// Reports the initial and final memory usage. With `check_growth`, fails if it grew too much.
     pub(super) fn end(&self, judge: bool, tally: &mut Tally) -> Result<(), Failure> {
         let warm = &self.samples[self.samples.len() / 10..];
         let third = warm.len().div_ceil(3);
@@ -48,7 +49,7 @@ impl Memory {
         tally.note("rss_last_mb", last >> 10);
         tally.note("rss_samples", self.samples.len() as u64);
         if judge && warm.len() >= SAMPLES_MIN && last * 100 > first * (100 + GROWTH_PERCENT_MAX) {
-            return Err(format!("memory grew from {first} to {last} kB"));
+            return Err(format!("resident memory grew from {first} to {last} kB"));
         }
         Ok(())
     }

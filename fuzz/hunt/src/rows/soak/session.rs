@@ -1,5 +1,5 @@
-//! The load on one opening of the database: threads that write and compare what they read, and go on reading and trying
-//! while the disk is full.
+//! The worker threads of the `soak` suite. They write to the open database and check what they
+//! read. While the disk is full, they keep reading and retrying their writes.
 
 use crate::drive::{Random, Failure};
 use crate::world::{Ledger, Load, Trouble};
@@ -10,16 +10,16 @@ use std::time::Duration;
 use treering_lsm::base::clock::{Clock, SystemClock};
 use treering_lsm::{Db, Error};
 
-/// Reads between two tries to write on a full disk.
+/// The number of reads between two write attempts on a full disk.
 const READS_WHILE_FULL: u64 = 10;
-/// The pause between them.
+/// The delay between two write attempts on a full disk.
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
 
-/// What the threads say.
+/// The state shared between the worker threads and the thread that controls them.
 #[derive(Debug, Default)]
 pub(super) struct Session {
     stop: AtomicBool,
-    /// Of each thread: its last write was refused.
+    /// For each thread, whether its last write failed because the disk was full.
     refused: Vec<AtomicBool>,
     pub(super) operations: AtomicU64,
     pub(super) refusals: AtomicU64,
@@ -33,7 +33,7 @@ impl Session {
         Session { refused, ..Session::default() }
     }
 
-    /// Starts the threads.
+    /// Spawns the worker threads in `scope`.
     pub(super) fn start<'scope>(
         &'scope self,
         scope: &'scope Scope<'scope, '_>,
@@ -78,7 +78,7 @@ impl Session {
         for _ in 0..READS_WHILE_FULL {
             match load.read() {
                 Ok(()) => {}
-                Err(Trouble::Refused(error)) => return Err(format!("a read wrote: {error}")),
+                Err(Trouble::Refused(error)) => return Err(format!("a read reported a write error: {error}")),
                 Err(Trouble::Found(failure)) => return Err(format!("on a full disk: {failure}")),
             }
         }
@@ -92,7 +92,7 @@ impl Session {
         first.get_or_insert(failure);
     }
 
-    /// What a thread has found.
+    /// Returns the first failure of any worker thread.
     pub(super) fn check(&self) -> Result<(), Failure> {
         let failure = self.failure.lock().unwrap_or_else(|poison| poison.into_inner());
         failure.clone().map_or(Ok(()), Err)
@@ -106,7 +106,7 @@ impl Session {
         !self.refused.iter().any(|refused| refused.load(Ordering::Acquire))
     }
 
-    /// Tells the threads to end.
+    /// Signals the worker threads to exit.
     pub(super) fn stop(&self) {
         self.stop.store(true, Ordering::Release);
     }

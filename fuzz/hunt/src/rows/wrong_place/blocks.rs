@@ -1,4 +1,5 @@
-//! Where the data blocks of a table and the fragments of a log lie, read as FORMAT.md describes them.
+//! Locates the data blocks of a table and the fragments of a WAL segment. The parsing follows
+//! docs/internals/format.md and does not use the engine's readers.
 
 use std::ops::Range;
 
@@ -9,11 +10,12 @@ const LOG_FRAME_BYTES: usize = 32 << 10;
 const FRAGMENT_HEADER_BYTES: usize = 7;
 
 fn word(bytes: &[u8], at: usize) -> Option<usize> {
-    let word = bytes.get(at..)?.first_chunk::<4>()?;
-    Some(u32::from_le_bytes(*word) as usize)
+    let chunk = bytes.get(at..)?.first_chunk::<4>()?;
+    Some(u32::from_le_bytes(*chunk) as usize)
 }
 
-/// The data blocks of an intact table with a flat index; none of another.
+/// Returns the byte ranges of the data blocks of an intact table. The result is empty unless the
+/// table has a flat index.
 pub(super) fn data_blocks(table: &[u8]) -> Vec<Range<usize>> {
     offsets(table).unwrap_or_default().windows(2).map(|ends| ends[0]..ends[1]).collect()
 }
@@ -30,7 +32,8 @@ fn offsets(table: &[u8]) -> Option<Vec<usize>> {
     (0..=count).map(|block| word(index, at + block * 4)).collect()
 }
 
-/// Where the parts of a table begin: blocks, and all that the footer names.
+/// Returns the section boundaries of a table: the end of each data block, the offsets stored in the
+/// footer, and the start of the footer.
 pub(super) fn table_boundaries(table: &[u8]) -> Vec<usize> {
     let mut all: Vec<usize> = data_blocks(table).iter().map(|block| block.end).collect();
     if let Some(start) = table.len().checked_sub(FOOTER_BYTES) {
@@ -41,7 +44,7 @@ pub(super) fn table_boundaries(table: &[u8]) -> Vec<usize> {
     all
 }
 
-/// Where the fragments begin in a segment whose bytes are in the order of the log.
+/// Returns the offset of each fragment in a WAL segment. The segment's bytes must be in log order.
 pub(super) fn fragments(segment: &[u8]) -> Vec<usize> {
     let mut all = Vec::new();
     let mut at = LOG_HEADER_BYTES;

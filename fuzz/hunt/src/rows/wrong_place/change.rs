@@ -1,11 +1,11 @@
-//! One thing that happens to the files of a database.
+//! The ways in which this suite corrupts the files of a database.
 
 use crate::world::{Files, Specimen};
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// What is put behind the end of a file.
+/// The bytes to append to a file: zeros, seeded random bytes, or a copy of the file.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Extension {
     Zeros(usize),
@@ -13,7 +13,8 @@ pub(super) enum Extension {
     Itself,
 }
 
-/// See the head of the file. Numbers of `older` count the states of a specimen.
+/// A single modification of a database directory. `file` is the file that is modified, `from` is
+/// the source file, and `older` is the index of an earlier state of the directory.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
     Cut {
@@ -24,37 +25,38 @@ pub(super) enum Change {
         file: String,
         range: Range<usize>,
     },
-    /// The bytes at one place, also at another.
+    /// Copies a byte range to another offset in the same file.
     Repeat {
         file: String,
         range: Range<usize>,
         to: usize,
     },
-    /// Two stretches that do not overlap, the first before the second; what lies between moves if their lengths differ.
+    /// Swaps two ranges. `first` must end at or before the start of `second`. If their lengths
+    /// differ, the bytes between them shift.
     Swap {
         file: String,
         first: Range<usize>,
         second: Range<usize>,
     },
-    /// A stretch of one file where another one has bytes of its own.
+    /// Overwrites part of a file with a range of another file.
     Across {
         from: String,
         range: Range<usize>,
         file: String,
         to: usize,
     },
-    /// A stretch as it was.
+    /// Reverts a byte range to an earlier state, like a lost write.
     OldBytes {
         file: String,
         older: usize,
         range: Range<usize>,
     },
-    /// A file as it was.
+    /// Reverts a whole file to an earlier state.
     OldFile {
         file: String,
         older: usize,
     },
-    /// A file of an earlier state over one of another name.
+    /// Replaces a file with a differently named file from an earlier state.
     OldFileOver {
         from: String,
         older: usize,
@@ -79,14 +81,15 @@ pub(super) enum Change {
         file: String,
         with: Extension,
     },
-    /// CURRENT as it was, and the manifest that it names, if that is another one than now.
+    /// Reverts `CURRENT` to an earlier state, and restores that state's manifest if it no longer
+    /// exists.
     OldCurrent {
         older: usize,
     },
 }
 
 impl Change {
-    /// Its kind, for counting.
+    /// Returns the name under which this kind of corruption is counted.
     pub(super) fn word(&self) -> &'static str {
         match self {
             Change::Cut { .. } => "cut",
@@ -106,7 +109,7 @@ impl Change {
         }
     }
 
-    /// Makes the change.
+    /// Applies the corruption to `files`.
     pub(super) fn apply(&self, specimen: &Specimen, files: &mut Files) {
         match self {
             Change::Cut { file, length } => edit(files, file, |bytes| bytes.truncate(*length)),
@@ -185,7 +188,7 @@ fn edit(files: &mut Files, file: &str, change: impl FnOnce(&mut Vec<u8>)) {
     }
 }
 
-/// Writes over what is there; nothing grows.
+/// Overwrites the bytes at `offset` with `source`, without growing the file.
 fn put(files: &mut Files, file: &str, at: usize, source: &[u8]) {
     edit(files, file, |bytes| {
         let length = source.len().min(bytes.len().saturating_sub(at));

@@ -1,4 +1,4 @@
-//! All changes that are made to one database.
+//! Generates the list of corruptions to test on one database.
 
 use super::blocks::{data_blocks, fragments, table_boundaries};
 use super::change::{Change, Extension};
@@ -8,22 +8,24 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use treering_lsm::file::name::{self, FileKind};
 
-/// CURRENT and a manifest up to this length are cut at every byte: no checksum says how long a manifest is.
+/// `CURRENT` and manifests up to this size are truncated at every length, because no checksum
+/// covers the length of a manifest.
 const CUT_EVERYWHERE_BYTES: usize = 8192;
-/// Other files are cut at boundaries, so many at most, and at as many other places.
+/// Other files are truncated at up to this many structural boundaries and at this many random
+/// lengths.
 const CUTS: usize = 40;
-/// Pairs of sectors, or of blocks, of a file.
+/// The number of random pairs of sectors or blocks per file.
 const PAIRS: u64 = 30;
-/// Stretches of older states, for each file and state.
+/// The number of sectors reverted per file and earlier state.
 const OLD_STRETCHES: u64 = 16;
-/// Sectors that are zeroed in a file, of each size.
+/// The maximum number of sectors zeroed per file and sector size.
 const ZEROED: usize = 96;
-/// Pairs of files of different kinds.
+/// The number of random file pairs, of any kinds, in which one file replaces the other.
 const MIXED_PAIRS: u64 = 60;
 
 const SECTORS: [usize; 2] = [512, 4096];
 
-/// The changes of a database, in an order without meaning.
+/// Returns all corruptions to test on a database, in no particular order.
 pub(super) fn changes(specimen: &Specimen, random: &mut Random) -> Vec<Change> {
     let mut all = Vec::new();
     for (name, bytes) in &specimen.files {
@@ -33,7 +35,7 @@ pub(super) fn changes(specimen: &Specimen, random: &mut Random) -> Vec<Change> {
             continue;
         }
         cuts(file, bytes, random, &mut all);
-        sectors(file, bytes, random, &mut all);
+        add_sector_corruptions(file, bytes, random, &mut all);
         extensions(file, random, &mut all);
         old_states(specimen, file, bytes.len(), random, &mut all);
     }
@@ -56,7 +58,7 @@ fn cuts(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<Change>) {
         };
         boundaries.extend((0..bytes.len()).step_by(SECTORS[1]));
         let stride = boundaries.len().div_ceil(CUTS).max(1);
-        // Also one byte to each side.
+        // Also truncate one byte before and one byte after each boundary.
         lengths
             .extend(boundaries.iter().step_by(stride).flat_map(|&at| at.saturating_sub(1)..at + 2));
         lengths.extend((0..CUTS).map(|_| random.below(bytes.len() as u64) as usize));
@@ -65,13 +67,13 @@ fn cuts(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<Change>) {
     all.extend(lengths.into_iter().filter(|&length| length < bytes.len()).map(cut));
 }
 
-/// Sectors that have something in them.
+/// Returns the sectors that contain a nonzero byte.
 fn full_sectors(bytes: &[u8], size: usize) -> Vec<Range<usize>> {
     let sectors = (0..bytes.len()).step_by(size).map(|at| at..(at + size).min(bytes.len()));
     sectors.filter(|sector| bytes[sector.clone()].iter().any(|&byte| byte != 0)).collect()
 }
 
-fn sectors(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<Change>) {
+fn add_sector_corruptions(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<Change>) {
     let file = || file.to_owned();
     for size in SECTORS {
         let full = full_sectors(bytes, size);
@@ -83,7 +85,8 @@ fn sectors(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<Change>)
         }
         for _ in 0..PAIRS {
             let (a, b) = (random.pick(&full).clone(), random.pick(&full).clone());
-            // The last sector of a file may be a short one; a copy goes only where it fits.
+            // The last sector of a file may be short, so only copy towards the start of the file,
+            // where the copy always fits.
             if a.start < b.start {
                 all.push(Change::Swap { file: file(), first: a.clone(), second: b.clone() });
                 all.push(Change::Repeat { file: file(), to: a.start, range: b });
@@ -125,7 +128,7 @@ fn old_states(
     }
 }
 
-/// Data blocks at each other's place, in one table and between two.
+/// Adds corruptions that move data blocks within a table and between tables.
 fn swapped_blocks(specimen: &Specimen, random: &mut Random, all: &mut Vec<Change>) {
     let blocks: Vec<(&String, Vec<Range<usize>>)> = specimen
         .files
@@ -162,7 +165,8 @@ fn pairs(specimen: &Specimen, random: &mut Random, all: &mut Vec<Change>) {
             all.push(Change::Rename { from: from.clone(), file: file.clone() });
             all.push(Change::Exchange { first: from, second: file });
         }
-        // A name that nobody has: a number that is free, or not ours at all.
+        // Also use file names that do not exist: unused file numbers, and a name that the engine
+        // does not recognize.
         for free in ["000777.sst", "000777.wal", "MANIFEST-000777", "stranger"] {
             all.push(Change::Rename { from: (*from).clone(), file: free.to_owned() });
             all.push(Change::Over { from: (*from).clone(), file: free.to_owned() });
@@ -172,7 +176,8 @@ fn pairs(specimen: &Specimen, random: &mut Random, all: &mut Vec<Change>) {
         let (from, file) = (random.pick(&names), random.pick(&names));
         all.push(Change::Over { from: (*from).clone(), file: (*file).clone() });
     }
-    // Whatever of the same kind was there before, under a name of now: old manifests over the new one above all.
+    // Replace each file with deleted files of the same kind. The most important case is an old
+    // manifest under the current manifest's name.
     for (older, files) in specimen.older.iter().enumerate() {
         for from in files.keys() {
             let gone = !specimen.files.contains_key(from);

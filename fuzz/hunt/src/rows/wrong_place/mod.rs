@@ -1,11 +1,16 @@
-//! Row 8: right checksums in the wrong place, and whatever else a disk, a restore or a person does to whole files.
+//! Suite 8: data with valid checksums in the wrong location, and other file-level corruption that a
+//! disk, a restore or an operator can cause.
 //!
-//! Blocks and sectors are swapped, doubled, zeroed and taken from older states of their file; files are cut, extended,
-//! deleted, renamed and put over each other; CURRENT is put back. One change at a time, each on a fresh copy of a database
-//! that was drawn: how many runs, flushes and syncs, how it came to rest.
+//! Blocks and sectors are swapped, duplicated, zeroed or reverted to an earlier state. Files are
+//! truncated, extended, deleted, renamed or copied over each other, and `CURRENT` is rolled back.
+//! Each corruption is applied alone, to a fresh copy of a random database. The databases differ in
+//! their number of reopens, flushes and syncs, and in how they were shut down.
+//!
+//! Seeds are grouped into blocks of 50 databases. Each case applies one slice of a database's
+//! corruptions, which is every 8th one:
 //!
 //! ```text
-//! seed = 1 + block * 400 + slice * 50 + database      a block has 50 databases; a case makes every eighth change of one
+//! seed = 1 + block * 400 + slice * 50 + database
 //! ```
 
 mod blocks;
@@ -25,8 +30,8 @@ use treering_lsm::{Compression, Error, FilterPolicy};
 
 pub(super) const ROW: Row = Row {
     number: 8,
-    name: "wrong-place",
-    promise: "bytes that are intact but in the wrong place give an error or the truth, and a refused opening changes nothing",
+    name: "misplaced-data",
+    promise: "Misplaced, stale or missing blocks and files cause an error or a correct result, never wrong data, and a failed open modifies no existing file",
     unit: "cases",
     ci_cases: 16,
     nightly: 200_000,
@@ -34,13 +39,13 @@ pub(super) const ROW: Row = Row {
     run,
 };
 
-/// Databases of a block: so many cases, one after the other, have different ones.
+/// The number of databases per block. This many consecutive seeds use different databases.
 const DATABASES: u64 = 50;
-/// Cases that share the changes of a database.
+/// The number of cases among which the corruptions of one database are divided.
 const SLICES: u64 = 8;
-/// After one in so many right answers the database is written to, killed and opened again.
+/// One in this many successful recoveries is followed by a write, a crash and another recovery.
 const LIVED_ON_ONE_IN: u64 = 4;
-/// No damaged length may make the engine ask for more.
+/// The largest allocation allowed. It catches code that trusts a corrupt length field.
 const ALLOCATION_BYTES_MAX: u64 = 1 << 30;
 
 fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
@@ -52,7 +57,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     let specimen = Specimen::make(&recipe)?;
     let disk = disk_of(&specimen.files).map_err(|error| error.to_string())?;
     let undamaged =
-        open(&disk, &specimen.options).map_err(|error| format!("undamaged: {error}"))?;
+        open(&disk, &specimen.options).map_err(|error| format!("cannot open the intact database: {error}"))?;
     let known = Known { trace: disk.trace(), commits: specimen.commits() };
     drop(undamaged);
     let all = changes(&specimen, &mut random);
@@ -64,11 +69,11 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
             tally.note("without_effect", 1);
             continue;
         }
-        let place = |failure| format!("{change} of a database {:?}: {failure}", recipe.rest);
+        let place = |failure| format!("{change} on a database in state {:?}: {failure}", recipe.rest);
         check(&specimen, &files, change, known, &mut random, tally).map_err(place)?;
         let largest = take_largest_allocation();
         if largest > ALLOCATION_BYTES_MAX {
-            return Err(place(format!("an allocation of {largest} bytes")));
+            return Err(place(format!("allocated {largest} bytes at once, more than the limit")));
         }
         tally.note_max("max_allocation_bytes", largest);
     }
@@ -77,7 +82,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
 
 fn draw_recipe(seed: u64, random: &mut Random) -> Recipe {
     let mut options = tiny_options();
-    // Otherwise each opening asks the system for the number of its cores.
+    // Avoid querying the core count on every open.
     options.background_jobs = Some(2);
     let policies = [
         FilterPolicy::None,
@@ -90,7 +95,8 @@ fn draw_recipe(seed: u64, random: &mut Random) -> Recipe {
         keyspace.filter = *random.pick(&policies);
         keyspace.compression = [*random.pick(&compressions); 7];
     }
-    // One in three writes several times what the ring holds, so that it and the segments are used again and again.
+    // One in 3 databases writes several times the capacity of the WAL ring buffer, so that the ring
+    // buffer wraps and WAL segments are recycled.
     let long = random.one_in(3);
     Recipe {
         seed,
@@ -148,7 +154,7 @@ fn check(
             tally.note("right", 1);
             tally.note("shorter_log", u64::from(commits < specimen.commits()));
             if random.one_in(LIVED_ON_ONE_IN) {
-                let truth = specimen.state(commits).ok_or("there is no such state")?;
+                let truth = specimen.state(commits).ok_or("no expected state exists for the recovered number of commits")?;
                 live_on(specimen, &disk, truth)?;
                 tally.note("lived_on", 1);
             }
@@ -161,19 +167,21 @@ fn is_log(name: &str) -> bool {
     name == name::RING || name.ends_with(".wal")
 }
 
-/// True if damage to `touched` may show as a fault of `name`: where one file vouches for another, both are suspect.
+/// Returns true if corruption of `modified` may be reported as corruption of `name`. When one file
+/// refers to another, the engine cannot know which of the two is wrong.
 fn may_blame(touched: &str, name: &str) -> bool {
     let is_state = |name: &str| name == name::CURRENT || name.starts_with("MANIFEST-");
     touched == name
         || is_log(touched) && is_log(name)
-        // A state that is too old names tables that are gone, and a log that is too young.
+        // Stale metadata refers to deleted tables and does not match the newer WAL.
         || is_state(touched) && (is_state(name) || is_log(name) || name.ends_with(".sst"))
 }
 
-/// What was left must not come back: a new write after the recovery, a death, and nothing else is there.
+/// Checks that data discarded by recovery does not reappear. After one more write and a process
+/// crash, the database must hold exactly `recovered` plus that write.
 fn live_on(specimen: &Specimen, disk: &SimDisk, truth: &Map) -> Result<(), Failure> {
     let disk = disk.after_kill();
-    let after = |error: Error| format!("afterwards: {error}");
+    let after = |error: Error| format!("after recovery: {error}");
     let db = open(&disk, &specimen.options).map_err(after)?;
     db.put(COUNTER, b"after").map_err(after)?;
     let disk = disk.after_kill();
@@ -184,7 +192,7 @@ fn live_on(specimen: &Specimen, disk: &SimDisk, truth: &Map) -> Result<(), Failu
     expected.insert((0, COUNTER.to_vec()), b"after".to_vec());
     if found != expected {
         return Err(
-            "a write after the recovery, and a death: now the contents are wrong".to_owned()
+            "the contents are wrong after recovery, one more write and a process crash".to_owned()
         );
     }
     Ok(())
