@@ -2,6 +2,13 @@
 
 pub mod imports;
 
+/// Compiles the Rust examples in the manual.
+#[cfg(doctest)]
+#[doc = include_str!("../../../README.md")]
+#[doc = include_str!("../../../docs/clients.md")]
+#[doc = include_str!("../../../docs/embedding.md")]
+struct Manual;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
