@@ -1,5 +1,8 @@
+//! libFuzzer entry point for the `database` target of `treering-fuzz-targets`.
 #![no_main]
 use libfuzzer_sys::fuzz_target;
-fuzz_target!(|data: &[u8]| (treering_fuzz_targets::target("database").expect("in the table").run)(
-    data
-));
+
+fuzz_target!(|data: &[u8]| {
+    let target = treering_fuzz_targets::target("database").expect("unknown fuzz target");
+    (target.run)(data);
+});

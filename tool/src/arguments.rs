@@ -1,17 +1,17 @@
-//! The command line.
+//! Command-line arguments. The doc comments in this file are the `--help` text.
 
 use crate::key_text;
 use clap::{Args, Parser, Subcommand};
 use std::path::PathBuf;
 
-/// Looks into, checks and repairs Treering databases that are closed.
+/// Inspect, check and repair closed Treering databases.
 ///
-/// Keys are printed, and may be given, with \xNN for bytes that are not printable. The exit code is 0 where all is well, 1 where damage
-/// was found, 2 where the question could not be answered.
+/// Non-printable bytes in keys are written as \xNN, in both output and arguments. The exit code is
+/// 0 on success, 1 if corruption was found, and 2 on any other error.
 #[derive(Debug, Parser)]
 #[command(name = "treering-tool", version, max_term_width = 100, arg_required_else_help = true)]
 pub(crate) struct Arguments {
-    /// Print JSON: one document, or one object a line where entries or records are listed
+    /// Print JSON: a single document, or one object per line when listing entries or records
     #[arg(long, global = true)]
     pub(crate) json: bool,
     #[command(subcommand)]
@@ -20,62 +20,65 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Print every edit of a manifest, and the keyspaces, levels and tables that they add up to
+    /// Print a manifest's version edits and the resulting keyspaces, levels and tables
     Manifest {
-        /// A database directory (then the manifest that CURRENT names), or a file MANIFEST-n
+        /// A MANIFEST-n file, or a database directory to use its current manifest
         #[arg(value_name = "DIR|FILE")]
         target: PathBuf,
     },
-    /// Print the records of the write-ahead log, and where and why it ends
+    /// Print the records of the write-ahead log (WAL), and where and why it ends
     Wal(Wal),
-    /// Print what a table says of itself; dump or verify its entries
+    /// Print the properties of a table (SST file), and optionally dump or verify its entries
     Table(Table),
-    /// Verify files of any kind, recognised by their names; exit code 1 if one is damaged
+    /// Verify individual database files; exits with 1 if any is corrupt
     Verify {
-        /// Tables, manifests, segments of the log, RING, CURRENT
+        /// Tables, manifests, WAL segments, change files, RING or CURRENT (recognized by name)
         #[arg(value_name = "FILE", required = true)]
         files: Vec<PathBuf>,
     },
-    /// Check a whole closed database without changing it; exit code 1 if it is damaged
+    /// Check a whole database without modifying it; exits with 1 if it is corrupt
     ///
-    /// Goes from CURRENT to the manifest to every byte of every table and through the log, and lists stray files. Refuses a
-    /// database that is open.
+    /// Verifies CURRENT, the current manifest, every table, the WAL and the change files, and lists
+    /// orphaned files. The database must be closed.
     Check {
         /// The database directory
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },
-    /// Rebuild CURRENT and the manifest of a database that has lost them, from its tables and its log
+    /// Rebuild a lost or corrupt CURRENT and manifest from the tables and the WAL
     ///
-    /// Nothing is destroyed: the old CURRENT and manifests, damaged tables and what else cannot stay are kept in a new
-    /// directory lost-N inside of the database. Of a manifest that can be read in part, what it says is used; without any, keyspaces but
-    /// "default" are named recovered-ID and their options are guessed from their tables. The log is replayed by the next open.
+    /// No data is deleted. The old CURRENT and manifests, corrupt tables and other unusable files
+    /// are moved to a new lost-N directory inside the database. The readable part of a corrupt
+    /// manifest is still used. Without any manifest, keyspaces other than "default" are named
+    /// recovered-ID, and keyspace options are inferred from the tables. The next open replays the
+    /// WAL.
     ///
-    /// What no file says any more, nobody can know: where old inputs of a compaction stand beside its outputs and no manifest tells
-    /// them apart, an entry that was deleted or overwritten may come back. The plan says where that may be.
+    /// Deleted or overwritten entries may reappear, because without a manifest the leftover inputs
+    /// of a compaction cannot be distinguished from live tables. The printed plan lists the tables
+    /// that may be affected.
     Repair(Repair),
-    /// Print how many tables, bytes, entries and tombstones each level holds, and how well they compress and filter
+    /// Print per-level statistics: tables, size, entries, tombstones, compression and filter size
     Stats {
         /// The database directory
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },
-    /// Print the entries of a keyspace, in the order of their keys
+    /// Print the entries of a keyspace in key order
     ///
-    /// The database is opened read-only: nothing is changed, and what the log holds is shown too.
+    /// The database is opened read-only. The output includes writes that are only in the WAL.
     Scan(Scan),
 }
 
 /// Arguments of `wal`.
 #[derive(Args, Debug)]
 pub(crate) struct Wal {
-    /// A database directory, or a file of its log (then the records that begin in it)
+    /// A database directory, or a WAL segment to print only the records that start in it
     #[arg(value_name = "DIR|FILE")]
     pub(crate) target: PathBuf,
-    /// Print each operation of each record
+    /// Print the operations in each record
     #[arg(long)]
     pub(crate) operations: bool,
-    /// Print the values of the operations, too
+    /// Also print the value of each operation
     #[arg(long, requires = "operations")]
     pub(crate) values: bool,
 }
@@ -83,13 +86,13 @@ pub(crate) struct Wal {
 /// Arguments of `table`.
 #[derive(Args, Debug)]
 pub(crate) struct Table {
-    /// A table, n.sst
+    /// A table file, such as 000012.sst
     #[arg(value_name = "FILE")]
     pub(crate) file: PathBuf,
     /// Dump all entries: key, sequence number, kind, value length
     #[arg(long)]
     pub(crate) entries: bool,
-    /// Read every block, and check checksums, order, index, filter and counts
+    /// Read every block and verify the checksums, key order, index, filter and counts
     #[arg(long)]
     pub(crate) verify: bool,
 }
@@ -100,7 +103,7 @@ pub(crate) struct Repair {
     /// The database directory
     #[arg(value_name = "DIR")]
     pub(crate) directory: PathBuf,
-    /// Print what would be done, and change nothing
+    /// Print the repair plan without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
@@ -111,31 +114,31 @@ pub(crate) struct Scan {
     /// The database directory
     #[arg(value_name = "DIR")]
     pub(crate) directory: PathBuf,
-    /// Which keyspace
+    /// The keyspace to scan
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub(crate) keyspace: String,
-    /// The first key to print
+    /// Start at this key (inclusive)
     #[arg(long, value_name = "KEY", value_parser = key_text::parse)]
     pub(crate) from: Option<key_text::Key>,
-    /// The first key not to print
+    /// Stop at this key (exclusive)
     #[arg(long, value_name = "KEY", value_parser = key_text::parse)]
     pub(crate) to: Option<key_text::Key>,
-    /// Only keys that begin with this
+    /// Print only the keys with this prefix
     #[arg(long, value_name = "KEY", value_parser = key_text::parse, conflicts_with_all = ["from", "to"])]
     pub(crate) prefix: Option<key_text::Key>,
-    /// Entries to print at most
+    /// Maximum number of entries to print
     #[arg(long, value_name = "N")]
     pub(crate) limit: Option<u64>,
-    /// Print no values
+    /// Print keys without values
     #[arg(long)]
     pub(crate) keys_only: bool,
-    /// Print how many entries there are and nothing else
+    /// Print only the number of entries
     #[arg(long, conflicts_with_all = ["hex", "raw", "keys_only"])]
     pub(crate) count: bool,
-    /// Print keys and values as hexadecimal digits
+    /// Print keys and values in hexadecimal
     #[arg(long, conflicts_with = "raw")]
     pub(crate) hex: bool,
-    /// Print keys and values as they are: key, tab, value, line feed
+    /// Print unescaped bytes: key, tab, value, newline
     #[arg(long, conflicts_with = "json")]
     pub(crate) raw: bool,
 }

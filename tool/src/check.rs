@@ -1,4 +1,5 @@
-//! `check`: a whole closed database, from CURRENT to the last byte of every table, without changing it.
+//! The `check` command: verifies `CURRENT`, the manifest, every table, the WAL and the change files
+//! of a closed database, without modifying it.
 
 use crate::database::{Database, Entry};
 use crate::failure::{Failure, Verdict};
@@ -18,12 +19,13 @@ use treering_lsm::file::wal::{self, LogStart, RecordOrder, Recovered};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::table_info::TableInfo;
 
-/// What the check has found.
+/// The results of a check.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
-    /// Everything that is wrong.
+    /// The corruption that was found, including tables that could not be read.
     pub(crate) damage: Vec<Error>,
-    /// Files that the next open removes, or that are not ours.
+    /// Descriptions of the files that are not part of the database: obsolete files, which the next
+    /// open deletes, and unrecognized files.
     pub(crate) strays: Vec<String>,
     tables: u64,
     entries: u64,
@@ -31,7 +33,7 @@ pub(crate) struct Findings {
     log: Recovered,
 }
 
-/// Runs the command.
+/// Runs the `check` command.
 pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
     let mut database = Database::at(directory)?;
     database.must_hold_something()?;
@@ -53,38 +55,38 @@ pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<V
         return Ok(Verdict::of(sound));
     }
     for damage in &findings.damage {
-        writeln!(out, "damaged: {}", report::damage_line(damage))?;
+        writeln!(out, "corrupt: {}", report::damage_line(damage))?;
     }
-    for stray in &findings.strays {
-        writeln!(out, "stray: {stray}")?;
+    for orphan in &findings.strays {
+        writeln!(out, "orphaned file: {orphan}")?;
     }
-    let torn = if findings.log.torn_tail { ", then a torn tail" } else { "" };
+    let torn = if findings.log.torn_tail { ", followed by a torn tail" } else { "" };
     writeln!(
         out,
-        "{}, {}, {} in tables; {} in the log{torn}",
+        "{}, {}, {} in tables; {} in the WAL{torn}",
         count(findings.tables, "table"),
         count(findings.entries, "entry"),
         bytes(findings.bytes),
         count(findings.log.records, "record"),
     )?;
     match sound {
-        true => writeln!(out, "sound: {}", directory.display())?,
+        true => writeln!(out, "OK: {}", directory.display())?,
         false => writeln!(
             out,
-            "DAMAGED: {}: {} found; DURABILITY.md says what can be done",
+            "CORRUPT: {}: {} found; see docs/durability.md for how to recover",
             directory.display(),
-            count(findings.damage.len() as u64, "fault")
+            count(findings.damage.len() as u64, "error")
         )?,
     }
     Ok(Verdict::of(sound))
 }
 
-/// Looks at everything.
+/// Checks the whole database. Corruption is returned in the findings, not as an error.
 pub(crate) fn check(database: &Database) -> Result<Findings, Failure> {
     let mut findings = Findings::default();
     if let Some((lost, _)) = cut_off(database)? {
         let detail =
-            "a repair was cut off, and the log is here: `repair` puts it back and begins anew";
+            "a repair was interrupted and the original WAL is in this directory; run `treering-tool repair` to restore it and start over";
         findings.damage.push(Error::corruption(&lost, 0, detail));
     }
     let manifest = match Manifest::in_force(database) {
@@ -124,7 +126,7 @@ pub(crate) fn check(database: &Database) -> Result<Findings, Failure> {
     Ok(findings)
 }
 
-/// Levels, numbers, and tables that stand in two places.
+/// Checks the manifest for overlapping tables, duplicate tables and out-of-range sequence numbers.
 fn check_shape(database: &Database, manifest: &Manifest, findings: &mut Findings) {
     let path = name::manifest(&database.path, manifest.number);
     let mut wrong = |detail: String| findings.damage.push(Error::corruption(&path, 0, detail));
@@ -136,11 +138,11 @@ fn check_shape(database: &Database, manifest: &Manifest, findings: &mut Findings
     for (keyspace, level, table) in state.tables() {
         if !seen.insert(table.table_id) {
             let name = &keyspace.record.name;
-            wrong(format!("table {} stands a second time in L{level} of {name:?}", table.table_id));
+            wrong(format!("table {} is listed a second time, in L{level} of keyspace {name:?}", table.table_id));
         }
         if table.sequence_max > state.last_sequence {
             wrong(format!(
-                "table {} holds sequence number {}, the last one is {}",
+                "table {} contains sequence number {}, but the manifest's last sequence number is {}",
                 table.table_id, table.sequence_max, state.last_sequence
             ));
         }
@@ -164,10 +166,10 @@ fn check_tables(
                 findings.bytes += info.file_bytes;
             }
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
-                let detail = "the manifest names this table, but it is not there";
+                let detail = "the table is listed in the manifest, but the file does not exist";
                 findings.damage.push(Error::corruption(&path, 0, detail));
             }
-            // A device that cannot read a block is damage, too: the other tables are still worth a look.
+            // Report read errors as corruption too, and continue with the remaining tables.
             Err(error) => findings.damage.push(error),
         }
         progress.add(info.file_bytes);
@@ -175,14 +177,14 @@ fn check_tables(
     Ok(())
 }
 
-/// A table is what the manifest says, and every byte of it is sound.
+/// Checks that a table matches its manifest entry, and verifies all of its contents.
 fn check_table(database: &Database, info: &TableInfo, keyspace: u32) -> Result<(), Error> {
     let reader = database.open_table_as(info)?;
     let written_for = reader.properties().keyspace;
-    // Who made a file that was ingested did not know.
+    // An ingested file was written without knowing its keyspace.
     if written_for != keyspace && info.ingested.is_none() {
         let path = name::table(&database.path, FileNumber(info.table_id));
-        let detail = format!("it is of keyspace {written_for}, the manifest says {keyspace}");
+        let detail = format!("the table belongs to keyspace {written_for}, but the manifest lists it in keyspace {keyspace}");
         return Err(Error::corruption(&path, info.tail_offset, detail));
     }
     reader.verify().map(drop)
@@ -200,7 +202,7 @@ fn check_log(
     let mut order = RecordOrder::default();
     let apply = &mut |sequence: u64, count: u32, batch: &[u8]| {
         let wrong = |detail: String| {
-            let detail = format!("log record with sequence number {sequence}: {detail}");
+            let detail = format!("WAL record with sequence number {sequence}: {detail}");
             Err(Error::corruption(path, 0, detail))
         };
         if let Err(detail) = order.next(sequence, count) {
@@ -210,7 +212,7 @@ fn check_log(
             match item {
                 Err(damage) => return wrong(damage.detail.to_owned()),
                 Ok(operation) if operation.keyspace.0 as usize >= keyspaces => {
-                    return wrong(format!("there is no keyspace {}", operation.keyspace.0));
+                    return wrong(format!("keyspace {} does not exist", operation.keyspace.0));
                 }
                 Ok(_) => {}
             }
@@ -227,23 +229,23 @@ fn check_log(
     Ok(())
 }
 
-/// Why a file does not belong to the database.
+/// Returns the file's name and the reason if it is not part of the database, or `None` if it is.
 fn stray(entry: &Entry, manifest: &Manifest) -> Option<String> {
     let name = &entry.name;
     match entry.kind {
         Some(FileKind::Table(number))
             if !manifest.state.tables().any(|(_, _, table)| table.table_id == number.0) =>
         {
-            Some(format!("{name} (the manifest does not name it; the next open removes it)"))
+            Some(format!("{name} (not listed in the manifest; the next open deletes it)"))
         }
         Some(FileKind::Manifest(number)) if number != manifest.number => {
-            Some(format!("{name} (not in force; the next open removes it)"))
+            Some(format!("{name} (not the current manifest; the next open deletes it)"))
         }
         Some(FileKind::Changes(first)) if first > manifest.state.changes => {
-            Some(format!("{name} (the manifest does not count it; the next open removes it)"))
+            Some(format!("{name} (not recorded in the manifest; the next open deletes it)"))
         }
-        Some(FileKind::Temporary) => Some(format!("{name} (half-made; the next open removes it)")),
-        None => Some(format!("{name} (not a file of the database; left alone)")),
+        Some(FileKind::Temporary) => Some(format!("{name} (incomplete temporary file; the next open deletes it)")),
+        None => Some(format!("{name} (not a database file; ignored)")),
         Some(_) => None,
     }
 }

@@ -1,6 +1,8 @@
-//! A database directory as files: what is in it, who has it open, and its tables one by one.
+//! File-level access to a database directory, without opening the database: listing its files,
+//! locking it, and opening individual tables.
 //!
-//! Everything goes through the engine's I/O door, on plain system calls: a tool has no use for a ring.
+//! I/O goes through the engine's `Disk` trait with the POSIX backend. The tool does not need
+//! io_uring.
 
 use crate::failure::Failure;
 use std::path::{Path, PathBuf};
@@ -15,10 +17,10 @@ use treering_lsm::mem::budget::MemoryBudget;
 use treering_lsm::mem::cache::BlockCache;
 use treering_lsm::{Error, Result};
 
-/// Memory for the few blocks that are looked at more than once.
+/// Block cache size. It is small because few blocks are read more than once.
 const CACHE_BYTES: u64 = 16 << 20;
 
-/// A directory with files of a database.
+/// A database directory.
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(crate) disk: Arc<dyn Disk>,
@@ -28,21 +30,21 @@ pub(crate) struct Database {
     lock: Option<Box<dyn Lock>>,
 }
 
-/// A file of it.
+/// An entry in a database directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) name: String,
-    /// `None` for a file that is not ours.
+    /// `None` if the entry is not a database file.
     pub(crate) kind: Option<FileKind>,
 }
 
 impl Database {
-    /// The directory `path`, which must be one. Opens nothing in it.
+    /// Creates a handle for the directory `path`, which must exist. Opens no files.
     pub(crate) fn at(path: &Path) -> std::result::Result<Database, Failure> {
         if !path.is_dir() {
-            let what = if path.exists() { "is not a directory" } else { "is not there" };
+            let what = if path.exists() { "is not a directory" } else { "does not exist" };
             return Failure::refused(format!(
-                "{} {what}; give a database directory",
+                "{} {what}; pass a database directory",
                 path.display()
             ));
         }
@@ -52,14 +54,15 @@ impl Database {
         Ok(Database { disk, path: path.to_owned(), budget, cache, lock: None })
     }
 
-    /// The directory of `file`, which must be there, and what the file is by its name.
+    /// Returns the directory that contains `file`, and the file's kind as parsed from its name. The
+    /// file must exist.
     pub(crate) fn of_file(
         file: &Path,
     ) -> std::result::Result<(Database, Option<FileKind>), Failure> {
         if !file.is_file() {
             let what = match file.is_dir() {
-                true => "is a directory; give a file of it, or `check` the whole database",
-                false => "is not there",
+                true => "is a directory; pass one of its files, or `check` the whole database",
+                false => "does not exist",
             };
             return Failure::refused(format!("{} {what}", file.display()));
         }
@@ -68,9 +71,10 @@ impl Database {
         Ok((database, name.and_then(|name| name::parse(&name))))
     }
 
-    /// Refuses a database that somebody has open, and keeps others out as long as `self` lives.
+    /// Locks the database until `self` is dropped. Fails if the database is open.
     ///
-    /// A directory without LOCK (a checkpoint that was never opened) is open nowhere; none is made.
+    /// A directory without a `LOCK` file, such as a checkpoint that was never opened, cannot be in
+    /// use. In that case no lock is taken and no file is created.
     pub(crate) fn lock(&mut self) -> std::result::Result<(), Failure> {
         let path = self.path.join(name::LOCK);
         if !path.exists() {
@@ -88,17 +92,17 @@ impl Database {
         }
     }
 
-    /// Refuses a directory in which nothing is a database's.
+    /// Lists the directory, and fails if it contains no database files.
     pub(crate) fn must_hold_something(&self) -> std::result::Result<Vec<Entry>, Failure> {
         let entries = self.entries()?;
         if entries.iter().all(|entry| entry.kind.is_none()) {
-            let detail = "none of its files is one of ours".to_owned();
+            let detail = "it contains no database files".to_owned();
             return Err(Error::NotADatabase { path: self.path.clone(), detail }.into());
         }
         Ok(entries)
     }
 
-    /// Its files, sorted by name.
+    /// Lists the directory, sorted by name.
     pub(crate) fn entries(&self) -> Result<Vec<Entry>> {
         let names =
             self.disk.list(&self.path).map_err(|error| Error::io("list", &self.path, error))?;
@@ -112,8 +116,10 @@ impl Database {
             .collect())
     }
 
-    /// Opens a table as the one that it says it is. A file that was made outside of a database, or ingested by one, does not say what the
-    /// manifest says of it: it is opened as what it is, with sequence number 0.
+    /// Opens a table using the metadata in the file itself.
+    ///
+    /// An external or ingested SST file does not store the file number and sequence number that the
+    /// manifest assigns to it. It is opened with sequence number 0.
     pub(crate) fn open_table(&self, number: FileNumber) -> Result<Arc<TableReader>> {
         let path = name::table(&self.path, number);
         let info = TableReader::info_from_file(&self.disk, &path)?;
@@ -121,27 +127,27 @@ impl Database {
             return self.open_table_as(&info.ingested_as(number.0, 0));
         }
         if info.table_id != number.0 {
-            let detail = format!("this is table {}, under another's name", info.table_id);
+            let detail = format!("the file contains table {}, which does not match its name", info.table_id);
             return Err(Error::corruption(&path, info.file_bytes, detail));
         }
         self.open_table_as(&info)
     }
 
-    /// Opens a table as the one that the manifest describes.
+    /// Opens a table and checks that its metadata matches `info`, its manifest entry.
     pub(crate) fn open_table_as(&self, info: &TableInfo) -> Result<Arc<TableReader>> {
         let path = name::table(&self.path, FileNumber(info.table_id));
         let cache = Arc::clone(&self.cache);
         let reader = TableReader::open(&self.disk, &path, info, false, cache, &self.budget)?;
         let found = &reader.properties().info;
         if found != info {
-            let detail = format!("the table says {found:?}, the manifest says {info:?}");
+            let detail = format!("the table's metadata {found:?} does not match the manifest entry {info:?}");
             return Err(Error::corruption(&path, info.tail_offset, detail));
         }
         Ok(reader)
     }
 }
 
-/// The last part of a path.
+/// Returns the last component of `path`, or the whole path if it has none.
 pub(crate) fn file_name(path: &Path) -> String {
     match path.file_name() {
         Some(name) => name.to_string_lossy().into_owned(),

@@ -1,43 +1,43 @@
-//! How a command ends: with a verdict, or without an answer.
+//! The outcomes of a command: a [`Verdict`] if it ran to completion, or a [`Failure`] if not.
 
 use std::fmt;
 use std::io;
 use treering_lsm::Error;
 
-/// What a command that came to its end has found.
+/// The result of a command that ran to completion.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Verdict {
-    /// No damage.
+    /// No corruption was found.
     Sound,
-    /// Damage, which was printed.
+    /// Corruption was found and has been printed.
     Damaged,
 }
 
 impl Verdict {
-    /// Sound if nothing was found.
+    /// Returns `Intact` if the argument is true, and `Corrupt` otherwise.
     pub(crate) fn of(sound: bool) -> Verdict {
         if sound { Verdict::Sound } else { Verdict::Damaged }
     }
 }
 
-/// Why a command did not come to its end.
+/// An error that stopped a command.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// Something that the caller must do differently.
+    /// The arguments are invalid, or the user must do something before the command can run.
     Refused(String),
-    /// The engine's word.
+    /// The storage engine returned an error.
     Engine(Error),
-    /// The output cannot be written.
+    /// Writing the output failed.
     Output(io::Error),
 }
 
 impl Failure {
-    /// A refusal.
+    /// Returns a [`Failure::Usage`] error with the message `text`.
     pub(crate) fn refused<T>(text: impl Into<String>) -> Result<T, Failure> {
         Err(Failure::Refused(text.into()))
     }
 
-    /// Damage is an answer, everything else is none.
+    /// Returns the process exit code: 1 for corruption and 2 for any other error.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Failure::Engine(Error::Corruption { .. }) => 1,

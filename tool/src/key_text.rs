@@ -1,12 +1,12 @@
-//! Keys and values as text, and back: what is not printable ASCII is written \xNN.
+//! Converts keys and values to and from text. Bytes other than printable ASCII are escaped as \xNN.
 
 use std::fmt::Write;
 
-/// A key from the command line. (A plain `Vec<u8>` would be taken by clap for several values.)
+/// A key parsed from the command line. clap would treat a plain `Vec<u8>` as a list of values.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Key(pub(crate) Vec<u8>);
 
-/// Printable text; [`parse`] gives the bytes back.
+/// Escapes `bytes` as printable ASCII. [`parse`] is the inverse.
 pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for &byte in bytes {
@@ -20,7 +20,7 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
     text
 }
 
-/// As [`escape`], cut where it would spoil a line.
+/// Like [`escape`], but truncates input longer than 32 bytes and appends an ellipsis.
 pub(crate) fn escape_short(bytes: &[u8]) -> String {
     const SHOWN_MAX: usize = 32;
     match bytes.get(..SHOWN_MAX) {
@@ -29,7 +29,7 @@ pub(crate) fn escape_short(bytes: &[u8]) -> String {
     }
 }
 
-/// Hexadecimal digits.
+/// Formats `bytes` as lowercase hexadecimal.
 pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
         // Writing to a string cannot fail.
@@ -38,7 +38,7 @@ pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
     })
 }
 
-/// The bytes that a text from the command line stands for.
+/// Parses a command-line argument into a key, decoding its escape sequences.
 pub(crate) fn parse(text: &str) -> Result<Key, String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -58,7 +58,7 @@ pub(crate) fn parse(text: &str) -> Result<Key, String> {
         };
         let wrong = || {
             let at = text.len() - after.len() - 1;
-            format!("the backslash at byte {at} begins none of \\xNN, \\n, \\r, \\t and \\\\")
+            format!("invalid escape sequence at byte {at}; expected \\xNN, \\n, \\r, \\t or \\\\")
         };
         bytes.push(escaped.ok_or_else(wrong)?);
         rest = &after[used..];
@@ -67,7 +67,7 @@ pub(crate) fn parse(text: &str) -> Result<Key, String> {
 }
 
 fn byte_of(digits: &[u8]) -> Option<u8> {
-    // `from_str_radix` takes a sign, too.
+    // Check the digits explicitly, because `from_str_radix` also accepts a sign.
     let text = std::str::from_utf8(digits).ok()?;
     let is_hexadecimal = digits.iter().all(u8::is_ascii_hexdigit);
     u8::from_str_radix(text, 16).ok().filter(|_| is_hexadecimal)

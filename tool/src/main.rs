@@ -1,12 +1,15 @@
-//! `treering-tool`: looks into, checks and repairs Treering databases that are closed.
+//! `treering-tool` inspects, checks and repairs closed Treering databases.
 //!
-//! A crate of its own, so that the engine carries no argument parsing and an operator can install this program alone. It reads
-//! files through the engine's own readers: what it calls sound is what the engine can read.
+//! It is a separate crate so that the engine does not depend on an argument parser, and so that
+//! operators can install it on its own. It uses the engine's own file readers, so the engine can
+//! read any file that the tool reports as OK.
 //!
-//! Promises:
-//! 1. Only `repair` changes a database, and `scan`, which opens it as a program would. All others open files for reading only.
-//! 2. `repair` destroys nothing: what it takes out of a database stands in a `lost-<n>` directory inside of it.
-//! 3. The exit code is 0 where all is well, 1 where damage was found, 2 where the question could not be answered.
+//! Guarantees:
+//! 1. Only `repair` modifies a database. `scan` opens the database read-only, and the other
+//!    commands read its files directly.
+//! 2. `repair` deletes no data. It moves the files that it removes to a `lost-<n>` directory inside
+//!    the database.
+//! 3. The exit code is 0 on success, 1 if corruption was found, and 2 on any other error.
 
 mod arguments;
 mod check;
@@ -40,12 +43,12 @@ fn main() -> ExitCode {
     match outcome {
         Ok(Verdict::Sound) => ExitCode::SUCCESS,
         Ok(Verdict::Damaged) => ExitCode::from(1),
-        // Whoever read our output has seen enough.
+        // The reader closed the pipe early, as `head` does. This is not an error.
         Err(Failure::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }
         Err(failure) => {
-            // What was printed before is still worth reading; the error is what counts.
+            // Flush any partial output. A flush error is ignored in favor of the original failure.
             let _ = out.flush();
             eprintln!("treering-tool: {failure}");
             ExitCode::from(failure.exit_code())

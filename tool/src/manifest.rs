@@ -1,4 +1,5 @@
-//! `manifest`: every edit, one a line, then what they add up to.
+//! The `manifest` command: prints each version edit on one line, followed by the resulting state.
+//! Other commands read manifests through this module's [`Manifest`] type.
 
 use crate::database::{Database, file_name};
 use crate::failure::{Failure, Verdict};
@@ -17,22 +18,24 @@ use treering_lsm::file::manifest::walk::{self, Walked};
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::format::edit::VersionEdit;
 
-/// A manifest and what it adds up to.
+/// The readable records of a manifest file, and the state that they produce.
 #[derive(Debug)]
 pub(crate) struct Manifest {
     pub(crate) number: FileNumber,
     pub(crate) walked: Walked,
-    /// The sum of the edits, up to the first that contradicts those before.
+    /// The result of applying the edits, up to the first one that is inconsistent with earlier
+    /// ones.
     pub(crate) state: State,
-    /// What CURRENT says was durable of it, if it names this one.
+    /// The durable length recorded in `CURRENT`, or `None` if this is not the current manifest.
     pub(crate) vouched: Option<u64>,
 }
 
 impl Manifest {
-    /// Reads manifest `number`, as far as it can be read.
+    /// Reads as much of manifest `number` as possible. Corruption after the header is reported in
+    /// `walked`, not as an error.
     ///
     /// # Errors
-    /// As [`walk::walk`].
+    /// The same as [`walk::walk`].
     pub(crate) fn read(
         database: &Database,
         number: FileNumber,
@@ -50,30 +53,30 @@ impl Manifest {
         }
         if walked.damage.is_none() && state.keyspaces.is_empty() {
             let path = name::manifest(&database.path, number);
-            walked.damage = Some(Error::corruption(&path, 0, "no default keyspace"));
+            walked.damage = Some(Error::corruption(&path, 0, "the manifest has no default keyspace"));
         }
         Ok(Manifest { number, walked, state, vouched })
     }
 
-    /// Reads the manifest that CURRENT names.
+    /// Reads the current manifest, which is the one that `CURRENT` points to.
     ///
     /// # Errors
-    /// [`Error::NotADatabase`] without CURRENT, and as [`Manifest::read`].
+    /// [`Error::NotADatabase`] if `CURRENT` is missing, and the errors of [`Manifest::read`].
     pub(crate) fn in_force(database: &Database) -> Result<Manifest, Error> {
         match walk::named(&database.disk, &database.path)? {
             Some((number, durable)) => Manifest::read(database, number, Some(durable)),
             None => {
-                let detail = "CURRENT is missing; `treering-tool repair` can make a new one";
+                let detail = "CURRENT is missing; run `treering-tool repair` to rebuild it";
                 let path = database.path.clone();
                 Err(Error::NotADatabase { path, detail: detail.to_owned() })
             }
         }
     }
 
-    /// As [`Manifest::in_force`], where what it says is to be relied on.
+    /// Reads the current manifest and requires it to be intact.
     ///
     /// # Errors
-    /// Its damage, too.
+    /// Any corruption in the manifest, and the errors of [`Manifest::read_current`].
     pub(crate) fn sound(database: &Database) -> Result<Manifest, Error> {
         let manifest = Manifest::in_force(database)?;
         match &manifest.walked.damage {
@@ -83,7 +86,7 @@ impl Manifest {
     }
 }
 
-/// Runs the command.
+/// Runs the `manifest` command.
 pub(crate) fn run(target: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
     let manifest = find(target)?;
     if json {
@@ -102,14 +105,14 @@ fn find(target: &Path) -> Result<Manifest, Failure> {
     }
     match Database::of_file(target)? {
         (database, Some(FileKind::Manifest(number))) => {
-            // A damaged CURRENT says nothing about this manifest, and is not what was asked.
+            // Ignore errors from `CURRENT`. Only this manifest was requested.
             let named = walk::named(&database.disk, &database.path).unwrap_or(None);
             let vouched = named.filter(|(of, _)| *of == number).map(|(_, durable)| durable);
             Ok(Manifest::read(&database, number, vouched)?)
         }
         _ => {
             let name = file_name(target);
-            Failure::refused(format!("{name} is not named as a manifest is, MANIFEST-000012"))
+            Failure::refused(format!("{name} is not a manifest file name; expected a name like MANIFEST-000012"))
         }
     }
 }
@@ -118,10 +121,10 @@ fn print(manifest: &Manifest, out: &mut dyn Write) -> std::io::Result<()> {
     let Manifest { number, walked, state, vouched } = manifest;
     let edits = walked.records.iter().filter(|record| record.edit.is_some()).count();
     write!(out, "MANIFEST-{:06}: {}, ", number.0, count(edits as u64, "edit"))?;
-    write!(out, "{} of {} bytes are records; ", walked.end, walked.file_bytes)?;
+    write!(out, "{} of {} bytes valid; ", walked.end, walked.file_bytes)?;
     match vouched {
-        Some(durable) => writeln!(out, "in force, CURRENT vouches for {durable} bytes")?,
-        None => writeln!(out, "CURRENT does not name it")?,
+        Some(durable) => writeln!(out, "current manifest, durable length {durable} bytes")?,
+        None => writeln!(out, "not referenced by CURRENT")?,
     }
     let mut made = BTreeSet::new();
     for record in &walked.records {
@@ -130,21 +133,21 @@ fn print(manifest: &Manifest, out: &mut dyn Write) -> std::io::Result<()> {
         }
     }
     match &walked.damage {
-        Some(damage) => writeln!(out, "damaged: {}", report::damage_line(damage))?,
+        Some(damage) => writeln!(out, "corrupt: {}", report::damage_line(damage))?,
         None if walked.end < walked.file_bytes => {
-            writeln!(out, "torn tail: the last edit was not finished, and nobody was told of it")?;
+            writeln!(out, "torn tail: the last edit is incomplete and was never acknowledged")?;
         }
         None => {}
     }
     print_state(state, out)
 }
 
-/// Keyspaces, levels and tables.
+/// Prints the counters, keyspaces, levels and tables.
 fn print_state(state: &State, out: &mut dyn Write) -> std::io::Result<()> {
     writeln!(out)?;
     writeln!(
         out,
-        "next file {}, last sequence {}, log from epoch {} LSN {}, promised below {}",
+        "next file {}, last sequence {}, WAL start at epoch {} LSN {}, durable LSN {}",
         state.next_file, state.last_sequence, state.log.epoch, state.log.lsn, state.promised
     )?;
     for keyspace in &state.keyspaces {
@@ -166,11 +169,12 @@ fn print_state(state: &State, out: &mut dyn Write) -> std::io::Result<()> {
     Ok(())
 }
 
-/// An edit in one line. `made`: the keyspaces of those before.
+/// Formats an edit on one line. `created` tracks the keyspaces created so far, to distinguish the
+/// creation of a keyspace from a change of its options.
 fn edit_line(edit: &VersionEdit, made: &mut BTreeSet<KeyspaceId>) -> String {
     let mut parts = Vec::new();
     for record in &edit.keyspaces {
-        let verb = if made.insert(record.id) { "make" } else { "change options of" };
+        let verb = if made.insert(record.id) { "create" } else { "change options of" };
         parts.push(format!("{verb} keyspace {} \"{}\"", record.id.0, record.name.escape_debug()));
     }
     for (keyspace, level, number) in &edit.removed {
@@ -186,14 +190,14 @@ fn edit_line(edit: &VersionEdit, made: &mut BTreeSet<KeyspaceId>) -> String {
             info.sequence_max
         ));
     }
-    for (word, ranges) in [("forget", &edit.range_forgets), ("delete", &edit.range_deletes)] {
+    for (word, ranges) in [("remove range delete", &edit.range_forgets), ("delete range", &edit.range_deletes)] {
         for (keyspace, range) in ranges {
             let end = match &range.end[..] {
                 [] => "the end".to_owned(),
                 end => format!("\"{}\"", end.escape_ascii()),
             };
             parts.push(format!(
-                "{word} range \"{}\" to {end} of keyspace {} at seq {}",
+                "{word} \"{}\" to {end} in keyspace {} at seq {}",
                 range.start.escape_ascii(),
                 keyspace.0,
                 range.sequence
@@ -204,7 +208,7 @@ fn edit_line(edit: &VersionEdit, made: &mut BTreeSet<KeyspaceId>) -> String {
         parts.push(format!("keyspace {} expired up to seq {sequence}", keyspace.0));
     }
     if let Some(changes) = edit.changes {
-        parts.push(format!("changes kept up to seq {changes}"));
+        parts.push(format!("change files valid up to seq {changes}"));
     }
     for keyspace in &edit.dropped {
         parts.push(format!("drop keyspace {}", keyspace.0));
@@ -214,13 +218,13 @@ fn edit_line(edit: &VersionEdit, made: &mut BTreeSet<KeyspaceId>) -> String {
         parts.push(format!("{keys} in keyspace {}", keyspace.0));
     }
     for mark in &edit.time_marks {
-        parts.push(format!("seq {} was written by {} ms", mark.sequence, mark.millis));
+        parts.push(format!("time mark: seq {} at Unix time {} ms", mark.sequence, mark.millis));
     }
     if let Some(log) = edit.log {
-        parts.push(format!("log from epoch {} LSN {}", log.epoch, log.lsn));
+        parts.push(format!("WAL start at epoch {} LSN {}", log.epoch, log.lsn));
     }
     if let Some(promised) = edit.promised {
-        parts.push(format!("log durable below {promised}"));
+        parts.push(format!("durable LSN {promised}"));
     }
     if let Some(sequence) = edit.last_sequence {
         parts.push(format!("last sequence {sequence}"));

@@ -1,15 +1,15 @@
-//! A progress bar over bytes, where somebody watches.
+//! A progress bar for commands that read many bytes.
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// Progress of reading so many bytes. It draws on stderr, and only if that is a terminal.
+/// A progress bar that counts bytes. It is drawn on stderr, and only if stderr is a terminal.
 #[derive(Debug)]
 pub(crate) struct Progress(ProgressBar);
 
 impl Progress {
-    /// Begins; `what` stands before the bar.
+    /// Creates a bar for a total of `bytes`, preceded by `label`.
     pub(crate) fn new(what: &'static str, bytes: u64) -> Progress {
-        // A hidden target is what indicatif makes of a stderr that is no terminal.
+        // indicatif hides the bar if stderr is not a terminal.
         let bar = ProgressBar::with_draw_target(Some(bytes), ProgressDrawTarget::stderr());
         let template = "{prefix} [{bar:30}] {bytes} of {total_bytes}, {eta} left  {wide_msg}";
         if let Ok(style) = ProgressStyle::with_template(template) {
@@ -19,12 +19,12 @@ impl Progress {
         Progress(bar)
     }
 
-    /// Names what is being read.
+    /// Shows the name of the file being read.
     pub(crate) fn at(&self, name: &str) {
         self.0.set_message(name.to_owned());
     }
 
-    /// So many bytes more are done.
+    /// Advances the bar by `bytes`.
     pub(crate) fn add(&self, bytes: u64) {
         self.0.inc(bytes);
     }

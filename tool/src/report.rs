@@ -1,4 +1,5 @@
-//! What the commands print in common: sizes for people, tables in one line, keyspace options, damage.
+//! Text and JSON formatting shared by the commands: sizes, counts, tables, keyspace options and
+//! errors.
 
 use crate::database::file_name;
 use crate::key_text::{escape, escape_short};
@@ -7,7 +8,7 @@ use treering_lsm::base::key::Kind;
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::{Error, FilterPolicy, KeyspaceOptions};
 
-/// A size in the largest unit that leaves a number above 1.
+/// Formats a size in the largest binary unit for which the number is at least 1.
 pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if count < 1024 {
@@ -22,16 +23,17 @@ pub(crate) fn bytes(count: u64) -> String {
     format!("{size:.1} {}", UNITS[unit])
 }
 
-/// "1 table", "2 tables".
+/// Formats a count with a singular or plural noun: "1 table", "2 tables".
 pub(crate) fn count(number: u64, what: &str) -> String {
-    match (number, what.strip_suffix('y')) {
+    // "entry" becomes "entries", but "key" becomes "keys".
+    match (number, what.strip_suffix('y').filter(|stem| !stem.ends_with('e'))) {
         (1, _) => format!("1 {what}"),
         (_, Some(stem)) => format!("{number} {stem}ies"),
         _ => format!("{number} {what}s"),
     }
 }
 
-/// A table in one line.
+/// Formats a table's metadata on one line.
 pub(crate) fn table_line(info: &TableInfo) -> String {
     format!(
         "{:06}.sst {:>10}  seq {}..={}  {}, {}  \"{}\" to \"{}\"",
@@ -46,7 +48,7 @@ pub(crate) fn table_line(info: &TableInfo) -> String {
     )
 }
 
-/// A table as JSON.
+/// Formats a table's metadata as JSON.
 pub(crate) fn table_json(info: &TableInfo) -> Value {
     json!({
         "number": info.table_id,
@@ -63,7 +65,7 @@ pub(crate) fn table_json(info: &TableInfo) -> Value {
     })
 }
 
-/// A filter policy in words.
+/// Describes a filter policy. The text also appears in JSON output.
 pub(crate) fn filter(policy: FilterPolicy) -> String {
     match policy {
         FilterPolicy::None => "none".to_owned(),
@@ -72,12 +74,12 @@ pub(crate) fn filter(policy: FilterPolicy) -> String {
     }
 }
 
-/// Options of a keyspace in one line.
+/// Formats a keyspace's options on one line.
 pub(crate) fn options_line(options: &KeyspaceOptions) -> String {
     let compression: Vec<String> =
         options.compression.iter().map(|kind| format!("{kind:?}").to_lowercase()).collect();
     let mut line = format!(
-        "blocks {}, compression {}, filter {}, tables {}, level base {}, fanout {}, {} in L0",
+        "block size {}, compression {}, filter {}, table size {}, level base {}, fanout {}, L0 trigger {}",
         bytes(u64::from(options.block_bytes)),
         compression.join("/"),
         filter(options.filter),
@@ -90,15 +92,15 @@ pub(crate) fn options_line(options: &KeyspaceOptions) -> String {
         line += &format!(", merge operator {operator}");
     }
     if let Some(ttl) = options.ttl {
-        line += &format!(", time to live {ttl:?}");
+        line += &format!(", TTL {ttl:?}");
     }
     if let Some(length) = options.prefix_bytes {
-        line += &format!(", prefixes of {length} B in filters");
+        line += &format!(", filter prefix {length} B");
     }
     line
 }
 
-/// Options of a keyspace as JSON.
+/// Formats a keyspace's options as JSON.
 pub(crate) fn options_json(options: &KeyspaceOptions) -> Value {
     let compression: Vec<String> =
         options.compression.iter().map(|kind| format!("{kind:?}").to_lowercase()).collect();
@@ -116,12 +118,12 @@ pub(crate) fn options_json(options: &KeyspaceOptions) -> Value {
     })
 }
 
-/// The kind of an entry or operation.
+/// Returns the lowercase name of an entry or operation kind.
 pub(crate) fn kind(kind: Kind) -> String {
     format!("{kind:?}").to_lowercase()
 }
 
-/// What is wrong, in one line, beginning with file and offset.
+/// Formats an error on one line. For corruption, the line starts with the file name and offset.
 pub(crate) fn damage_line(error: &Error) -> String {
     match error {
         Error::Corruption { path, offset, detail } => {
@@ -131,7 +133,7 @@ pub(crate) fn damage_line(error: &Error) -> String {
     }
 }
 
-/// What is wrong, as JSON.
+/// Formats an error as JSON, with the file name and offset if it is corruption.
 pub(crate) fn damage_json(error: &Error) -> Value {
     match error {
         Error::Corruption { path, offset, detail } => {

@@ -1,6 +1,6 @@
-//! `scan`: the entries of a keyspace, through an open database.
+//! The `scan` command: prints the entries of a keyspace.
 //!
-//! It is opened read-only: nothing is changed, and what the log holds is read into memory.
+//! It opens the database read-only, which replays the WAL into memory and modifies no files.
 
 use crate::arguments::Scan;
 use crate::database::Database;
@@ -10,17 +10,17 @@ use serde_json::json;
 use std::io::Write;
 use treering_lsm::{Db, Error, Keyspace, Options, Range, ReadOptions};
 
-/// Runs the command.
+/// Runs the `scan` command.
 pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
     Database::at(&arguments.directory)?;
     let mut options = Options::default();
-    // For the log; of the blocks none is read twice.
+    // The memory is for replaying the WAL. A scan reads each block once, so it needs no cache.
     options.memory_limit = 1 << 30;
     let db = Db::open_read_only(&arguments.directory, options)?;
     let keyspace = match db.keyspace(&arguments.keyspace) {
         Err(Error::KeyspaceNotFound { name }) => {
             let there = db.keyspace_names().join(", ");
-            return Failure::refused(format!("no keyspace named {name:?}; there are: {there}"));
+            return Failure::refused(format!("no keyspace named {name:?}; available keyspaces: {there}"));
         }
         other => other?,
     };
@@ -41,9 +41,9 @@ pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<V
     let others = db.keyspace_names().split_off(1).join(", ");
     let is_whole = arguments.from.is_none() && arguments.to.is_none() && arguments.prefix.is_none();
     if count == 0 && is_whole && limit > 0 && keyspace.id().0 == 0 && !others.is_empty() {
-        // Beside the output, which may go to a program.
+        // Print the hint to stderr, because stdout may be piped to another program.
         eprintln!(
-            "treering-tool: the keyspace \"default\" is empty; --keyspace shows others: {others}"
+            "treering-tool: the keyspace \"default\" is empty; use --keyspace to scan another: {others}"
         );
     }
     drop(keyspace);

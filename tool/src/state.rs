@@ -1,7 +1,9 @@
-//! What the edits of a manifest add up to: keyspaces, levels, tables, and where the log begins.
+//! The state that results from applying a manifest's version edits: keyspaces, levels, tables and
+//! the start of the WAL.
 //!
-//! The engine has the same sum in `version::set`, over open tables. This one is for looking: it opens nothing, remembers what was
-//! removed, and stops at an edit that contradicts the ones before.
+//! The engine's `VersionSet` computes the same state over open tables. This version is for
+//! inspection and repair: it opens no files, remembers removed tables, and rejects an edit that is
+//! inconsistent with earlier ones.
 
 use std::collections::BTreeSet;
 use treering_lsm::KeyspaceOptions;
@@ -12,23 +14,23 @@ use treering_lsm::format::edit::{KeyspaceRecord, LogMark, TimeMark, VersionEdit}
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::limits::LEVEL_COUNT;
 
-/// A keyspace with its tables.
+/// A keyspace and its tables.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyspaceState {
     pub(crate) record: KeyspaceRecord,
-    /// By level; L0 newest first, the others sorted by key.
+    /// The tables of each level. L0 is ordered newest first, and the other levels by key.
     pub(crate) levels: [Vec<TableInfo>; LEVEL_COUNT],
-    /// Range deletes that tables need.
+    /// Range deletes that may still cover entries in the tables.
     pub(crate) ranges: RangeDeletes,
-    /// Number of its newest expiry.
+    /// Sequence number of the newest TTL expiry.
     pub(crate) expired: u64,
-    /// It is no more; nothing is in it.
+    /// Whether the keyspace was dropped, in which case it is empty.
     pub(crate) is_dropped: bool,
-    /// Where its tables are cut.
+    /// Guard keys, at which the keyspace's tables are split.
     pub(crate) guards: GuardKeys,
 }
 
-/// The sum of some edits.
+/// The cumulative result of a sequence of version edits.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
     pub(crate) keyspaces: Vec<KeyspaceState>,
@@ -36,31 +38,31 @@ pub(crate) struct State {
     pub(crate) last_sequence: u64,
     pub(crate) log: LogMark,
     pub(crate) promised: u64,
-    /// Change files that begin up to here count.
+    /// Change files are live if their first sequence number is at most this value.
     pub(crate) changes: u64,
     pub(crate) time_marks: Vec<TimeMark>,
-    /// Tables that an edit removed for good.
+    /// Tables that were removed and not added again.
     pub(crate) removed: BTreeSet<u64>,
-    /// Every table that an edit named.
+    /// Every table that any edit added.
     pub(crate) named: BTreeSet<u64>,
 }
 
 impl State {
-    /// Takes one edit in.
+    /// Applies `edit`.
     ///
     /// # Errors
-    /// How it contradicts the edits before; it is then not taken in.
+    /// Returns a description if the edit is inconsistent with the state, which is then unchanged.
     pub(crate) fn apply(&mut self, edit: &VersionEdit) -> Result<(), String> {
         let mut next = self.clone();
         for record in &edit.keyspaces {
             let known = next.keyspaces.get_mut(record.id.0 as usize);
             if let Some(state) = known.filter(|state| !state.is_dropped) {
-                // Its options change.
+                // A record for an existing keyspace changes its options.
                 state.record = record.clone();
                 continue;
             }
             if record.id.0 as usize != next.keyspaces.len() {
-                return Err(format!("keyspace {} is made out of order", record.id.0));
+                return Err(format!("the edit creates keyspace {} out of order", record.id.0));
             }
             let levels = std::array::from_fn(|_| Vec::new());
             next.keyspaces.push(KeyspaceState {
@@ -75,7 +77,7 @@ impl State {
         for id in &edit.dropped {
             let state = next.keyspaces.get_mut(id.0 as usize).filter(|state| !state.is_dropped);
             let state =
-                state.ok_or_else(|| format!("it drops keyspace {}, which is not there", id.0))?;
+                state.ok_or_else(|| format!("the edit drops keyspace {}, which does not exist", id.0))?;
             let tables = state.levels.iter_mut().flat_map(std::mem::take);
             next.removed.extend(tables.map(|table| table.table_id));
             state.ranges = RangeDeletes::default();
@@ -90,20 +92,20 @@ impl State {
             let before = tables.len();
             tables.retain(|table| table.table_id != number.0);
             if tables.len() == before {
-                return Err(format!("table {} is removed from L{level}, which has none", number.0));
+                return Err(format!("the edit removes table {}, which is not in L{level}", number.0));
             }
             next.removed.insert(number.0);
         }
         for (keyspace, level, info) in &edit.added {
             if next.keyspaces.get(keyspace.0 as usize).is_some_and(|state| state.is_dropped) {
                 return Err(format!(
-                    "it adds a table to keyspace {}, which was dropped",
+                    "the edit adds a table to keyspace {}, which was dropped",
                     keyspace.0
                 ));
             }
             let tables = next.level(keyspace.0, *level)?;
             if tables.iter().any(|table| table.table_id == info.table_id) {
-                return Err(format!("table {} is added twice to L{level}", info.table_id));
+                return Err(format!("the edit adds table {}, which is already in L{level}", info.table_id));
             }
             tables.push(info.clone());
             if *level == 0 {
@@ -122,13 +124,13 @@ impl State {
         }
         for (keyspace, sequence) in &edit.expired {
             let state = next.keyspaces.get_mut(keyspace.0 as usize);
-            let unknown = || format!("keyspace {} expires, which is not made", keyspace.0);
+            let unknown = || format!("the edit expires entries in keyspace {}, which does not exist", keyspace.0);
             let state = state.ok_or_else(unknown)?;
             state.expired = state.expired.max(*sequence);
         }
         for (keyspace, guards) in &edit.guards {
             let state = next.keyspaces.get_mut(keyspace.0 as usize);
-            let unknown = || format!("it guards keyspace {}, which is not made", keyspace.0);
+            let unknown = || format!("the edit sets guard keys for keyspace {}, which does not exist", keyspace.0);
             state.ok_or_else(unknown)?.guards = guards.clone();
         }
         next.time_marks.extend(&edit.time_marks);
@@ -145,7 +147,7 @@ impl State {
         let state = self.keyspaces.get_mut(keyspace as usize);
         state
             .map(|state| &mut state.ranges)
-            .ok_or_else(|| format!("it deletes a range of keyspace {keyspace}, which is not made"))
+            .ok_or_else(|| format!("the edit has a range delete for keyspace {keyspace}, which does not exist"))
     }
 
     fn level(&mut self, keyspace: u32, level: u8) -> Result<&mut Vec<TableInfo>, String> {
@@ -154,10 +156,10 @@ impl State {
         let levels = state.map(|state| &mut state.levels);
         levels
             .and_then(|levels| levels.get_mut(usize::from(level)))
-            .ok_or_else(|| format!("it names L{level} of keyspace {keyspace}, there are {count}"))
+            .ok_or_else(|| format!("the edit refers to L{level} of keyspace {keyspace}, which does not exist (keyspace count: {count})"))
     }
 
-    /// All tables, with keyspace and level.
+    /// Returns every table with its keyspace and level.
     pub(crate) fn tables(&self) -> impl Iterator<Item = (&KeyspaceState, usize, &TableInfo)> {
         self.keyspaces.iter().flat_map(|keyspace| {
             let levels = keyspace.levels.iter().enumerate();
@@ -167,13 +169,14 @@ impl State {
         })
     }
 
-    /// A table that was ingested: its keyspace, and what is known of it.
+    /// Returns the keyspace id and metadata of table `number`, if it is a live ingested table.
     pub(crate) fn ingested(&self, number: FileNumber) -> Option<(u32, &TableInfo)> {
         let mut tables = self.tables().map(|(keyspace, _, info)| (keyspace.record.id.0, info));
         tables.find(|(_, info)| info.table_id == number.0 && info.ingested.is_some())
     }
 
-    /// Neighbours in a sorted level that overlap: keyspace, level, both numbers.
+    /// Returns the adjacent tables that overlap in levels below L0, as (keyspace name, level, left
+    /// table number, right table number).
     pub(crate) fn overlaps(&self) -> Vec<(String, usize, u64, u64)> {
         let mut found = Vec::new();
         for keyspace in &self.keyspaces {

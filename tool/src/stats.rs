@@ -1,4 +1,4 @@
-//! `stats`: what each level holds, from the manifest and what the tables say of themselves.
+//! The `stats` command: prints per-level statistics from the manifest and the table properties.
 
 use crate::database::Database;
 use crate::failure::{Failure, Verdict};
@@ -10,10 +10,10 @@ use std::io::Write;
 use std::path::Path;
 use treering_lsm::limits::LEVEL_COUNT;
 
-/// Columns of the longest bar.
+/// Width of the longest bar in the size chart.
 const BAR_COLUMNS: usize = 40;
 
-/// Sums over the tables of a level.
+/// Totals over the tables of one level.
 #[derive(Clone, Copy, Debug, Default)]
 struct LevelSums {
     tables: u64,
@@ -24,7 +24,7 @@ struct LevelSums {
     key_bytes: u64,
     value_bytes: u64,
     filter_bytes: u64,
-    /// Uncompressed, and what is stored for it.
+    /// Size of the data blocks before compression. `stored_bytes` is their size on disk.
     data_bytes: u64,
     stored_bytes: f64,
 }
@@ -39,7 +39,7 @@ impl LevelSums {
     }
 }
 
-/// Runs the command.
+/// Runs the `stats` command.
 pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
     let database = Database::at(directory)?;
     database.must_hold_something()?;

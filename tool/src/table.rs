@@ -1,4 +1,5 @@
-//! `table`: what a table says of itself, its entries, and whether all of it is sound.
+//! The `table` command: prints the properties of an SST file, and optionally dumps or verifies its
+//! entries.
 
 use crate::arguments::Table;
 use crate::database::{Database, file_name};
@@ -16,18 +17,18 @@ use treering_lsm::file::table_cursor::{ReadAhead, TableCursorOptions};
 use treering_lsm::file::table_reader::{TableCheck, TableReader};
 use treering_lsm::format::properties::Properties;
 
-/// How all commands read tables from front to back: past the caches.
+/// Cursor options for reading a whole table: read ahead, and do not fill the block cache.
 pub(crate) const SCAN: TableCursorOptions = TableCursorOptions {
     fill_cache: false,
     read_ahead: ReadAhead::Full { chunk_bytes: 256 << 10 },
 };
 
-/// Runs the command.
+/// Runs the `table` command.
 pub(crate) fn run(arguments: &Table, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
     let (database, kind) = Database::of_file(&arguments.file)?;
     let Some(FileKind::Table(number)) = kind else {
         let name = file_name(&arguments.file);
-        return Failure::refused(format!("{name} is not named as a table is, 000012.sst"));
+        return Failure::refused(format!("{name} is not a table file name; expected a name like 000012.sst"));
     };
     let table = match database.open_table(number) {
         Err(error @ Error::Corruption { .. }) => return print_damage(&error, json, out),
@@ -51,14 +52,14 @@ pub(crate) fn run(arguments: &Table, json: bool, out: &mut dyn Write) -> Result<
         Some(Err(Error::Corruption { .. })) => Ok(Verdict::Damaged),
         Some(Err(error)) => Err(error.into()),
         Some(Ok(check)) if !json => {
-            writeln!(out, "sound: {}", check_line(&check))?;
+            writeln!(out, "OK: {}", check_line(&check))?;
             Ok(Verdict::Sound)
         }
         _ => Ok(Verdict::Sound),
     }
 }
 
-/// What a full check went through, in words.
+/// Formats the counts from a table verification on one line.
 pub(crate) fn check_line(check: &TableCheck) -> String {
     format!(
         "{}, {}, {} of them {}",
@@ -73,12 +74,12 @@ fn print_damage(error: &Error, json: bool, out: &mut dyn Write) -> Result<Verdic
     if json {
         writeln!(out, "{}", json!({ "damage": report::damage_json(error) }))?;
     } else {
-        writeln!(out, "damaged: {}", report::damage_line(error))?;
+        writeln!(out, "corrupt: {}", report::damage_line(error))?;
     }
     Ok(Verdict::Damaged)
 }
 
-/// Bytes per byte stored, of the data blocks.
+/// Estimates the compression ratio of the data blocks: uncompressed size divided by stored size.
 pub(crate) fn compression_ratio(properties: &Properties) -> f64 {
     let beside = properties.index_bytes + properties.filter_bytes;
     let stored = properties.info.file_bytes.saturating_sub(beside);
@@ -91,7 +92,7 @@ fn print(properties: &Properties, out: &mut dyn Write) -> std::io::Result<()> {
     let mean = |bytes: u64| bytes as f64 / info.entry_count.max(1) as f64;
     writeln!(out, "table {:06}.sst", info.table_id)?;
     if let Some(ingested) = info.ingested {
-        writeln!(out, "  made           outside of a database, as {:x}", ingested.made_as)?;
+        writeln!(out, "  origin         external SST file, original id {:x}", ingested.made_as)?;
     }
     writeln!(out, "  keyspace       {}, written for L{}", properties.keyspace, properties.level)?;
     writeln!(out, "  format version {}", properties.creation_version)?;
@@ -103,7 +104,7 @@ fn print(properties: &Properties, out: &mut dyn Write) -> std::io::Result<()> {
     )?;
     writeln!(
         out,
-        "  entries        {}, of them {}; {} distinct keys",
+        "  entries        {}, including {}; {} distinct keys",
         info.entry_count,
         report::count(info.tombstone_count, "tombstone"),
         properties.key_count
@@ -119,7 +120,7 @@ fn print(properties: &Properties, out: &mut dyn Write) -> std::io::Result<()> {
     writeln!(out, "  values         mean {:.1} bytes", mean(info.raw_value_bytes))?;
     writeln!(
         out,
-        "  data           {} blocks of about {}, largest {}, {:?}, {:.2} to 1",
+        "  data           {} blocks of about {}, largest {}, compression {:?}, ratio {:.2}",
         properties.block_count,
         report::bytes(u64::from(properties.block_bytes)),
         report::bytes(u64::from(properties.largest_block)),
@@ -134,13 +135,13 @@ fn print(properties: &Properties, out: &mut dyn Write) -> std::io::Result<()> {
     )?;
     writeln!(
         out,
-        "  filter         {}: {}, {:.1} bits per key found",
+        "  filter         {}: {}, {:.1} actual bits per key",
         report::filter(properties.filter),
         report::bytes(properties.filter_bytes),
         per_key(properties.filter_bytes)
     )?;
     match properties.prefix_bytes {
-        Some(bytes) => writeln!(out, "  prefixes       of {bytes} bytes, in the filter"),
+        Some(bytes) => writeln!(out, "  filter prefix  {bytes} bytes"),
         None => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! `verify`: single files, each recognised by its name.
+//! The `verify` command: verifies individual files. A file's name determines its kind.
 
 use crate::database::Database;
 use crate::failure::{Failure, Verdict};
@@ -17,7 +17,7 @@ use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::file::wal::LogStart;
 use treering_lsm::file::wal::walk;
 
-/// Runs the command.
+/// Runs the `verify` command.
 pub(crate) fn run(files: &[PathBuf], json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
     let total = files.iter().filter_map(|file| file.metadata().ok()).map(|data| data.len()).sum();
     let progress = Progress::new("verifying", total);
@@ -41,13 +41,14 @@ pub(crate) fn run(files: &[PathBuf], json: bool, out: &mut dyn Write) -> Result<
             let file = file.display().to_string();
             writeln!(out, "{}", json!({ "file": file, "verdict": word, "damage": damage }))?;
         } else {
-            writeln!(out, "{}: {word}: {detail}", file.display())?;
+            let status = if damage.is_none() { "OK" } else { "corrupt" };
+            writeln!(out, "{}: {status}: {detail}", file.display())?;
         }
     }
     Ok(Verdict::of(sound))
 }
 
-/// What was looked at, in words.
+/// Verifies one file and returns a one-line summary of it.
 fn verify(file: &Path) -> Result<String, Failure> {
     let (database, kind) = Database::of_file(file)?;
     match kind {
@@ -55,25 +56,25 @@ fn verify(file: &Path) -> Result<String, Failure> {
         Some(FileKind::Manifest(number)) => verify_manifest(&database, number),
         Some(FileKind::Current) => match manifest_walk::named(&database.disk, &database.path)? {
             Some((number, durable)) => {
-                Ok(format!("names MANIFEST-{:06}, durable to {durable}", number.0))
+                Ok(format!("points to MANIFEST-{:06}, durable length {durable} bytes", number.0))
             }
-            None => Failure::refused("CURRENT went away"),
+            None => Failure::refused("CURRENT was deleted during verification"),
         },
         Some(FileKind::Wal(slot)) => verify_segment(&database, slot),
         Some(FileKind::Ring) => match LogFiles::read(&database)?.ring {
-            Some(ring) => Ok(format!("the ring of run {}, {}", ring.epoch, bytes(ring.capacity))),
+            Some(ring) => Ok(format!("WAL ring buffer of epoch {}, {}", ring.epoch, bytes(ring.capacity))),
             None => Err(invalid_header(file)),
         },
         Some(FileKind::Lock | FileKind::Ballast | FileKind::Notes | FileKind::Mark(_)) => {
-            Ok("nobody reads what is in it".to_owned())
+            Ok("the engine does not read its contents".to_owned())
         }
         Some(FileKind::Changes(first)) => {
             let (commits, last) = read_changes(&database, first)?;
             Ok(format!("{}, sequence numbers {first} to {last}", count(commits, "commit")))
         }
-        Some(FileKind::Temporary) => Ok("half-made; the next open removes it".to_owned()),
+        Some(FileKind::Temporary) => Ok("incomplete temporary file; the next open deletes it".to_owned()),
         None => Failure::refused(format!(
-            "{} is named like no file of a database; tables are n.sst, manifests MANIFEST-n, segments of the log n.wal",
+            "{} is not a database file name; expected a table (n.sst), a manifest (MANIFEST-n) or a WAL segment (n.wal)",
             file.display()
         )),
     }
@@ -96,22 +97,23 @@ fn verify_manifest(
     }
 }
 
-/// A segment by itself: its header, and every fragment from its base on to the end of the log or of the segment.
+/// Verifies the header of a WAL segment, and its fragments up to the end of the segment or of the
+/// WAL.
 fn verify_segment(database: &Database, slot: u64) -> Result<String, Failure> {
     let path = name::wal(&database.path, slot);
     let files = LogFiles::read(database)?;
     let Some(segment) = files.segments.iter().find(|segment| segment.slot == slot) else {
-        return Failure::refused(format!("{} went away", path.display()));
+        return Failure::refused(format!("{} was deleted during verification", path.display()));
     };
     let Some(header) = segment.header else {
         return if segment.is_spare {
-            Ok("a spare".to_owned())
+            Ok("unused spare segment".to_owned())
         } else {
             Err(invalid_header(&path))
         };
     };
     if Some(header.epoch) != files.epoch() {
-        return Ok(format!("of run {}, which is over", header.epoch));
+        return Ok(format!("obsolete segment from epoch {}", header.epoch));
     }
     let end = header.base + header.capacity;
     let start = LogStart { epoch: header.epoch, lsn: header.base };
@@ -120,29 +122,29 @@ fn verify_segment(database: &Database, slot: u64) -> Result<String, Failure> {
         records += u64::from(record.lsn < end);
         Ok(())
     })?;
-    // The manifest promises, too, where one can be read.
+    // The manifest also records a durable LSN. Use it if the manifest is intact.
     let known = Manifest::sound(database).ok().map(|manifest| manifest.state);
     let known = known.filter(|state| state.log.epoch == header.epoch);
     let promised = known.map_or(0, |state| state.promised).max(walked.promised);
     let first = walked.holes.first().unwrap_or(&walked.end);
     let at = first.lsns.start;
-    // What lies behind the last promise is a torn tail, and what is behind this segment is another's matter.
+    // A gap at or after the durable LSN is a torn tail. A gap in another file is not an error here.
     let is_here = at < end && first.path == path;
     if is_here && (first.impossible.is_some() || promised > at) {
         let detail = first.impossible.map_or_else(
-            || format!("nothing validates here, but everything below LSN {} was acknowledged as durable", promised),
+            || format!("no valid fragment here, but the WAL was durable up to LSN {}", promised),
             str::to_owned,
         );
         return Err(Error::corruption(&path, first.offset, detail).into());
     }
-    Ok(format!("{} of run {} begin in it", count(records, "record"), header.epoch))
+    Ok(format!("{} starting in this segment, epoch {}", count(records, "record"), header.epoch))
 }
 
 fn invalid_header(path: &Path) -> Failure {
-    Error::corruption(path, 0, "the header does not validate: a torn write, or damage").into()
+    Error::corruption(path, 0, "invalid header, caused by a torn write or corruption").into()
 }
 
-/// Reads a change file to its end; how many commits it holds, and the last sequence number.
+/// Reads a whole change file, and returns its number of commits and its last sequence number.
 pub(crate) fn read_changes(database: &Database, first: u64) -> Result<(u64, u64), Error> {
     let mut reader = ChangeReader::open(&database.disk, &database.path, first)?;
     let (mut commits, last) = (0, reader.last());

@@ -1,4 +1,8 @@
-//! `wal`: the segments of the log, its records, and where and why it ends.
+//! The `wal` command: prints the WAL's files and records, and where and why it ends.
+//!
+//! The WAL consists of segment files and `RING`, a ring buffer that holds its newest bytes. Its
+//! *epoch* increases at each open. Everything below its *durable LSN* was synced, so a gap below
+//! that LSN is corruption, while a gap at or after it is only a torn tail.
 
 use crate::arguments;
 use crate::database::{Database, file_name};
@@ -20,39 +24,41 @@ use treering_lsm::format::log::{
 use treering_lsm::io::{AlignedBuffer, OpenMode, read_full};
 use treering_lsm::limits::FORMAT_VERSION;
 
-/// A ring file that claims more is not believed.
+/// Maximum plausible ring buffer capacity. The contents of a larger one are not read.
 const RING_BYTES_MAX: u64 = 1 << 31;
-/// Laps of the ring that are tried from where an earlier run was; a new one begins a few behind it.
+/// Number of ring buffer laps to try first, starting near the highest known LSN. A new epoch starts
+/// a few laps after the previous one.
 const LAPS_NEAR: usize = 64;
-/// LSNs up to here are tried for a ring whose place in the log nobody knows: a terabyte of log, some ten seconds.
+/// Limit of the exhaustive search for the ring buffer's LSN. Searching 1 TiB of WAL takes roughly
+/// 10 seconds.
 const LSN_TRIED_MAX: u64 = 1 << 40;
 
-/// A segment file.
+/// A WAL segment file.
 #[derive(Clone, Debug)]
 pub(crate) struct Segment {
     pub(crate) slot: u64,
-    /// `None` if the header does not validate.
+    /// `None` if the header is invalid.
     pub(crate) header: Option<SegmentHeader>,
-    /// Not a byte of its first block was written.
+    /// Whether the header block is all zeros, as in a preallocated segment that was never used.
     pub(crate) is_spare: bool,
     pub(crate) file_bytes: u64,
 }
 
-/// The files of the log, by their headers.
+/// The WAL files in a directory, with their headers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogFiles {
     pub(crate) segments: Vec<Segment>,
     pub(crate) ring: Option<RingHeader>,
-    /// A RING is there, whatever is in it.
+    /// Whether a `RING` file exists, even an invalid one.
     pub(crate) has_ring: bool,
-    /// The ring's bytes, where nothing but it may say where the log begins.
+    /// The contents of the ring buffer, for finding the start of the WAL when no other file has it.
     ring_bytes: Vec<u8>,
-    /// The promise in the ring.
+    /// The durable LSN stored in the ring buffer's header.
     pub(crate) ring_promise: Option<u64>,
 }
 
 impl LogFiles {
-    /// Reads all headers.
+    /// Reads the header of every WAL file, and the contents of the ring buffer.
     ///
     /// # Errors
     /// [`Error::NewerFormat`], [`Error::Io`].
@@ -107,13 +113,13 @@ impl LogFiles {
         Ok(files)
     }
 
-    /// The newest run that a file is of.
+    /// Returns the newest epoch of any WAL file.
     pub(crate) fn epoch(&self) -> Option<u64> {
         let headers = self.segments.iter().filter_map(|segment| segment.header);
         headers.map(|header| header.epoch).chain(self.ring.map(|ring| ring.epoch)).max()
     }
 
-    /// First LSNs of the segments of a run, ascending.
+    /// Returns the first LSN of each segment of `epoch`, in ascending order.
     pub(crate) fn bases(&self, epoch: u64) -> Vec<u64> {
         let headers = self.segments.iter().filter_map(|segment| segment.header);
         let mut bases: Vec<u64> =
@@ -122,15 +128,17 @@ impl LogFiles {
         bases
     }
 
-    /// The lowest LSN at which something of run `epoch` may stand.
+    /// Returns the lowest LSN at which `epoch` may have data.
     pub(crate) fn lowest(&self, epoch: u64) -> Option<u64> {
         self.bases(epoch).first().copied().into_iter().chain(self.lowest_in_ring(epoch)).min()
     }
 
-    /// The lowest LSN of a frame in the ring that belongs to run `epoch`.
+    /// Returns the lowest LSN of a frame of `epoch` in the ring buffer.
     ///
-    /// A run that wrote little has no segment that says where it stands in the log. The ring holds its bytes at LSN modulo capacity,
-    /// and a fragment validates at its own LSN only: so the laps are tried, from where earlier runs ended.
+    /// An epoch with few writes has no segment that records its position. The ring buffer stores
+    /// each byte at its LSN modulo the capacity, and a fragment's checksum is valid only at its own
+    /// LSN. This function therefore tries one lap after another, starting where earlier epochs
+    /// ended.
     fn lowest_in_ring(&self, epoch: u64) -> Option<u64> {
         let ring = self.ring.filter(|ring| ring.epoch == epoch && !self.ring_bytes.is_empty())?;
         let lap = ring.capacity;
@@ -140,9 +148,10 @@ impl LogFiles {
         let written = |offset: &u64| frame(*offset)[6] != 0;
         let ends = self.segments.iter().filter_map(|segment| segment.header).map(|h| h.base);
         let known = ends.chain(self.ring_promise).max().unwrap_or(0);
-        // Wherever that is: a log grows over the whole life of a database.
-        let near = ((known / lap).saturating_sub(1)..).take(LAPS_NEAR).map(|turn| turn * lap);
-        let all = (0..LSN_TRIED_MAX / lap).map(|turn| turn * lap);
+        // Try the nearby laps first. LSNs grow for the life of a database, so they can exceed the
+        // limit of the exhaustive search.
+        let near = ((known / lap).saturating_sub(1)..).take(LAPS_NEAR).map(|index| index * lap);
+        let all = (0..LSN_TRIED_MAX / lap).map(|index| index * lap);
         let any = |turn: &u64| offsets().filter(written).any(|offset| holds(offset, turn + offset));
         let turn = near.chain(all).find(any)?;
         let turns = [turn.saturating_sub(lap), turn, turn + lap];
@@ -154,7 +163,7 @@ impl LogFiles {
     }
 }
 
-/// Runs the command.
+/// Runs the `wal` command.
 pub(crate) fn run(
     arguments: &arguments::Wal,
     json: bool,
@@ -162,7 +171,7 @@ pub(crate) fn run(
 ) -> Result<Verdict, Failure> {
     let (database, only) = target(arguments)?;
     let files = LogFiles::read(&database)?;
-    // Without a manifest nobody knows where the log begins: then at its lowest byte.
+    // Without an intact manifest the start of the WAL is unknown, so use its lowest LSN.
     let manifest = Manifest::sound(&database);
     let (start, promised) = match &manifest {
         Ok(manifest) => {
@@ -193,7 +202,8 @@ pub(crate) fn run(
         } else {
             print_record(&record, arguments, out)
         };
-        // The walk knows errors of the engine only: this one ends it by a word that is thrown away.
+        // The callback can only return engine errors. Save the output error, and stop the walk with
+        // a placeholder error that is discarded below.
         printed.map_err(|error| {
             trouble = Some(error);
             Error::Closed
@@ -218,7 +228,7 @@ pub(crate) fn run(
     Ok(Verdict::of(sound))
 }
 
-/// The database, and the LSNs that were asked for, if not all.
+/// Returns the database, and the LSN range to print if the argument is a single segment.
 fn target(arguments: &arguments::Wal) -> Result<(Database, Option<std::ops::Range<u64>>), Failure> {
     let target = &arguments.target;
     if target.is_dir() {
@@ -234,21 +244,23 @@ fn target(arguments: &arguments::Wal) -> Result<(Database, Option<std::ops::Rang
                 Some(header) => Ok((database, Some(header.base..header.base + header.capacity))),
                 None => {
                     let path = name::wal(&database.path, slot);
-                    let detail = "its header does not validate: a spare, a torn write, or damage";
+                    let detail = "invalid header; the segment is an unused spare, torn or corrupt";
                     Err(Error::corruption(&path, 0, detail).into())
                 }
             }
         }
-        // What is in the ring alone cannot be told from what is in segments, too.
+        // Records that are only in the ring buffer cannot be distinguished from those also in
+        // segments, so print them all.
         (database, Some(FileKind::Ring)) => Ok((database, None)),
         _ => {
             let name = file_name(target);
-            Failure::refused(format!("{name} is not named as a file of the log is, 000003.wal"))
+            Failure::refused(format!("{name} is not a WAL file name; expected a name like 000003.wal"))
         }
     }
 }
 
-/// True if nothing is missing that was promised. Holes behind the promises are torn writes.
+/// Returns true if nothing is missing below the durable LSN and the first gap is not a malformed
+/// fragment. Holes after the durable LSN are torn writes.
 pub(crate) fn is_sound(walked: &Walked, promised: u64) -> bool {
     let first = walked.holes.first().unwrap_or(&walked.end);
     first.impossible.is_none() && promised <= first.lsns.start
@@ -261,19 +273,19 @@ fn print_files(
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
     if let Some(error) = unknown {
-        writeln!(out, "no manifest says where the log begins ({})", report::damage_line(error))?;
+        writeln!(out, "cannot read the WAL start from the manifest ({})", report::damage_line(error))?;
     }
-    writeln!(out, "the log begins at epoch {}, LSN {}", start.epoch, frame_ceil(start.lsn))?;
+    writeln!(out, "WAL starts at epoch {}, LSN {}", start.epoch, frame_ceil(start.lsn))?;
     for Segment { slot, header, is_spare, file_bytes } in &files.segments {
         write!(out, "{slot:06}.wal {:>10}  ", report::bytes(*file_bytes))?;
         match header {
             Some(header) => writeln!(
                 out,
-                "epoch {}, number {} of its run, from LSN {}{}",
+                "epoch {}, segment {}, base LSN {}{}",
                 header.epoch,
                 header.ordinal,
                 header.base,
-                if header.epoch < start.epoch { ", of an earlier run" } else { "" }
+                if header.epoch < start.epoch { ", obsolete" } else { "" }
             )?,
             None if *is_spare => writeln!(out, "spare")?,
             None => writeln!(out, "no valid header")?,
@@ -282,10 +294,10 @@ fn print_files(
     match files.ring {
         Some(ring) => writeln!(
             out,
-            "RING       {:>10}  epoch {}, durable below {}",
+            "RING       {:>10}  epoch {}, durable LSN {}",
             report::bytes(ring.capacity),
             ring.epoch,
-            files.ring_promise.map_or("nothing it can name".to_owned(), |lsn| lsn.to_string())
+            files.ring_promise.map_or("unknown".to_owned(), |lsn| lsn.to_string())
         ),
         None if files.has_ring => writeln!(out, "RING        no valid header"),
         None => Ok(()),
@@ -345,7 +357,7 @@ fn print_record(
                 }
             }
             Err(damage) => {
-                writeln!(out, "  byte {} of the batch: {}", damage.offset, damage.detail)?;
+                writeln!(out, "  corrupt batch at byte {}: {}", damage.offset, damage.detail)?;
             }
         }
     }
@@ -390,23 +402,23 @@ fn print_ending(
     let end = first.lsns.start;
     let place = format!("LSN {end} ({} at offset {})", file_name(&first.path), first.offset);
     if let Some(detail) = first.impossible {
-        writeln!(out, "damaged at {place}: {detail}")?;
+        writeln!(out, "corrupt at {place}: {detail}")?;
     } else if !sound {
         writeln!(
             out,
-            "damaged at {place}: nothing validates here, but everything below LSN {promised} was acknowledged as durable"
+            "corrupt at {place}: no valid fragment here, but the WAL was durable up to LSN {promised}"
         )?;
     } else if walked.unfinished || !walked.holes.is_empty() {
-        writeln!(out, "torn tail: ends at {place}; what is behind was promised to nobody")?;
+        writeln!(out, "torn tail at {place}: the data after it was never acknowledged as durable")?;
     } else if promised == end {
-        writeln!(out, "clean end at {place}: everything was made durable")?;
+        writeln!(out, "clean end at {place}: all records are durable")?;
     } else {
-        writeln!(out, "ends at {place}; durable below LSN {promised}, the rest was only buffered")?;
+        writeln!(out, "ends at {place}; the durable LSN is {promised}, and later records were only buffered")?;
     }
     for hole in &walked.holes {
         writeln!(
             out,
-            "records go on at LSN {}, after a hole from {}",
+            "records resume at LSN {}, after a hole that starts at LSN {}",
             hole.lsns.end, hole.lsns.start
         )?;
     }

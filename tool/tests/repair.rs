@@ -1,5 +1,6 @@
-//! Repair: whatever is lost of CURRENT, manifest and log, the contents afterwards are those of a model.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+//! Tests of the `repair` command. They delete or corrupt `CURRENT`, the manifest, tables or the
+//! WAL, repair the database, and compare its contents with a model.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code")]
 
 mod common;
 
@@ -20,13 +21,14 @@ use treering_lsm::{
     WriteBatch, WriteOptions,
 };
 
-/// The usual seeds, or as many as TREERING_SEEDS says.
+/// Returns the seeds to run: `TREERING_SEEDS` of them if that variable is set, or else
+/// `default_count`.
 fn seeds(usual: u64) -> std::ops::RangeInclusive<u64> {
     let said = std::env::var("TREERING_SEEDS").ok().and_then(|text| text.parse().ok());
     1..=said.unwrap_or(usual)
 }
 
-/// The names of keyspaces are lost with the last manifest.
+/// Returns `model` with the keyspace names that repair assigns when no manifest survives.
 fn renamed(model: &Model) -> Model {
     let name = |name: &String| {
         if name == "default" { name.clone() } else { "recovered-1".to_owned() }
@@ -41,7 +43,7 @@ fn repair(world: &World) -> String {
     let before = names();
     let plan = run(0, &["repair", path, "--dry-run"]);
     assert!(plan.contains("nothing was changed"), "{plan}");
-    assert_eq!(names(), before, "a dry run changes nothing");
+    assert_eq!(names(), before, "the dry run added or removed files");
     let told = run(0, &["repair", path]);
     run(0, &["check", path]);
     told
@@ -49,7 +51,7 @@ fn repair(world: &World) -> String {
 
 #[test]
 fn nothing_is_lost_with_current_or_the_manifest_or_both() {
-    // Promise: what a sound table or the log holds is in the repaired database, whatever else is gone.
+    // The data in intact tables and in the WAL must survive the loss of the metadata files.
     for seed in seeds(2) {
         for (lose_current, lose_manifest) in [(true, false), (false, true), (true, true)] {
             let world = World::filled(seed);
@@ -66,14 +68,14 @@ fn nothing_is_lost_with_current_or_the_manifest_or_both() {
             repair(&world);
             let expected = if lose_manifest { renamed(&world.model) } else { world.model.clone() };
             assert!(world.contents() == expected, "seed {seed}, {lose_current} {lose_manifest}");
-            assert!(world.contents() == expected, "a second opening");
+            assert!(world.contents() == expected, "the contents differ after a second open");
         }
     }
 }
 
 #[test]
 fn range_deletes_and_operands_outlive_a_lost_current() {
-    // The manifest tells them; without one the plan says what that means.
+    // Both are recovered from the manifest. Without a manifest, the plan warns about range deletes.
     let mut world = World::filled(11);
     let db = world.open();
     let mut counting = common::keyspace_options();
@@ -93,11 +95,11 @@ fn range_deletes_and_operands_outlive_a_lost_current() {
     let cut_into = db.stats().keyspaces[0].range_deletes;
     drop(counts);
     db.close().unwrap();
-    assert!(cut_into > 0, "it has yet to be applied");
+    assert!(cut_into > 0, "the range delete must still be unapplied");
     let path = world.path();
     assert!(run(0, &["manifest", path.to_str().unwrap()]).contains("delete range"));
     fs::remove_file(path.join("CURRENT")).unwrap();
-    // Of a compaction that a kill has ended.
+    // Simulate the output of a compaction that was killed before its manifest edit.
     write_table(&world, 90_000, &[(&keys[keys.len() / 8], 1, "never there")]);
     let told = repair(&world);
     assert!(!told.contains("range deletes"), "{told}");
@@ -111,11 +113,12 @@ fn range_deletes_and_operands_outlive_a_lost_current() {
 
 #[test]
 fn an_ingested_file_is_kept_and_never_guessed_about() {
-    // Promise: a manifest tells what it is; without one it is set aside whole, with what to do.
+    // Repair keeps an ingested table that a manifest describes. Without a manifest, it sets the
+    // file aside unchanged and prints how to restore it.
     let mut world = World::filled(12);
     let file = world.directory.path().join("made.sst");
     let mut writer = SortedFileWriter::create(&file, &common::keyspace_options()).unwrap();
-    // In a keyspace of its own, where no compaction has a reason to rewrite it.
+    // Use a separate keyspace, so that no compaction rewrites the file.
     let mut taken = BTreeMap::new();
     for (key, value) in [(b"key".to_vec(), b"new".to_vec()), (b"kez".to_vec(), b"1".to_vec())] {
         writer.put(&key, &value).unwrap();
@@ -146,7 +149,7 @@ fn an_ingested_file_is_kept_and_never_guessed_about() {
     let lost = files(&path.join("lost-2"), |name| name.ends_with(".sst"));
     assert_eq!(lost.len(), 1, "{told}");
     let shown = run(0, &["table", lost[0].to_str().unwrap(), "--entries"]);
-    assert!(shown.contains("outside of a database") && shown.contains("kez"), "{shown}");
+    assert!(shown.contains("external SST file") && shown.contains("kez"), "{shown}");
     let db = world.open();
     let keyspace = db.create_keyspace("taken", common::keyspace_options()).unwrap();
     keyspace.ingest(&lost, &IngestOptions::default()).unwrap();
@@ -160,7 +163,8 @@ fn an_ingested_file_is_kept_and_never_guessed_about() {
 
 #[test]
 fn a_large_batch_is_never_taken_for_the_oldest_there_is() {
-    // Guards: what went past the memtables has its number in the manifest alone; without one no older value may win over it unsaid.
+    // A batch that bypasses the memtable has its sequence number only in the manifest. If that is
+    // lost, older values must not silently shadow the batch.
     let world = World::new(13);
     let db = open_idle(&world.path());
     db.put(b"k", b"old").unwrap();
@@ -190,7 +194,7 @@ fn a_large_batch_is_never_taken_for_the_oldest_there_is() {
 
 #[test]
 fn what_an_ingest_overtook_is_replayed() {
-    // Guards: a table from outside says nothing about which records of the log are in tables.
+    // The sequence number of an ingested table does not imply that earlier WAL records are flushed.
     let world = World::new(18);
     let file = world.directory.path().join("made.sst");
     let mut writer = SortedFileWriter::create(&file, &common::keyspace_options()).unwrap();
@@ -202,7 +206,7 @@ fn what_an_ingest_overtook_is_replayed() {
     db.default_keyspace().ingest(&[&file], &IngestOptions::default()).unwrap();
     db.default_keyspace().put_with(b"later", b"1", &WriteOptions::sync()).unwrap();
     db.create_keyspace("damaged", common::keyspace_options()).unwrap();
-    // What a kill leaves.
+    // Simulate a kill by copying the open database.
     fs::create_dir(world.path()).unwrap();
     for path in files(&busy, |name| name != "LOCK") {
         fs::copy(&path, world.path().join(path.file_name().unwrap())).unwrap();
@@ -222,7 +226,7 @@ fn what_an_ingest_overtook_is_replayed() {
 
 #[test]
 fn tables_after_a_repair_have_the_filters_of_those_before() {
-    // Guards: what tables say of the options of their keyspace is not lost with the manifest.
+    // Keyspace options that are recorded in the tables survive the loss of the manifest.
     let world = World::new(14);
     let mut options = roomy();
     options.default_keyspace.prefix_bytes = Some(3);
@@ -241,7 +245,7 @@ fn tables_after_a_repair_have_the_filters_of_those_before() {
     db.close().unwrap();
     let newest = world.files(|name| name.ends_with(".sst")).pop().unwrap();
     let told = run(0, &["table", newest.to_str().unwrap()]);
-    assert!(told.contains("key2") && told.contains("of 3 bytes, in the filter"), "{told}");
+    assert!(told.contains("key2") && told.contains("filter prefix  3 bytes"), "{told}");
 }
 
 #[test]
@@ -262,7 +266,8 @@ fn a_manifest_that_was_cut_gives_what_it_still_says() {
 
 #[test]
 fn a_manifest_that_knows_no_table_is_not_believed() {
-    // Guards: tables that only a compaction had made were taken for the waste of one that was killed.
+    // All tables here are compaction outputs. Repair must not mistake them for the leftovers of a
+    // killed compaction.
     let mut world = World::new(18);
     let db = world.open();
     world.write(&db, 500, 300);
@@ -275,7 +280,7 @@ fn a_manifest_that_knows_no_table_is_not_believed() {
     }
     let logs = world.files(|name| name.ends_with(".wal"));
     logs.iter().for_each(|log| fs::remove_file(log).unwrap());
-    // It ends before the first edit that made a table.
+    // Truncate the manifest before the first edit that adds a table.
     let number = manifest.to_str().unwrap().rsplit('-').next().unwrap();
     let disk: Arc<dyn Disk> = Arc::new(PosixDisk::new());
     let number = FileNumber(number.parse().unwrap());
@@ -292,14 +297,14 @@ fn a_manifest_that_knows_no_table_is_not_believed() {
 
 #[test]
 fn a_killed_database_that_wrote_little_is_replayed_from_its_ring() {
-    // Guards: without a segment and without a manifest nothing but the ring says where the log stands.
+    // With no segment and no manifest, only the ring buffer determines the WAL's position.
     let mut world = World::new(7);
     let db = world.open();
     world.write(&db, 300, 2000);
     db.close().unwrap();
     let db = world.open();
     world.write(&db, 40, 2000);
-    // A copy of an open database is what a kill leaves.
+    // Simulate a kill by copying the open database.
     let copy = world.directory.path().join("killed");
     fs::create_dir(&copy).unwrap();
     for path in world.files(|name| name != "CURRENT" && !name.starts_with("MANIFEST")) {
@@ -320,7 +325,7 @@ fn old_inputs_beside_the_outputs_of_a_compaction_change_nothing() {
         world.write(&db, 3000, 1500);
         db.flush().unwrap();
         let kept = world.directory.path().join("kept");
-        // Links of all tables, from before the compaction.
+        // The checkpoint preserves the input tables of the compaction.
         db.checkpoint(&kept).unwrap();
         db.compact().unwrap();
         world.write(&db, 300, 1500);
@@ -349,21 +354,22 @@ fn a_damaged_table_is_taken_out_and_kept() {
     fs::write(world.path().join("CURRENT.tmp"), b"half-made").unwrap();
     let name = table.file_name().unwrap().to_str().unwrap().to_owned();
     let told = repair(&world);
-    assert!(told.contains(&format!("take out {name}")), "{told}");
+    assert!(told.contains(&format!("set aside {name}")), "{told}");
     assert!(world.path().join("lost-1").join(&name).exists() && !table.exists());
     Db::open(world.path(), options()).unwrap().close().unwrap();
 }
 
 #[test]
 fn what_is_left_of_a_dropped_keyspace_stays_out() {
-    // Guards: the repaired database named a table of it, and could not be opened.
+    // If the new manifest listed a table of a dropped keyspace, the database would fail to open.
     let world = World::filled(15);
     let db = world.open();
     db.create_keyspace("gone", common::keyspace_options()).unwrap();
     db.drop_keyspace("gone").unwrap();
     let id = db.keyspace_names().len() as u32;
     db.close().unwrap();
-    // Of a compaction that was at work when it was dropped; and a flush that the manifest does not know, so that it is not believed.
+    // Add the output of a compaction that was running during the drop. Also add a flushed table
+    // that the manifest lacks, so that repair treats the manifest as incomplete.
     write_table_of(&world, 90_000, (id, 5), &[(b"a", 1, "never there")]);
     write_table_of(&world, 90_001, (0, 0), &[(b"new", 1 << 40, "there")]);
     fs::remove_file(world.path().join("CURRENT")).unwrap();
@@ -390,7 +396,7 @@ fn a_damaged_log_keeps_every_record_that_can_be_read() {
     let last = lines.iter().rev().find(|line| line["sequence"].is_u64()).unwrap();
     let start = lines[0]["start"]["lsn"].as_u64().unwrap();
     let offset = 4096 + last["lsn"].as_u64().unwrap() - start;
-    // The last record is damaged in both of its places.
+    // Corrupt the last record in both the segment and the ring buffer.
     for path in world.files(|name| name.ends_with(".wal")) {
         flip(&path, offset + 20);
     }
@@ -398,17 +404,17 @@ fn a_damaged_log_keeps_every_record_that_can_be_read() {
     let capacity = fs::metadata(&ring).unwrap().len() - 4096;
     flip(&ring, 4096 + last["lsn"].as_u64().unwrap() % capacity + 20);
     let path = path.to_str().unwrap();
-    assert!(run(1, &["check", path]).contains("damaged"));
-    // A repair that a kill has ended when the old log had just gone.
+    assert!(run(1, &["check", path]).contains("corrupt: "));
+    // Simulate a repair that was killed just after it removed the old WAL.
     let made = world.path().join("lost-1/new-log-90000");
     fs::create_dir_all(&made).unwrap();
     fs::write(made.join("000007.wal"), b"half").unwrap();
     for old in world.files(|name| name.ends_with(".wal") || name == "RING") {
         fs::rename(&old, world.path().join("lost-1").join(old.file_name().unwrap())).unwrap();
     }
-    assert!(run(1, &["check", path]).contains("a repair was cut off"));
+    assert!(run(1, &["check", path]).contains("a repair was interrupted"));
     let told = run(0, &["repair", path]);
-    assert!(told.contains("go to a new log"), "{told}");
+    assert!(told.contains("to a new WAL"), "{told}");
     run(0, &["check", path]);
     assert!(world.contents() == before);
 }
@@ -425,20 +431,22 @@ fn a_sound_database_is_let_alone() {
 
 #[test]
 fn tables_that_contradict_each_other_are_merged() {
-    // Guards: first-hit reads. Two tables, each newer than the other for one key, have no order; their entries have.
+    // A read stops at the first table that has the key. Each of these tables is newer than the
+    // other for one key, so no order of the two is correct.
     let world = World::new(13);
     fs::create_dir(world.path()).unwrap();
     write_table(&world, 900, &[(b"a", 9, "newest"), (b"b", 2, "old"), (b"gone", 5, "old")]);
     write_table(&world, 901, &[(b"a", 3, "old"), (b"b", 8, "newest"), (b"gone", 7, "")]);
     let told = repair(&world);
-    assert!(told.contains("a merge of 2 tables"), "{told}");
+    assert!(told.contains("merge of 2 tables"), "{told}");
     let newest = |key: &[u8]| (key.to_vec(), b"newest".to_vec());
     assert_eq!(world.contents()["default"], [newest(b"a"), newest(b"b")].into());
 }
 
 #[test]
 fn a_newer_entry_deep_in_the_tree_never_hides_one_above_it() {
-    // Guards: the largest sequence number of a table is not its age. L5 has the newest entry of the keyspace, and an old one of `k`.
+    // Tables cannot be ordered by their largest sequence number. Table 901 has the newest entry in
+    // the keyspace, but also an old version of `k`.
     let world = World::new(14);
     fs::create_dir(world.path()).unwrap();
     write_table(&world, 900, &[(b"k", 9, "newest")]);
@@ -452,23 +460,23 @@ fn a_newer_entry_deep_in_the_tree_never_hides_one_above_it() {
     db.close().unwrap();
 }
 
-/// Options with room in L0 for what the test flushes.
+/// Returns options with an L0 trigger high enough that the test's flushes start no compaction.
 fn roomy() -> Options {
     let mut options = options();
     options.default_keyspace.level0_tables = 32;
     options
 }
 
-/// The same with a change log that keeps everything.
+/// Like [`large_l0_options`], with a change log large enough to retain every change.
 fn followed() -> Options {
     let mut options = roomy();
     options.change_log_bytes = 1 << 30;
-    // A memtable counts twice.
+    // With a change log, memtables count twice against the memory limit.
     options.memory_limit = 8 << 20;
     options
 }
 
-/// A database in which nothing is flushed or compacted unless somebody asks.
+/// Opens a database that flushes and compacts only on request.
 fn open_idle(path: &Path) -> Db {
     let environment = Environment::manual(Arc::new(PosixDisk::new()));
     Db::open_in(environment, path, roomy()).unwrap()
@@ -476,7 +484,7 @@ fn open_idle(path: &Path) -> Db {
 
 #[test]
 fn a_damaged_change_file_is_taken_out() {
-    // Guards: a repaired database is sound, and the feed says what is missing.
+    // The repaired database passes `check`, and the change feed reports the missing changes.
     let world = World::new(15);
     let db = Db::open(world.path(), followed()).unwrap();
     let before = db.snapshot().sequence();
@@ -488,19 +496,19 @@ fn a_damaged_change_file_is_taken_out() {
     db.close().unwrap();
     let name = format!("{:06}.chg", before + 1);
     flip(&world.path().join(&name), 60);
-    assert!(repair(&world).contains(&format!("take out {name}: ")));
+    assert!(repair(&world).contains(&format!("set aside {name}: ")));
     assert!(world.path().join("lost-1").join(&name).exists());
     let db = Db::open(world.path(), followed()).unwrap();
     assert!(db.get(b"a").unwrap().is_some());
     assert!(matches!(db.changes(before), Err(Error::ChangesGone { .. })));
-    let told = db.changes(after).unwrap().next().unwrap().unwrap();
-    assert_eq!(told.first(), after + 1);
+    let commit = db.changes(after).unwrap().next().unwrap().unwrap();
+    assert_eq!(commit.first(), after + 1);
     db.close().unwrap();
 }
 
 #[test]
 fn the_feed_goes_over_nothing_that_a_cut_manifest_has_forgotten() {
-    // Guards: where nobody knows which change files count, none does.
+    // If it is unknown which change files are live, the feed must fail instead of skipping changes.
     let world = World::new(16);
     let db = Db::open(world.path(), followed()).unwrap();
     db.put(b"a", &[7; 100]).unwrap();
@@ -524,12 +532,12 @@ fn the_feed_goes_over_nothing_that_a_cut_manifest_has_forgotten() {
     db.close().unwrap();
 }
 
-/// A table of L5; an empty value is a tombstone.
+/// Writes an L5 table for the default keyspace. An empty value becomes a tombstone.
 fn write_table(world: &World, number: u64, entries: &[(&[u8], u64, &str)]) {
     write_table_of(world, number, (0, 5), entries);
 }
 
-/// A table of a keyspace and a level.
+/// Like [`write_table`], for the given keyspace and level.
 fn write_table_of(
     world: &World,
     number: u64,

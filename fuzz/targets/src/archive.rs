@@ -1,9 +1,11 @@
-//! Several files of a database in one input. Runs of zeros are counted, not spelled out: a ring of 128 KiB is mostly empty, and a
-//! fuzzer that has to carry it changes nothing but zeros.
+//! An archive format that packs the files of a database directory into one fuzz input.
+//!
+//! Runs of zeros are run-length encoded. The 128 KiB WAL ring buffer file is mostly empty, and
+//! storing it in full would make the fuzzer spend its mutations on zeros.
 //!
 //! ```text
-//! file:  kind u8 │ number u8 │ run ...           kinds and what the number is for: see `name_of`
-//! run:   length u16 │ bytes │ zeros u32          both 0: the end of the file
+//! file:  kind u8 │ number u8 │ run ...           `file_name` maps kind and number to a name
+//! run:   length u16 │ bytes │ zeros u32          the file ends when both counts are 0
 //! ```
 
 use crate::input::Input;
@@ -14,16 +16,16 @@ use treering_lsm::file::name;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, OpenMode, read_whole, write_full};
 
-/// Files of a directory by name.
+/// The contents of a directory, keyed by file name.
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 
-/// Where the files are put.
+/// The database directory on the simulated disk.
 pub(crate) const DIRECTORY: &str = "/db";
 
-/// Bytes of all files of an archive; what is above is left out.
+/// Maximum total size of the unpacked files. Anything beyond it is truncated.
 const BYTES_MAX: usize = 1 << 20;
 const FILES_MAX: usize = 24;
-/// Shorter runs of zeros are spelled out.
+/// Minimum length of a run of zeros that [`pack`] encodes as a count.
 const ZEROS_MIN: usize = 16;
 const KINDS: u8 = 8;
 
@@ -42,7 +44,7 @@ fn name_of(kind: u8, number: u8) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// The files of an input.
+/// Decodes the files in `input`.
 pub(crate) fn unpack(input: &mut Input<'_>) -> Files {
     let mut files = Files::new();
     let mut left = BYTES_MAX;
@@ -67,7 +69,7 @@ pub(crate) fn unpack(input: &mut Input<'_>) -> Files {
     files
 }
 
-/// The input whose files these are; files with other names are left out.
+/// Encodes `files` as an input, skipping those whose names the format cannot represent.
 pub(crate) fn pack(files: &Files) -> Vec<u8> {
     let mut out = Vec::new();
     for (name, bytes) in files {
@@ -92,26 +94,26 @@ pub(crate) fn pack(files: &Files) -> Vec<u8> {
     out
 }
 
-/// A disk that holds these files.
+/// Creates a simulated disk that contains `files`, all synced.
 pub(crate) fn disk_of(files: &Files) -> SimDisk {
     let disk = SimDisk::new(1);
-    disk.create_directory(Path::new(DIRECTORY)).expect("a new disk takes everything");
+    disk.create_directory(Path::new(DIRECTORY)).expect("no faults are injected");
     for (name, bytes) in files {
         let path = Path::new(DIRECTORY).join(name);
-        let file = disk.open(&path, OpenMode::CREATE).expect("a new disk takes everything");
-        write_full(&*file, 0, bytes, false).expect("a new disk takes everything");
-        file.sync_data().expect("a new disk takes everything");
+        let file = disk.open(&path, OpenMode::CREATE).expect("no faults are injected");
+        write_full(&*file, 0, bytes, false).expect("no faults are injected");
+        file.sync_data().expect("no faults are injected");
     }
-    disk.sync_directory(Path::new(DIRECTORY)).expect("a new disk takes everything");
+    disk.sync_directory(Path::new(DIRECTORY)).expect("no faults are injected");
     disk
 }
 
-/// The files that a disk holds.
+/// Reads all files in the database directory of `disk`.
 pub(crate) fn files_of(disk: &SimDisk) -> Files {
-    let names = disk.list(Path::new(DIRECTORY)).expect("the directory is there");
+    let names = disk.list(Path::new(DIRECTORY)).expect("the directory exists");
     let read = |name: String| {
         let bytes = read_whole(disk, &Path::new(DIRECTORY).join(&name), u64::MAX);
-        (name, bytes.expect("a listed file is there"))
+        (name, bytes.expect("a listed file exists"))
     };
     names.into_iter().map(read).collect()
 }
@@ -120,7 +122,6 @@ pub(crate) fn files_of(disk: &SimDisk) -> Files {
 mod tests {
     use super::*;
 
-    /// An archive gives back what was packed.
     #[test]
     fn files_come_back_from_an_archive() {
         let mut ring = vec![0; 5000];

@@ -1,11 +1,11 @@
-//! The bytes of a batch, as a record of the log carries them.
+//! Fuzzes the decoder for write batches, as they are stored in WAL records.
 //!
 //! ```text
 //! input:  count u8 │ operations
 //! ```
 //!
-//! Promise: any bytes end with a damage that names its offset or become operations within the limits, which a builder takes and
-//! gives back. Memory: none of the reader's own.
+//! Invariant: decoding either fails with an error that has an offset, or yields operations that are
+//! within the size limits and round-trip through `BatchBuilder`. The reader allocates no memory.
 
 use crate::Target;
 use crate::input::Input;
@@ -15,7 +15,7 @@ use treering_lsm::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
 pub(crate) const TARGET: Target = Target {
     name: "batch",
-    promise: "any bytes end with a damage or become operations that a builder takes and gives back",
+    promise: "a batch is rejected or its operations round-trip through the builder",
     run,
     seeds,
 };
@@ -24,7 +24,7 @@ fn run(data: &[u8]) {
     let mut input = Input::new(data);
     let count = input.u8();
     let bytes = input.rest();
-    // All ones: a count that no bytes can hold.
+    // Map 255 to a count that is too large for any input.
     let count = if count == u8::MAX { u32::MAX } else { u32::from(count) };
     let mut operations = Vec::new();
     for item in BatchReader::new(bytes, count) {
@@ -50,7 +50,7 @@ fn run(data: &[u8]) {
                 builder.push_delete_range(operation.keyspace, operation.key, operation.value)
             }
         };
-        pushed.expect("within the limits");
+        pushed.expect("a decoded operation is within the size limits");
     }
     assert_eq!(builder.len(), count);
     assert!(builder.bytes().len() <= bytes.len());
@@ -62,11 +62,11 @@ fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![vec![0], vec![255, 0]];
     for (i, length) in [1usize, 7, 200, 300].into_iter().enumerate() {
         let keyspace = KeyspaceId(1 << (i * 8));
-        builder.push_put(keyspace, &vec![b'k'; length], &vec![b'v'; length - 1]).expect("short");
-        builder.push_delete(keyspace, &vec![b'd'; length]).expect("short");
-        builder.push_merge(keyspace, &vec![b'm'; length], &vec![b'v'; length - 1]).expect("short");
+        builder.push_put(keyspace, &vec![b'k'; length], &vec![b'v'; length - 1]).expect("fits");
+        builder.push_delete(keyspace, &vec![b'd'; length]).expect("fits");
+        builder.push_merge(keyspace, &vec![b'm'; length], &vec![b'v'; length - 1]).expect("fits");
         let end = vec![b'd'; if i % 2 == 0 { 0 } else { length + 1 }];
-        builder.push_delete_range(keyspace, &vec![b'd'; length], &end).expect("short");
+        builder.push_delete_range(keyspace, &vec![b'd'; length], &end).expect("fits");
         seeds.push([&[builder.len() as u8], builder.bytes()].concat());
     }
     seeds

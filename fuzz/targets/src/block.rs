@@ -1,8 +1,8 @@
-//! The data block: parse, search, walk both ways.
+//! Fuzzes the data block of a table: parsing, searching, and iteration in both directions.
 //!
-//! Promise: any bytes are refused in words or become a block whose every entry is reached forward, backward and by number, and
-//! shows the same each time. Where the entries are in order, the block that the builder makes of them answers as a
-//! sorted list does. Memory: the block itself, and one key.
+//! Invariant: parsing either fails with a message, or yields a block whose entries are the same
+//! when read forward, backward and by index. If the entries are sorted, a block rebuilt from them
+//! returns the same search results as a sorted list. Memory use is the block plus one key.
 
 use crate::input::Input;
 use crate::{Target, samples};
@@ -12,12 +12,13 @@ use treering_lsm::format::block::{Block, BlockBuilder, BlockCursor};
 
 pub(crate) const TARGET: Target = Target {
     name: "block",
-    promise: "any bytes are refused or become a block that shows the same forward, backward and by search",
+    promise: "a block is rejected or has the same entries forward, backward and by search",
     run,
     seeds,
 };
 
-/// Entries copied out for the comparison with a sorted list; keys of a hostile block may share 64 KiB each.
+/// Maximum total size of the entries copied out of a block. With prefix compression, every key of a
+/// small malicious block can expand to 64 KiB.
 const BYTES_MAX: usize = 1 << 20;
 
 type Entry = (Vec<u8>, Tag, Vec<u8>);
@@ -34,7 +35,7 @@ fn run(data: &[u8]) {
     for (index, (key, tag, value)) in entries.iter().enumerate().take(64) {
         let cursor = BlockCursor::new(&block, index as u32);
         assert_eq!(cursor.entry(), (&key[..], *tag, &value[..]));
-        // The fingerprints and the order may be lies; then these only have to come back.
+        // The fingerprints and the key order may be wrong, so only check that these calls return.
         block.find(key, key_hash(key), SEQUENCE_MAX);
         block.lower_bound(key);
         block.lower_bound_version(key, *tag);
@@ -44,12 +45,13 @@ fn run(data: &[u8]) {
         .all(|pair| pair[0].0 < pair[1].0 || pair[0].0 == pair[1].0 && pair[0].1 > pair[1].1);
     if ordered {
         let bytes = build(&entries);
-        let block = Block::parse(bytes).expect("what a builder makes is a block");
+        let block = Block::parse(bytes).expect("the builder produces a valid block");
         check_sorted(&block, &entries);
     }
 }
 
-/// All entries, the same forward and backward; `None` where they are too many bytes to copy.
+/// Returns all entries, after checking that forward and backward iteration agree. Returns `None` if
+/// they exceed [`BYTES_MAX`].
 fn walk(block: &Block) -> Option<Vec<Entry>> {
     let mut entries: Vec<Entry> = Vec::new();
     let mut bytes = 0;
@@ -81,11 +83,11 @@ fn build(entries: &[Entry]) -> Vec<u8> {
         builder.add(key, key_hash(key), *tag, value);
     }
     let keys = entries.first().zip(entries.last());
-    let (first, last) = keys.expect("a block has an entry");
+    let (first, last) = keys.expect("a block has at least one entry");
     builder.finish(&first.0, &last.0).to_vec()
 }
 
-/// Every search answers as a linear one over `entries` does.
+/// Checks every kind of search against a linear search of `entries`.
 fn check_sorted(block: &Block, entries: &[Entry]) {
     assert_eq!(walk(block).as_deref(), Some(entries));
     for (key, tag, value) in entries.iter().take(256) {
@@ -106,7 +108,7 @@ fn check_sorted(block: &Block, entries: &[Entry]) {
 fn seeds() -> Vec<Vec<u8>> {
     let mut seeds: Vec<_> =
         [1, 3, 20, 60].map(|count| build(&samples::entries(count))).into_iter().collect();
-    // Wide offsets, long keys, a tag of every width.
+    // Cover wide offsets, long keys and wide tags.
     let long = |i: u8| (vec![b'k'; 200 + usize::from(i)], Tag(u64::from(i) << 40), vec![i; 9000]);
     seeds.push(build(&(1..9).map(long).collect::<Vec<_>>()));
     let versions = (0..40u64).rev().map(|i| (b"key".to_vec(), Tag(i << 8 | 1), Vec::new()));

@@ -1,11 +1,13 @@
-//! A change file.
+//! Fuzzes the reader for change files, which store the commits that the change feed returns.
 //!
 //! ```text
-//! input:  mode u8 │ first sequence number u64, that of its name │ the bytes of the file        odd modes repair the checksums
+//! input:  mode u8 │ first sequence number u64 (for the file name) │ file contents
+//!         odd modes fix the checksums
 //! ```
 //!
-//! Promise: any bytes give frames or an error that names the file, and change nothing. Frames that were read up to the end are read
-//! back the same after they have been written again. What a frame says is whole, or refused. Memory: the file.
+//! Invariant: reading yields either frames or an error with the file's path, and does not modify
+//! the file. The frames of a fully readable file round-trip through the writer. A frame's payload
+//! either decodes completely or is rejected. Memory use is bounded by the file size.
 
 use crate::archive::{DIRECTORY, Files, disk_of, files_of};
 use crate::input::Input;
@@ -22,7 +24,7 @@ use treering_lsm::{Error, Result};
 
 pub(crate) const TARGET: Target = Target {
     name: "changes",
-    promise: "any change file gives frames that are the same written again, or an error that names the file",
+    promise: "a change file yields frames that round-trip, or an error with the file's path",
     run,
     seeds,
 };
@@ -42,14 +44,14 @@ fn run(data: &[u8]) {
     let disk = disk_of(&files);
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
     let outcome = frames(&handle, first);
-    assert_eq!(files_of(&disk), files, "reading changes nothing");
+    assert_eq!(files_of(&disk), files, "reading modified the file");
     match outcome {
         Ok(frames) => check(&frames),
         Err(Error::Corruption { path, detail, .. }) => {
             assert!(path.starts_with(DIRECTORY) && !detail.is_empty());
         }
         Err(Error::NewerFormat { path, .. }) => assert!(path.starts_with(DIRECTORY)),
-        Err(other) => panic!("not an error for damage: {other}"),
+        Err(other) => panic!("expected a corruption error, got: {other}"),
     }
 }
 
@@ -80,22 +82,22 @@ fn check(read: &Frames) {
                     if take_ingested(&mut rest).is_none() {
                         break;
                     }
-                    assert!(rest.len() < before, "what is taken is shorter");
+                    assert!(rest.len() < before, "decoding an ingested range consumed no input");
                 }
             }
             FrameKind::Lost | FrameKind::Void => {}
-            FrameKind::End => panic!("the end is not handed out"),
+            FrameKind::End => panic!("the reader returned the End frame"),
         }
     }
     let Some((head, _)) = read.first() else { return };
     let disk: Arc<dyn Disk> = Arc::new(disk_of(&Files::new()));
     let again = read.iter().map(|(head, payload)| (*head, &payload[..]));
-    write(&disk, Path::new(DIRECTORY), again).expect("a new disk takes everything");
-    let again = frames(&disk, head.sequence).expect("what was just written is good");
+    write(&disk, Path::new(DIRECTORY), again).expect("no faults are injected");
+    let again = frames(&disk, head.sequence).expect("a newly written file is valid");
     assert_eq!(again, *read);
 }
 
-/// A file with these frames.
+/// Returns the bytes of a change file that contains `frames`.
 fn file(frames: &[(FrameKind, u64, u32, &[u8])]) -> Vec<u8> {
     let disk: Arc<dyn Disk> = Arc::new(disk_of(&Files::new()));
     let head = |kind, sequence, count, payload: &[u8]| FrameHead {
@@ -107,17 +109,17 @@ fn file(frames: &[(FrameKind, u64, u32, &[u8])]) -> Vec<u8> {
     let frames =
         frames.iter().map(|&(kind, at, count, bytes)| (head(kind, at, count, bytes), bytes));
     let first = frames.clone().next().map_or(0, |(head, _)| head.sequence);
-    write(&disk, Path::new(DIRECTORY), frames).expect("a new disk takes everything");
+    write(&disk, Path::new(DIRECTORY), frames).expect("no faults are injected");
     let path = name::changes(Path::new(DIRECTORY), first);
     read_whole(&*disk, &path, u64::MAX).expect("the file was just written")
 }
 
 fn seeds() -> Vec<Vec<u8>> {
     let mut batch = BatchBuilder::new();
-    batch.push_put(KeyspaceId(0), b"oak", b"600 years").expect("short");
-    batch.push_delete(KeyspaceId(1), b"yew").expect("short");
-    batch.push_merge(KeyspaceId(0), b"count", &[1]).expect("short");
-    batch.push_delete_range(KeyspaceId(1), b"a", b"b").expect("short");
+    batch.push_put(KeyspaceId(0), b"oak", b"600 years").expect("fits");
+    batch.push_delete(KeyspaceId(1), b"yew").expect("fits");
+    batch.push_merge(KeyspaceId(0), b"count", &[1]).expect("fits");
+    batch.push_delete_range(KeyspaceId(1), b"a", b"b").expect("fits");
     let mut ingested = Vec::new();
     put_ingested(&mut ingested, KeyspaceId(0), b"ash", b"elm");
     put_ingested(&mut ingested, KeyspaceId(1), b"", b"z");

@@ -1,12 +1,14 @@
-//! The frame of a block, and compressed payloads.
+//! Fuzzes block decompression and the block frame (a payload with its checksummed trailer).
 //!
 //! ```text
 //! input:  mode u8 │ table id u8 │ largest block u32 │ bytes
-//!         mode 0 the bytes are a frame    1 LZ4 payload    2 Zstandard payload    3 compress them first, with either
+//!         mode 0: the bytes are a frame        mode 1: an LZ4 payload
+//!         mode 2: a Zstandard payload          mode 3: raw data to round-trip through both codecs
 //! ```
 //!
-//! Promise: any payload is refused in words or gives as many bytes as it says, never more than the caller's limit nor more than
-//! a payload of its length can hold; what was compressed comes back. Memory: the output.
+//! Invariant: decompression either fails with a message or produces exactly the declared number of
+//! bytes. The output never exceeds the caller's limit, or what a payload of that length can encode.
+//! Compressed data round-trips. Memory use is the output buffer.
 
 use crate::Target;
 use crate::input::Input;
@@ -16,12 +18,12 @@ use treering_lsm::format::compression::{Compressor, decompress};
 
 pub(crate) const TARGET: Target = Target {
     name: "compression",
-    promise: "any payload is refused or gives as many bytes as it says; what was compressed comes back",
+    promise: "a payload is rejected or expands to its declared length, and compressed data round-trips",
     run,
     seeds,
 };
 
-/// Bytes of output at most; the engine takes the table's largest block.
+/// Upper bound on the output limit. The engine passes the size of the table's largest block.
 const LIMIT: usize = 1 << 30;
 
 fn run(data: &[u8]) {
@@ -63,7 +65,7 @@ fn pack(kind: Compression, raw: &[u8]) {
     }
     assert!(payload.len() <= raw.len() - raw.len() / 8);
     let mut out = Vec::new();
-    decompress(used, payload, raw.len(), &mut out).expect("what was compressed comes back");
+    decompress(used, payload, raw.len(), &mut out).expect("compressed data decompresses");
     assert_eq!(out, raw);
     assert!(decompress(used, payload, raw.len() - 1, &mut out).is_err());
 }

@@ -1,12 +1,14 @@
-//! A whole database directory: open it, read everything, write to it, close it, open it again.
+//! Fuzzes a whole database directory: opens it, reads everything, writes to it, closes it and
+//! reopens it.
 //!
 //! ```text
-//! input:  mode u8 │ archive        odd modes repair all checksums
+//! input:  mode u8 │ archive        odd modes fix all checksums
 //! ```
 //!
-//! Promise: any files open or are refused with an error for damage that names one of them, and a refused open leaves what was
-//! there as it was. What opened shows the same forward and backward; after writes, a flush and a compaction it shows them, and the same
-//! after it was opened again. Memory: the files, what the options allow, and the largest block.
+//! Invariant: the database either opens, or fails with a corruption error that has the path of one
+//! of its files. A failed open modifies no existing file. An open database returns the same entries
+//! forward and backward, and keeps them and any new writes across a flush, a compaction and a
+//! reopen. Memory use is bounded by the files, the configured limit and the largest block.
 
 use crate::archive::{DIRECTORY, Files, disk_of, files_of, pack, unpack};
 use crate::input::Input;
@@ -26,15 +28,15 @@ use treering_lsm::{Db, Error, Keyspace, KeyspaceOptions, ReadOptions, Result};
 
 pub(crate) const TARGET: Target = Target {
     name: "database",
-    promise: "any directory opens and behaves, or is refused as damaged and left as it was",
+    promise: "a directory opens and reads consistently, or is rejected as corrupt and left unchanged",
     run,
     seeds,
 };
 
-/// Entries and bytes of one scan.
+/// Maximum number of entries, and of bytes, that one scan copies.
 const STEPS_MAX: usize = 4000;
 const BYTES_MAX: usize = 1 << 20;
-/// Background steps before the second look.
+/// Maximum number of background work steps to run after the flush.
 const BACKGROUND_STEPS_MAX: usize = 40;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -53,7 +55,7 @@ fn run(data: &[u8]) {
             assert_is_damage(&error);
             let after = files_of(&disk);
             for (name, bytes) in &files {
-                assert!(after.get(name) == Some(bytes), "{name} was changed by {error}");
+                assert!(after.get(name) == Some(bytes), "the failed open modified {name}: {error}");
             }
             return;
         }
@@ -63,22 +65,24 @@ fn run(data: &[u8]) {
     }
 }
 
-/// An error is of the kinds for damage and names a file of the database (or its directory).
+/// Asserts that `error` reports invalid data and has the path of the database or one of its files.
 fn assert_is_damage(error: &Error) {
     let path = match error {
         Error::Corruption { path, .. }
         | Error::NotADatabase { path, .. }
         | Error::NewerFormat { path, .. } => path,
         Error::Poisoned { cause } => return assert_is_damage(cause),
-        other => panic!("not an error for damage: {other:?}"),
+        other => panic!("expected a corruption error, got: {other:?}"),
     };
     assert!(path.starts_with(DIRECTORY), "{error}");
 }
 
-/// Reads and writes until an error shows; damage shows late, where tables are concerned.
+/// Reads, writes, compacts and reopens the database, stopping at the first error. A corrupt table
+/// is detected only when it is read, so any step can fail.
 ///
-/// With `strict` what is shown is compared. Behind repaired checksums the manifest may put a table in a level where it does not
-/// belong, and a table may be out of order; then only the kind of an answer is promised.
+/// Results are compared only if `strict` is set. Once checksums have been fixed, the manifest can
+/// put a table in the wrong level and a table can be unsorted, so only the kinds of errors can be
+/// checked.
 fn use_it(disk: &SimDisk, db: Db, strict: bool) -> Result<()> {
     let names = db.keyspace_names();
     let mut before = Vec::new();
@@ -104,7 +108,7 @@ fn use_it(disk: &SimDisk, db: Db, strict: bool) -> Result<()> {
     drop(keyspace);
     db.close()?;
 
-    let db = open(disk).expect("what was closed in order opens again");
+    let db = open(disk).expect("a cleanly closed database reopens");
     check(&db, &names, &before, strict)?;
     verified?;
     db.compact()?;
@@ -115,12 +119,13 @@ fn check(db: &Db, names: &[String], wanted: &[Option<Map>], strict: bool) -> Res
     for (name, wanted) in names.iter().zip(wanted) {
         let keyspace = db.keyspace(name)?;
         let (Some(found), Some(wanted)) = (scan(&keyspace, strict)?, wanted) else { continue };
-        assert!(!strict || found == *wanted, "keyspace {name:?} shows something else than before");
+        assert!(!strict || found == *wanted, "the contents of keyspace {name:?} changed");
     }
     Ok(())
 }
 
-/// Everything that a keyspace shows, the same forward, backward and by key; `None` where it is too much to copy.
+/// Returns the contents of `keyspace`, or `None` if they exceed the scan limits. If `strict` is
+/// set, checks that a forward scan, a backward scan and point lookups agree.
 fn scan(keyspace: &Keyspace, strict: bool) -> Result<Option<Map>> {
     let mut cursor = keyspace.cursor(&ReadOptions::default())?;
     let mut entries: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
@@ -144,11 +149,11 @@ fn scan(keyspace: &Keyspace, strict: bool) -> Result<Option<Map>> {
         valid = cursor.prev()?;
     }
     if strict {
-        assert!(ordered && same && !valid && backward == 0, "the two directions differ");
+        assert!(ordered && same && !valid && backward == 0, "forward and backward scans differ");
     }
     for (key, value) in entries.iter().step_by(entries.len() / 32 + 1) {
         let found = keyspace.get(key)?;
-        assert!(!strict || found.as_deref() == Some(&value[..]), "a get shows something else");
+        assert!(!strict || found.as_deref() == Some(&value[..]), "a point lookup disagrees with the scan");
     }
     Ok(Some(entries.into_iter().collect()))
 }
@@ -167,7 +172,7 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Databases without tables whose manifests say the largest numbers that one may say.
+/// Returns databases without tables whose manifests hold the largest valid numbers and options.
 fn extremes() -> Vec<Files> {
     let record = |id: u32, options: KeyspaceOptions| {
         let name = samples::NAMES[id as usize].to_owned();
@@ -200,7 +205,7 @@ fn write_manifest(edits: &[&VersionEdit]) -> Files {
     let disk = disk_of(&Files::new());
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
     let directory = Path::new(DIRECTORY);
-    let expected = "a new disk takes everything";
+    let expected = "no faults are injected";
     let number = FileNumber(1);
     let mut writer = ManifestWriter::create(&handle, directory, number, edits[0]).expect(expected);
     for edit in &edits[1..] {

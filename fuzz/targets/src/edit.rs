@@ -1,6 +1,7 @@
-//! The version edit, a record of the manifest.
+//! Fuzzes the decoder for version edits, which are the records of the manifest.
 //!
-//! Promise: any bytes are refused in words or become an edit that is the same encoded again. Memory: the edit.
+//! Invariant: decoding either fails with a message or yields an edit that round-trips. Memory use
+//! is the decoded edit.
 
 use crate::Target;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
@@ -10,7 +11,7 @@ use treering_lsm::format::table_info::TableInfo;
 
 pub(crate) const TARGET: Target = Target {
     name: "edit",
-    promise: "any bytes are refused or become an edit that is the same encoded again",
+    promise: "a version edit is rejected or round-trips",
     run,
     seeds,
 };

@@ -1,11 +1,12 @@
-//! The filters, both policies.
+//! Fuzzes the blocked and standard Bloom filters.
 //!
 //! ```text
-//! input:  mode u8 │ even: the bytes of a filter                      odd: bits u8 │ hash u64 ...
+//! input:  mode u8 │ even mode: an encoded filter
+//!                 │ odd mode:  bits per key u8 │ hash u64 ...
 //! ```
 //!
-//! Promise: any bytes are refused in words or become a filter that answers for every hash; a filter that was built never denies
-//! a member. Memory: a copy of the bits.
+//! Invariant: parsing either fails with a message or yields a filter that can be queried with any
+//! hash. A newly built filter has no false negatives. Memory use is one copy of the filter's bits.
 
 use crate::Target;
 use crate::input::Input;
@@ -17,7 +18,7 @@ use treering_lsm::io::AlignedBuffer;
 
 pub(crate) const TARGET: Target = Target {
     name: "filter",
-    promise: "any bytes are refused or become a filter that answers; a built filter denies no member",
+    promise: "a filter is rejected or can be queried, and a built filter has no false negatives",
     run,
     seeds,
 };
@@ -42,12 +43,12 @@ fn run(data: &[u8]) {
     while !input.is_empty() {
         hashes.push(input.u64());
     }
-    let bytes = build(policy, &hashes).expect("both policies have a filter");
-    let filter = parse(&bytes).expect("what was built is a filter");
+    let bytes = build(policy, &hashes).expect("both policies build a filter");
+    let filter = parse(&bytes).expect("the builder produces a valid filter");
     assert_eq!(filter.policy(), policy);
     for hash in hashes.iter() {
         filter.prefetch(hash);
-        assert!(filter.may_contain(hash), "{policy:?} denies a member");
+        assert!(filter.may_contain(hash), "false negative with {policy:?}");
     }
     ask(&filter);
 }
@@ -77,7 +78,7 @@ fn seeds() -> Vec<Vec<u8>> {
     ] {
         for count in [1, 50] {
             let filter = build(policy, &hashes[..count].iter().copied().collect())
-                .expect("both policies have a filter");
+                .expect("both policies build a filter");
             seeds.push([&[0][..], &filter].concat());
         }
     }

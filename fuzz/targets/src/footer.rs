@@ -1,11 +1,11 @@
-//! The footer of a table.
+//! Fuzzes the decoder for the table footer.
 //!
 //! ```text
-//! input:  mode u8 │ offset of the footer u32 │ footer        odd modes repair the checksum
+//! input:  mode u8 │ offset of the footer u32 │ footer        odd modes fix the checksum
 //! ```
 //!
-//! Promise: any bytes are refused, named as newer, or become a footer whose parts lie inside the file and which, encoded again,
-//! says the same. Memory: none.
+//! Invariant: the footer is rejected as corrupt or as a newer format, or else it round-trips and
+//! every section that it references lies inside the file. Decoding allocates no memory.
 
 use crate::input::Input;
 use crate::{Target, repair};
@@ -14,7 +14,7 @@ use treering_lsm::format::footer::{FOOTER_BYTES, Footer, FooterError, TABLE_BYTE
 
 pub(crate) const TARGET: Target = Target {
     name: "footer",
-    promise: "any bytes are refused or become a footer whose parts lie inside the file, and which says the same encoded again",
+    promise: "a footer is rejected, or round-trips and references only ranges inside the file",
     run,
     seeds,
 };

@@ -1,11 +1,16 @@
-//! Frames, fragments and records of the log.
+//! Fuzzes the WAL encoding, in which records are split into fragments within 32 KiB frames.
 //!
 //! ```text
-//! input:  mode u8 │ epoch u8 │ frame u8 │ bytes of the log from that frame on        odd modes repair the checksums
+//! input:  mode u8 │ epoch u8 │ frame u8 │ WAL bytes, starting at that frame
+//!         odd modes fix the checksums
 //! ```
 //!
-//! Promise: whatever the bytes, the chain of fragments ends; each fragment sealed again is the same; records are put together
-//! from fragments in order or refused; every promise is found that a search at every byte finds. Memory: the bytes once more.
+//! Invariants:
+//! - Decoding consecutive fragments terminates, and each fragment re-encodes to the same bytes.
+//! - Fragments are assembled into records in order, or rejected.
+//! - The search for a frame's durable LSN agrees with a brute-force search at every byte offset.
+//!
+//! Memory use is one copy of the input.
 
 use crate::input::Input;
 use crate::{Target, repair};
@@ -17,7 +22,7 @@ use treering_lsm::format::log::{
 
 pub(crate) const TARGET: Target = Target {
     name: "fragment",
-    promise: "the chain of fragments in any bytes ends, and its records are put together or refused",
+    promise: "decoding WAL fragments terminates, and their records are assembled or rejected",
     run,
     seeds,
 };
@@ -74,7 +79,7 @@ fn chain(bytes: &[u8], epoch: u64, start: u64) {
     assert!(recovered <= bytes.len());
 }
 
-/// A log: fragments with payloads of these lengths.
+/// Encodes consecutive WAL fragments with the given kinds and payloads, starting at `frame`.
 fn log(epoch: u8, frame: u8, parts: &[(FragmentKind, Vec<u8>)]) -> Vec<u8> {
     let start = u64::from(frame) * FRAME_BYTES as u64;
     let mut bytes: Vec<u8> = Vec::new();

@@ -1,10 +1,12 @@
-//! The header blocks of segments and the ring, and the ring's promise.
+//! Fuzzes the header blocks of WAL segments and of the WAL ring buffer file, including the durable
+//! LSN stored in the latter.
 //!
 //! ```text
-//! input:  mode u8 │ slot u8 │ words of the block from byte 0 on        odd modes repair the checksums
+//! input:  mode u8 │ slot u8 │ leading bytes of the block        odd modes fix the checksums
 //! ```
 //!
-//! Promise: any block counts as empty, is named as newer, or becomes a header that is the same encoded again. Memory: one block.
+//! Invariant: a header is rejected as invalid or as a newer format, or else it round-trips. Memory
+//! use is one block.
 
 use crate::input::Input;
 use crate::{Target, repair};
@@ -16,7 +18,7 @@ use treering_lsm::format::log::{
 
 pub(crate) const TARGET: Target = Target {
     name: "header",
-    promise: "any header block of the log is empty, newer, or the same encoded again",
+    promise: "a WAL header block is rejected or round-trips",
     run,
     seeds,
 };
@@ -26,7 +28,8 @@ fn run(data: &[u8]) {
     let mode = input.u8();
     let slot = u64::from(input.u8());
     let mut block = input.rest().to_vec();
-    // Mostly zeros: the fuzzer spells out the beginning. Some modes leave the block short.
+    // A header block is mostly zeros, so the input supplies only its start. Modes with bit 1 set
+    // skip the padding, to test truncated blocks.
     if mode & 2 == 0 {
         block.resize(LOG_HEADER_BYTES, 0);
     }

@@ -1,12 +1,14 @@
-//! The index, flat and partitioned.
+//! Fuzzes the flat and partitioned block indexes of a table.
 //!
 //! ```text
-//! input:  mode u8 │ even: end of the blocks u32 │ the bytes of an index
-//!                 │ odd:  bytes of a flat index at most u16 │ entry ...     entry: length u8 │ separator │ block bytes u8
+//! input:  mode u8 │ even mode: end offset of the data blocks u32 │ an encoded index
+//!                 │ odd mode:  maximum size of a flat index u16 │ entry ...
+//! entry:  length u8 │ separator │ block size u8
 //! ```
 //!
-//! Promise: any bytes are refused in words or become an index whose blocks lie where they may and whose search answers for every
-//! key; where the separators are in order, as a sorted list does. Memory: the index and its common prefix.
+//! Invariant: parsing either fails with a message, or yields an index whose block handles are in
+//! bounds and that can be searched for any key. If the separators are sorted, searches agree with a
+//! sorted list. Memory use is the index plus its common prefix.
 
 use crate::input::Input;
 use crate::{Target, samples};
@@ -16,12 +18,13 @@ use treering_lsm::io::AlignedBuffer;
 
 pub(crate) const TARGET: Target = Target {
     name: "index",
-    promise: "any bytes are refused or become an index that answers every search inside its bounds",
+    promise: "an index is rejected or returns an in-bounds result for every search",
     run,
     seeds,
 };
 
-/// Separators copied out for the comparison; all share the prefix of a hostile index.
+/// Maximum total size of the separators copied out of an index. A malicious index can have a long
+/// common prefix, which is repeated in every separator.
 const BYTES_MAX: usize = 1 << 20;
 
 fn run(data: &[u8]) {
@@ -50,7 +53,8 @@ fn parse(bytes: &[u8], end: u64) -> Result<Index, String> {
     Index::parse(Arc::new(AlignedBuffer::copy_of(bytes)), 0..bytes.len(), 0..end)
 }
 
-/// Handles are contiguous and inside, and searches are right. Returns the separators, if they are not too many bytes.
+/// Checks that the block handles are contiguous and in bounds, and that searches are correct.
+/// Returns the separators, or `None` if they exceed [`BYTES_MAX`].
 fn check(index: &Index, end: u64) -> Option<Vec<Vec<u8>>> {
     let count = index.count();
     assert!(count > 0 && index.blocks_end() <= end);
@@ -87,7 +91,7 @@ fn check(index: &Index, end: u64) -> Option<Vec<Vec<u8>>> {
     Some(separators)
 }
 
-/// What is built is parsed, and shows what went in.
+/// Builds an index from `entries` and checks that it parses back to the same separators.
 fn check_built(entries: &[(Vec<u8>, u32)], flat_bytes_max: usize) {
     let mut builder = IndexBuilder::new();
     let mut offset = 0;
@@ -110,8 +114,8 @@ fn check_built(entries: &[(Vec<u8>, u32)], flat_bytes_max: usize) {
 }
 
 fn check_encoded(bytes: &[u8], end: u32) -> Vec<Vec<u8>> {
-    let index = parse(bytes, end.into()).expect("what was built is an index");
-    check(&index, end.into()).expect("an input is shorter than the bound")
+    let index = parse(bytes, end.into()).expect("the builder produces a valid index");
+    check(&index, end.into()).expect("the input is smaller than BYTES_MAX")
 }
 
 fn encoded(keys: &[Vec<u8>], flat_bytes_max: usize) -> Vec<Vec<u8>> {

@@ -1,7 +1,7 @@
-//! Takes an input apart from front to back. What is missing reads as zero, so that every input means something and a shorter one
-//! means less.
+//! A sequential reader for fuzz inputs. Integers are little-endian, and bytes past the end read as
+//! zero, so every input is valid and truncating one only makes it simpler.
 
-/// The rest of an input.
+/// The unread part of a fuzz input.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Input<'a> {
     rest: &'a [u8],
@@ -16,7 +16,7 @@ impl<'a> Input<'a> {
         self.rest.is_empty()
     }
 
-    /// Up to `length` bytes.
+    /// Consumes and returns `length` bytes, or fewer at the end of the input.
     pub(crate) fn take(&mut self, length: usize) -> &'a [u8] {
         let (taken, rest) = self.rest.split_at(length.min(self.rest.len()));
         self.rest = rest;

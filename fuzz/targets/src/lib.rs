@@ -1,19 +1,20 @@
-//! The fuzz targets: for each kind of bytes that the engine reads, a function that takes any bytes and panics where a promise is
-//! broken.
+//! Fuzz targets for the storage engine. There is one for each on-disk format: a function that takes
+//! arbitrary bytes and panics if an invariant is violated.
 //!
-//! Three programs run them: `fuzz/fuzz_targets` (libFuzzer, coverage-guided), `tests/corpus.rs` (replays the kept corpus and
-//! a fixed number of mutations on stable), and whoever takes [`TARGETS`] and [`mutate`] for a longer hunt.
+//! The binaries in `fuzz/fuzz_targets` run them under libFuzzer, with coverage guidance.
+//! `tests/corpus.rs` replays the saved corpus and a fixed number of mutations on stable Rust. Other
+//! programs can use [`TARGETS`] and [`mutate`] for longer runs.
 //!
-//! What every target promises:
-//! 1. Damaged bytes are a typed error or an answer, never a panic, an overflow or a hang.
-//! 2. Memory follows the length of the input and the bounds that the formats name.
-//! 3. What is accepted means something: encoded again and decoded again it is the same, and every way to read it (forward,
-//!    backward, by key) shows the same.
+//! Every target checks these invariants:
+//! 1. Corrupt input produces a typed error or a result, never a panic, an overflow or a hang.
+//! 2. Memory use is bounded by the input length and the limits of the format.
+//! 3. Accepted input is self-consistent: it round-trips through the encoder, and forward scans,
+//!    backward scans and point lookups agree.
 //!
-//! Checksums would keep a fuzzer out of everything behind them, so the first byte of an input may say that they are
-//! [repaired](mod@repair) before the engine sees the bytes.
+//! Checksums would reject almost every mutation before it reached the decoders. The first byte of
+//! an input can therefore request that they be [recomputed](mod@fix_checksums) first.
 //!
-//! Not here: the network of a cluster, real files, threads.
+//! These targets do not cover the cluster's network protocol, real files or threads.
 
 mod archive;
 mod batch;
@@ -39,16 +40,16 @@ mod wal;
 
 pub use mutation::mutate;
 
-/// One fuzz target.
+/// A fuzz target.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// Its name: of the binary, and of its directory under `fuzz/corpus`.
+    /// Name of the libFuzzer binary and of the target's directory under `fuzz/corpus`.
     pub name: &'static str,
-    /// What holds for every input, in one sentence.
+    /// A one-sentence summary of what must hold for every input.
     pub promise: &'static str,
-    /// Judges one input; panics where the promise is broken.
+    /// Runs one input, and panics if the invariant is violated.
     pub run: fn(&[u8]),
-    /// Inputs made by the engine itself, so that a corpus begins with what is accepted.
+    /// Generates inputs with the engine's own encoders, so that the corpus starts from valid data.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
@@ -72,7 +73,7 @@ pub const TARGETS: &[Target] = &[
     operations::TARGET,
 ];
 
-/// The target of this name.
+/// Returns the target called `name`, if there is one.
 pub fn target(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)
 }

@@ -1,13 +1,14 @@
-//! CURRENT, the manifest, and the version set that is made of them.
+//! Fuzzes the readers for `CURRENT` and the manifest, and the recovery of a `VersionSet` from them.
 //!
 //! ```text
-//! input:  mode u8 │ number u8 │ durable u16 │ mode bit 2 set: length of CURRENT u8 │ CURRENT
-//!         │ the bytes of the manifest            odd modes repair the checksums
+//! input:  mode u8 │ manifest number u8 │ durable length u16
+//!         │ if mode bit 2 is set: length of CURRENT u8 │ CURRENT
+//!         │ manifest contents            odd modes fix the checksums
 //! ```
 //!
-//! Promise: any files give edits or an error that names one of them, and change nothing. Edits that were read are read back the same
-//! after they have been written to a new manifest. A version set that was recovered holds only tables in order. Memory: the files and
-//! the edits.
+//! Invariant: reading yields either version edits or an error with a file's path, and modifies no
+//! file. The edits round-trip through a new manifest. In a recovered version set, the tables of
+//! each level below L0 are sorted and disjoint. Memory use is the files plus the decoded edits.
 
 use crate::archive::{DIRECTORY, Files, disk_of, files_of};
 use crate::input::Input;
@@ -27,7 +28,7 @@ use treering_lsm::{Error, Result};
 
 pub(crate) const TARGET: Target = Target {
     name: "manifest",
-    promise: "any CURRENT and manifest give edits that are the same written again, or an error that names the file",
+    promise: "CURRENT and a manifest yield edits that round-trip, or an error with the file's path",
     run,
     seeds,
 };
@@ -54,21 +55,21 @@ fn run(data: &[u8]) {
     let files = Files::from([(name::CURRENT.to_owned(), current), (name, manifest)]);
     let disk = disk_of(&files);
     let outcome = check(&disk);
-    assert_eq!(files_of(&disk), files, "reading changes nothing");
+    assert_eq!(files_of(&disk), files, "reading modified the files");
     match outcome {
         Ok(()) => {}
         Err(Error::Corruption { path, detail, .. }) => {
             assert!(path.starts_with(DIRECTORY) && !detail.is_empty());
         }
         Err(Error::NewerFormat { path, .. }) => assert!(path.starts_with(DIRECTORY)),
-        Err(other) => panic!("not an error for damage: {other}"),
+        Err(other) => panic!("expected a corruption error, got: {other}"),
     }
 }
 
 fn check(disk: &SimDisk) -> Result<()> {
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
     let directory = Path::new(DIRECTORY);
-    let contents = read(&handle, directory)?.expect("there is a CURRENT");
+    let contents = read(&handle, directory)?.expect("CURRENT exists");
     assert!(!contents.edits.is_empty());
     write_again(&contents.edits)?;
 
@@ -81,9 +82,9 @@ fn check(disk: &SimDisk) -> Result<()> {
         budget,
         graveyard: Default::default(),
     });
-    let set = VersionSet::recover(context)?.expect("there is a CURRENT");
+    let set = VersionSet::recover(context)?.expect("CURRENT exists");
     for keyspace in set.keyspaces() {
-        keyspace.record.options.validate().expect("options are checked when decoded");
+        keyspace.record.options.validate().expect("options are validated when decoded");
         for level in &keyspace.shape.levels()[1..] {
             let ordered = |pair: &[Arc<_>]| range_of(&pair[0]).1 < range_of(&pair[1]).0;
             assert!(level.tables().windows(2).all(ordered));
@@ -104,11 +105,11 @@ fn range_of(table: &treering_lsm::version::table::Table) -> (&[u8], &[u8]) {
 fn write_again(edits: &[treering_lsm::format::edit::VersionEdit]) -> Result<()> {
     let disk: Arc<dyn Disk> = Arc::new(disk_of(&Files::new()));
     let directory = Path::new(DIRECTORY);
-    let (first, rest) = edits.split_first().expect("a manifest has an edit");
+    let (first, rest) = edits.split_first().expect("a manifest has at least one edit");
     let mut writer = ManifestWriter::create(&disk, directory, FileNumber(7), first)?;
     rest.iter().try_for_each(|edit| writer.append(edit))?;
     writer.put_in_force(&disk, directory)?;
-    let again = read(&disk, directory)?.expect("it was put in force");
+    let again = read(&disk, directory)?.expect("CURRENT was just written");
     assert_eq!(again.edits, edits);
     Ok(())
 }

@@ -1,14 +1,14 @@
-//! Changes inputs as storage, mistakes and fuzzers do, from a seed: for runs without libFuzzer. No coverage guides it, so what it
-//! finds it finds near the corpus.
+//! A deterministic input mutator for runs without libFuzzer. It flips bits, overwrites, truncates
+//! and splices. It has no coverage guidance, so it only explores inputs close to the corpus.
 
 use treering_random::Random;
 
-/// Mutations of one input at most.
+/// Maximum number of mutations applied to one input.
 const STEPS_MAX: u64 = 8;
-/// Inputs do not grow beyond this.
+/// Maximum size of a mutated input.
 const BYTES_MAX: usize = 1 << 20;
 
-/// Integers at which code that counts changes its mind.
+/// Boundary values that tend to expose errors in length and overflow checks.
 const INTERESTING: [u64; 22] = [
     0,
     1,
@@ -34,7 +34,8 @@ const INTERESTING: [u64; 22] = [
     u64::MAX,
 ];
 
-/// A changed copy of an input of `corpus`, by `seed` alone; without a corpus, noise.
+/// Returns a mutated copy of one input from `corpus`, or random bytes if the corpus is empty. The
+/// same seed and corpus always produce the same result.
 pub fn mutate(seed: u64, corpus: &[Vec<u8>]) -> Vec<u8> {
     let mut random = Random::new(seed);
     let pick = |random: &mut Random| match corpus.len() {
@@ -87,7 +88,7 @@ fn step(bytes: &mut Vec<u8>, other: &[u8], random: &mut Random) {
     }
 }
 
-/// A length of 1 to `max`, which is not 0; mostly a short one.
+/// Returns a length in `1..=max`, biased towards short ones. `max` must not be 0.
 fn span(max: usize, random: &mut Random) -> usize {
     let bound = if random.one_in(4) { max } else { max.min(16) };
     1 + random.below(bound as u64) as usize
@@ -105,7 +106,7 @@ fn number(length: usize, random: &mut Random) -> u64 {
 mod tests {
     use super::*;
 
-    /// A failure is replayed from its seed.
+    /// Determinism lets a failure be reproduced from its seed.
     #[test]
     fn a_seed_gives_the_same_input_again_and_other_seeds_give_others() {
         let corpus = vec![b"one input".to_vec(), vec![7; 300]];
@@ -113,7 +114,7 @@ mod tests {
         let again: Vec<_> = (0..1000).map(|seed| mutate(seed, &corpus)).collect();
         assert_eq!(all, again);
         let distinct: std::collections::BTreeSet<_> = all.iter().collect();
-        assert!(distinct.len() > 800, "{} of 1000", distinct.len());
+        assert!(distinct.len() > 800, "only {} of 1000 inputs are distinct", distinct.len());
         assert!(all.iter().filter(|input| corpus.contains(input)).count() < 100);
         mutate(3, &[]);
     }

@@ -1,12 +1,18 @@
-//! Lists of operations against a sorted map: what the engine does behind the scenes never shows, also after the process or the
-//! power went.
+//! A model-based fuzz target. It interprets the input as database operations, and compares the
+//! results with one sorted map per keyspace. Flushes, compactions, process kills and power failures
+//! are operations too.
 //!
 //! ```text
 //! input:  seed u8 │ operation ...        operation: code u8 │ its arguments
 //! ```
 //!
-//! Promise: the engine answers as two sorted maps do. After a close or a kill everything is there that was acknowledged; after a power
-//! cut, at rest or in the middle of any call, a prefix of the commits that holds all Sync ones. Memory: what the options allow.
+//! Invariants:
+//! - Every read matches the model.
+//! - After a close or a kill, every acknowledged commit is present.
+//! - After a power failure, between calls or during one, the database holds a prefix of the commits
+//!   that includes every `Durability::Sync` commit.
+//!
+//! Memory use is bounded by the configured limit.
 
 use crate::Target;
 use crate::input::Input;
@@ -20,7 +26,7 @@ use treering_lsm::{
 
 pub(crate) const TARGET: Target = Target {
     name: "operations",
-    promise: "any list of operations, kills and power cuts is answered as a sorted map answers",
+    promise: "any sequence of operations, kills and power failures matches a sorted map",
     run,
     seeds,
 };
@@ -30,16 +36,16 @@ const SNAPSHOTS_MAX: usize = 4;
 const KEYS: u8 = 48;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
-/// One map for each keyspace.
+/// The model: one map per keyspace.
 type Maps = [Map; 2];
-/// Keyspace, key or first key, what becomes of it.
+/// One write, as (keyspace index, key or start of range, operation).
 type Change = (usize, Vec<u8>, What);
 
 #[derive(Clone, Debug)]
 enum What {
     Put(Vec<u8>),
     Delete,
-    /// All keys to before this one; without end if it is empty.
+    /// Deletes the keys up to this exclusive end. An empty end is unbounded.
     DeleteTo(Vec<u8>),
 }
 
@@ -56,17 +62,17 @@ fn run(data: &[u8]) {
     world.kill();
 }
 
-/// The database, and what it should hold.
+/// The database under test and its model.
 struct World {
     disk: SimDisk,
     db: Option<Db>,
     keyspaces: Vec<Keyspace>,
-    /// What certainly survives a power cut.
+    /// The contents as of the last open, which must survive a power failure.
     base: Maps,
-    /// Commits after `base`, in order; those below `synced` were promised to survive a power cut.
+    /// Commits since `base`, in order. The first `synced` of them must survive a power failure.
     commits: Vec<Vec<Change>>,
     synced: usize,
-    /// What is to be seen now.
+    /// The expected current contents.
     now: Maps,
     snapshots: Vec<(Snapshot, Maps)>,
 }
@@ -84,7 +90,7 @@ fn apply(maps: &mut Maps, commit: &[Change]) {
     }
 }
 
-/// Keys that share prefixes, keys that do not, and long ones.
+/// Maps `number` to a key. The keys are a mix of single bytes, shared prefixes and long keys.
 fn key(number: u8) -> Vec<u8> {
     let number = number % KEYS;
     match number % 4 {
@@ -95,7 +101,7 @@ fn key(number: u8) -> Vec<u8> {
     }
 }
 
-/// A range delete between two keys; from one on where both are the same.
+/// Returns a range delete between two keys. If the keys are equal, the range has no upper bound.
 fn range(at: usize, a: u8, b: u8) -> Change {
     let (start, end) = (key(a).min(key(b)), key(a).max(key(b)));
     let end = if start == end { Vec::new() } else { end };
@@ -107,7 +113,7 @@ fn bounds<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8
     (Bound::Included(start), end)
 }
 
-/// A value of up to 17 KB, most of them short.
+/// Returns a value of up to 17 KB. Most lengths map to short values.
 fn value(length: u8, fill: u8) -> Vec<u8> {
     let length = usize::from(length);
     let length = if length < 200 { length } else { (length - 199) * 300 };
@@ -150,7 +156,7 @@ impl World {
             27 => return self.kill(),
             28 => return self.cut_power(input),
             29 => {
-                // The power goes in the middle of something that comes.
+                // Schedule a power failure in the middle of a later operation.
                 let calls = u64::from(input.u8());
                 return self.disk.cut_power_at(self.disk.io_count() + calls);
             }
@@ -160,12 +166,12 @@ impl World {
         match outcome {
             Ok(()) => {}
             Err(_) if self.disk.power_is_cut() => self.after_cut(u64::from(code), code),
-            Err(error) => panic!("operation {code}: {error}"),
+            Err(error) => panic!("operation {code} failed: {error}"),
         }
     }
 
     fn db(&self) -> &Db {
-        self.db.as_ref().expect("open between operations")
+        self.db.as_ref().expect("the database is open between operations")
     }
 
     fn durability(code: u8) -> WriteOptions {
@@ -173,14 +179,14 @@ impl World {
         WriteOptions { durability: Some(durability) }
     }
 
-    /// Notes a commit that is about to be tried: after a failure it may have survived.
+    /// Records a commit before it is attempted, because a commit that fails may still survive.
     fn begin(&mut self, commit: Vec<Change>) {
         self.commits.push(commit);
     }
 
-    /// The last commit was acknowledged.
+    /// Applies the last commit to the model, after the database has acknowledged it.
     fn acknowledge(&mut self, options: &WriteOptions) {
-        let last = self.commits.last().expect("a commit was begun");
+        let last = self.commits.last().expect("a commit is in progress");
         apply(&mut self.now, last);
         if options.durability == Some(Durability::Sync) {
             self.synced = self.commits.len();
@@ -215,7 +221,7 @@ impl World {
         let change = range(at, a, b);
         let (start, end) = match &change {
             (_, start, What::DeleteTo(end)) => (start.clone(), end.clone()),
-            other => unreachable!("a range is {other:?}"),
+            other => unreachable!("expected a range delete, got {other:?}"),
         };
         self.begin(vec![change]);
         self.keyspaces[at].delete_range_with(bounds(&start, &end), &options)?;
@@ -254,7 +260,7 @@ impl World {
         Ok(())
     }
 
-    /// Every key at once, so that levels fill.
+    /// Writes every key in one batch, to fill the levels quickly.
     fn fill(&mut self, input: &mut Input<'_>) -> Result<()> {
         let (at, length) = (usize::from(input.u8() % 2), input.u8() % 128);
         let change = |number: u8| (at, key(number), What::Put(value(length, number)));
@@ -272,7 +278,8 @@ impl World {
         self.keyspaces[at].compact_range(Some((&low, &high)))
     }
 
-    /// A keyspace to read, and what it should show: now, or at a snapshot.
+    /// Picks a keyspace and read options, and returns them with the expected contents. The options
+    /// may select a snapshot.
     fn reading(&self, number: u8) -> (usize, ReadOptions, &Maps) {
         let at = usize::from(number >> 7);
         let mut options = ReadOptions { fill_cache: number & 1 == 0, ..ReadOptions::default() };
@@ -304,7 +311,7 @@ impl World {
         Ok(())
     }
 
-    /// Both keyspaces, both ways.
+    /// Scans both keyspaces in both directions and compares them with the model.
     fn scan(&self) -> Result<()> {
         for (keyspace, map) in self.keyspaces.iter().zip(&self.now) {
             let mut cursor = keyspace.cursor(&ReadOptions::default())?;
@@ -313,18 +320,18 @@ impl World {
                 assert!(valid && cursor.key() == key && cursor.value() == value);
                 valid = cursor.next()?;
             }
-            assert!(!valid, "an entry too many: {}", cursor.key().escape_ascii());
+            assert!(!valid, "unexpected extra entry: {}", cursor.key().escape_ascii());
             let mut valid = cursor.seek_to_last()?;
             for (key, value) in map.iter().rev() {
                 assert!(valid && cursor.key() == key && cursor.value() == value);
                 valid = cursor.prev()?;
             }
-            assert!(!valid, "an entry too many: {}", cursor.key().escape_ascii());
+            assert!(!valid, "unexpected extra entry: {}", cursor.key().escape_ascii());
         }
         Ok(())
     }
 
-    /// A cursor between bounds, moved about.
+    /// Moves a cursor with optional bounds as the input directs, and checks it after each move.
     fn walk(&self, input: &mut Input<'_>) -> Result<()> {
         let (at, mut options, maps) = self.reading(input.u8());
         let bounds = input.u8();
@@ -340,7 +347,7 @@ impl World {
         };
         let entries: Vec<_> = maps[at].iter().filter(|(key, _)| inside(key)).collect();
         let mut cursor = self.keyspaces[at].cursor(&options)?;
-        // Number of the entry that the cursor stands on.
+        // Index in `entries` of the cursor's current entry.
         let mut place: Option<usize> = None;
         for _ in 0..input.u8() % 24 {
             let code = input.u8();
@@ -369,8 +376,8 @@ impl World {
     fn walk_prefix(&self, at: usize, _maps: &Maps, input: &mut Input<'_>) -> Result<()> {
         let probe = key(input.u8());
         let prefix = &probe[..probe.len().min(5)];
-        let range = (Bound::Included(prefix.to_vec()), Bound::Unbounded);
-        let wanted = self.now[at].range(range).take_while(|(key, _)| key.starts_with(prefix));
+        let from_prefix = (Bound::Included(prefix.to_vec()), Bound::Unbounded);
+        let wanted = self.now[at].range(from_prefix).take_while(|(key, _)| key.starts_with(prefix));
         let found = self.keyspaces[at].prefix(prefix, &ReadOptions::default())?;
         let found: Result<Vec<_>> = found.collect();
         let found = found?;
@@ -389,7 +396,7 @@ impl World {
         }
     }
 
-    /// Lets go of everything that holds the database.
+    /// Drops the snapshots and keyspace handles, which keep the database open, and takes the `Db`.
     fn release(&mut self) -> Option<Db> {
         self.snapshots.clear();
         self.keyspaces.clear();
@@ -401,7 +408,7 @@ impl World {
         match closed {
             Ok(()) => self.synced = self.commits.len(),
             Err(_) if self.disk.power_is_cut() => return self.after_cut(1, 0),
-            Err(error) => panic!("close: {error}"),
+            Err(error) => panic!("close failed: {error}"),
         }
         self.reopen();
     }
@@ -413,7 +420,8 @@ impl World {
         let next = self.disk.after_kill();
         self.release();
         self.disk = next;
-        // A commit that was not acknowledged is not known here: only a power cut fails one, and that ends in `after_cut`.
+        // No commit is in doubt here. Only a power failure can fail a commit, and that case is
+        // handled by `recover_from_power_cut`.
         self.reopen();
     }
 
@@ -422,14 +430,15 @@ impl World {
         self.after_cut(seed, model);
     }
 
-    /// The power is gone: what comes back is a prefix of the commits that holds the promised ones.
+    /// Reopens the database after a power failure. Checks that it holds a prefix of the commits
+    /// that includes all synced ones.
     fn after_cut(&mut self, seed: u64, model: u8) {
         let model = LossModel::ALL[usize::from(model) % LossModel::ALL.len()];
         let next = self.disk.after_power_cut(seed, model);
         self.release();
         self.disk = next;
-        let db = self.open().expect("the power is back");
-        let found = contents(&db).expect("the power is back");
+        let db = self.open().expect("the database opens after a power failure");
+        let found = contents(&db).expect("the database is readable after a power failure");
         let mut state = self.base.clone();
         let mut survived = None;
         for number in 0..=self.commits.len() {
@@ -442,7 +451,7 @@ impl World {
         }
         assert!(
             survived.is_some(),
-            "{model:?}: {:?} and {:?} are no state after {} to {} commits",
+            "{model:?}: recovered keys {:?} and {:?} match no prefix of {} to {} commits",
             found[0].keys().map(|key| key.escape_ascii().to_string()).collect::<Vec<_>>(),
             found[1].keys().map(|key| key.escape_ascii().to_string()).collect::<Vec<_>>(),
             self.synced,
@@ -456,21 +465,22 @@ impl World {
         open(&self.disk)
     }
 
-    /// Opens the database after a close or a kill; a cut that was ordered may strike.
+    /// Reopens the database after a close or a kill. A scheduled power failure may interrupt this.
     fn reopen(&mut self) {
         match self.open() {
             Ok(db) => self.adopt(db),
             Err(_) if self.disk.power_is_cut() => return self.after_cut(3, 1),
-            Err(error) => panic!("open: {error}"),
+            Err(error) => panic!("open failed: {error}"),
         }
         match self.scan() {
             Ok(()) => {}
             Err(_) if self.disk.power_is_cut() => self.after_cut(4, 2),
-            Err(error) => panic!("scan after open: {error}"),
+            Err(error) => panic!("scan after open failed: {error}"),
         }
     }
 
-    /// What an open database shows was written to tables by opening it: a power cut does not take it.
+    /// Starts using a newly opened database. Opening flushes the recovered data to tables, so the
+    /// current contents become the new durable `base`.
     fn adopt(&mut self, db: Db) {
         self.base = self.now.clone();
         self.commits.clear();
@@ -488,7 +498,7 @@ impl World {
                 drop(db);
                 self.after_cut(5, 3);
             }
-            Err(error) => panic!("create a keyspace: {error}"),
+            Err(error) => panic!("creating a keyspace failed: {error}"),
         }
     }
 }

@@ -1,6 +1,8 @@
-//! The properties of a table, and the table info that manifest and properties share.
+//! Fuzzes the decoders for table properties and for `TableInfo`, which is stored in both the
+//! properties and the manifest.
 //!
-//! Promise: any bytes are refused or become values that are in range and, encoded again, the same. Memory: the two keys.
+//! Invariant: decoding either fails or yields values that are in range and round-trip. Memory use
+//! is the smallest and largest key.
 
 use crate::Target;
 use treering_lsm::format::properties::Properties;
@@ -9,7 +11,7 @@ use treering_lsm::{Compression, FilterPolicy};
 
 pub(crate) const TARGET: Target = Target {
     name: "properties",
-    promise: "any bytes are refused or become properties that are in range and the same encoded again",
+    promise: "table properties are rejected, or are in range and round-trip",
     run,
     seeds,
 };
@@ -24,7 +26,8 @@ fn run(data: &[u8]) {
     match Properties::decode(data) {
         Ok(mut properties) => {
             check(&properties.info);
-            // The size of the file is not stored; the tail's offset stands in for it.
+            // The properties do not store the file size. The decoder uses the tail offset in its
+            // place.
             properties.info.file_bytes = properties.info.tail_offset;
             assert_eq!(Properties::decode(&properties.encode()), Ok(properties));
         }

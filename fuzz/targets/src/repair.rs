@@ -1,7 +1,8 @@
-//! Makes the checksums of changed bytes right again, so that a fuzzer gets behind them.
+//! Recomputes the checksums in mutated files, so that the fuzzer reaches the code behind the
+//! checksum verification.
 //!
-//! Nothing else is made right: lengths, offsets, counts and versions stay as the fuzzer left them. Bytes that are too wrong for
-//! their checksums to be found are left alone.
+//! Only checksums are changed. Lengths, offsets, counts and versions stay as the fuzzer wrote them.
+//! Data that is too malformed for its checksums to be located is left unchanged.
 
 use crate::archive::Files;
 use std::ops::Range;
@@ -21,7 +22,7 @@ use treering_lsm::format::log::{
 };
 use treering_lsm::io::AlignedBuffer;
 
-/// Earlier laps of a ring whose fragments are known for dead.
+/// Number of earlier laps of the WAL ring buffer to check when detecting stale fragments.
 const LAPS_MAX: u64 = 16;
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -38,7 +39,7 @@ fn put(bytes: &mut [u8], at: usize, crc: u32) {
     }
 }
 
-/// Repairs a table footer that is to stand at `offset` of its file.
+/// Fixes the checksum of a table footer located at file offset `offset`.
 pub fn footer(footer: &mut [u8], offset: u64) {
     if footer.len() >= FOOTER_BYTES {
         let crc = context_checksum(u64_at(footer, 16), offset, &footer[..60]);
@@ -46,7 +47,7 @@ pub fn footer(footer: &mut [u8], offset: u64) {
     }
 }
 
-/// Repairs the frame in `range` of a table's file.
+/// Fixes the checksum of the block frame at `range` of a table file.
 fn frame(table: &mut [u8], table_id: u64, range: Range<usize>) {
     if range.len() >= TRAILER_BYTES && range.end <= table.len() {
         let covered = range.start..range.end - 4;
@@ -55,7 +56,8 @@ fn frame(table: &mut [u8], table_id: u64, range: Range<usize>) {
     }
 }
 
-/// The places that the index in the frame at `range` names; none where it is not an index.
+/// Returns the file ranges of the blocks referenced by the index at `range`. The result is empty if
+/// that is not a valid index.
 fn handles(table: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
     let payload = range.start..range.end.saturating_sub(TRAILER_BYTES);
     let Some(payload) = table.get(payload) else { return Vec::new() };
@@ -69,7 +71,7 @@ fn handles(table: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
     (0..index.count()).map(place).collect()
 }
 
-/// Repairs the footer, all frames that it names, and all blocks that the index names.
+/// Fixes the checksums of a table: its footer, its metadata blocks, and every block in its index.
 pub fn table(bytes: &mut [u8]) {
     let Some(at) = bytes.len().checked_sub(FOOTER_BYTES) else { return };
     footer(&mut bytes[at..], at as u64);
@@ -95,7 +97,7 @@ pub fn table(bytes: &mut [u8]) {
     }
 }
 
-/// Repairs the header and the chain of records of manifest `number`.
+/// Fixes the checksums of the header and records of manifest `number`.
 pub fn manifest(bytes: &mut [u8], number: FileNumber) {
     if bytes.len() < HEADER_BYTES {
         return;
@@ -117,7 +119,7 @@ fn record_end(bytes: &[u8], at: usize) -> Option<usize> {
     (end <= bytes.len()).then_some(end)
 }
 
-/// Repairs the line in CURRENT.
+/// Fixes the checksum in the contents of `CURRENT`.
 pub fn current(bytes: &mut Vec<u8>) {
     let marker = b" crc32c=";
     if let Some(at) = bytes.windows(marker.len()).position(|window| window == marker) {
@@ -127,7 +129,8 @@ pub fn current(bytes: &mut Vec<u8>) {
     }
 }
 
-/// Repairs the header block of a segment or ring; `owner` is the slot, 0 for a ring.
+/// Fixes the checksum of a WAL header block. `owner` is the segment's slot number, or 0 for the
+/// ring buffer file.
 pub fn log_header(block: &mut [u8], owner: u64) {
     let Some(block) = block.first_chunk_mut::<LOG_HEADER_BYTES>() else { return };
     let mut copy = *block;
@@ -136,12 +139,13 @@ pub fn log_header(block: &mut [u8], owner: u64) {
     put(block, 12, context_checksum(owner, 0, &copy));
 }
 
-/// Repairs the chain of fragments in `bytes`, which begin at `lsn`, a frame's start.
+/// Fixes the checksums of consecutive WAL fragments. `bytes` starts at `lsn`, a frame boundary.
 pub fn fragments(bytes: &mut [u8], epoch: u64, lsn: u64) {
     chain(bytes, epoch, lsn, None);
 }
 
-/// In a ring, a fragment of an earlier lap is dead and stays so: `lap` is the ring's length.
+/// Implements [`fragments`]. For the ring buffer, `lap` is its capacity, and the loop stops at a
+/// stale fragment from an earlier lap so as not to make it valid again.
 fn chain(bytes: &mut [u8], epoch: u64, mut lsn: u64, lap: Option<u64>) {
     let start = lsn;
     loop {
@@ -176,7 +180,7 @@ pub(crate) fn kind_of(byte: u8) -> Option<FragmentKind> {
     [Full, First, Middle, Last, SyncMark, Seal, Cancel].into_iter().find(|kind| *kind as u8 == byte)
 }
 
-/// Repairs the header of segment `slot` and its fragments.
+/// Fixes the checksums of the header and fragments of WAL segment `slot`.
 pub fn segment(bytes: &mut [u8], slot: u64) {
     log_header(bytes, slot);
     let (epoch, base) = (u64_at(bytes, 16), u64_at(bytes, 40));
@@ -188,7 +192,8 @@ pub fn segment(bytes: &mut [u8], slot: u64) {
     }
 }
 
-/// Repairs the header of a ring, its promise, and the fragments from `start` (a frame's LSN) on, one lap of them.
+/// Fixes the checksums of the WAL ring buffer file: its header, its durable LSN, and one lap of
+/// fragments from LSN `start`, a frame boundary.
 pub fn ring(bytes: &mut [u8], start: u64) {
     log_header(bytes, 0);
     let (epoch, capacity) = (u64_at(bytes, 16), u64_at(bytes, 48));
@@ -205,7 +210,7 @@ pub fn ring(bytes: &mut [u8], start: u64) {
     {
         return;
     }
-    // One lap in the order of the log: the ring turned so that it begins at `start`.
+    // Rotate the buffer so that it is in LSN order, beginning at `start`.
     let log = &mut log[..capacity as usize];
     let turn = (start % capacity) as usize;
     log.rotate_left(turn);
@@ -213,7 +218,7 @@ pub fn ring(bytes: &mut [u8], start: u64) {
     log.rotate_right(turn);
 }
 
-/// Repairs the header of a change file, its end, and the chain of frames.
+/// Fixes the checksums of a change file's header and frames, including the End frame.
 pub fn changes(bytes: &mut [u8]) {
     let Some(header) = bytes.get(..24) else { return };
     let first = u64_at(header, 16);
@@ -239,7 +244,7 @@ pub fn changes(bytes: &mut [u8]) {
     }
 }
 
-/// Repairs every file of a database that has checksums.
+/// Fixes the checksums of every file in a database directory.
 pub(crate) fn files(files: &mut Files) {
     for (name, bytes) in files.iter_mut() {
         match name::parse(name) {
@@ -257,7 +262,7 @@ pub(crate) fn files(files: &mut Files) {
     }
 }
 
-/// Where the manifests say that the log begins.
+/// Returns the start of the WAL according to the manifests.
 fn log_start(files: &Files) -> LogMark {
     let mut mark = LogMark::default();
     for (_, bytes) in files.iter().filter(|(name, _)| name.starts_with("MANIFEST-")) {
@@ -276,7 +281,7 @@ mod tests {
     use super::*;
     use crate::samples;
 
-    /// A repair that changed good bytes would hide what the engine does with them.
+    /// Otherwise the modes that fix checksums would never test valid files.
     #[test]
     fn good_files_are_left_as_they_are() {
         for close in [true, false] {
@@ -285,12 +290,12 @@ mod tests {
             files(&mut repaired);
             for (name, bytes) in &good {
                 let at = bytes.iter().zip(&repaired[name]).position(|(good, found)| good != found);
-                assert_eq!(at, None, "{name}, closed {close}");
+                assert_eq!(at, None, "{name} changed (closed: {close})");
             }
         }
     }
 
-    /// A repair that repairs nothing would keep the fuzzer out.
+    /// Otherwise mutated inputs would never get past checksum verification.
     #[test]
     fn changed_files_pass_their_checksums_again() {
         let good = samples::database(30, true);

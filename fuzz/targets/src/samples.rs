@@ -1,4 +1,5 @@
-//! Valid bytes for the seeds, made by the engine itself: tables, and databases that were closed or killed.
+//! Valid data for the seed inputs, generated with the engine itself: tables, and databases that
+//! were closed or killed.
 
 use crate::archive::{DIRECTORY, Files, files_of};
 use std::path::Path;
@@ -13,10 +14,10 @@ use treering_lsm::{
     WriteBatch, WriteOptions,
 };
 
-/// The keyspaces of a database.
+/// Names of the keyspaces in a sample database.
 pub(crate) const NAMES: [&str; 2] = ["default", "other"];
 
-/// Limits so small that a few writes fill several levels.
+/// Returns options with limits so small that a few writes fill several levels.
 pub(crate) fn tiny_options() -> Options {
     let mut keyspace = KeyspaceOptions::default();
     keyspace.block_bytes = 1 << 10;
@@ -31,7 +32,8 @@ pub(crate) fn tiny_options() -> Options {
     options
 }
 
-/// Options of a second keyspace, different in all that may differ.
+/// Returns the options of the second keyspace, which has a different compression, filter and block
+/// size.
 pub(crate) fn other_options() -> KeyspaceOptions {
     let mut keyspace = tiny_options().default_keyspace;
     keyspace.compression = [Compression::Zstd; 7];
@@ -40,13 +42,13 @@ pub(crate) fn other_options() -> KeyspaceOptions {
     keyspace
 }
 
-/// Opens the database on `disk`, without threads and with simulated time.
+/// Opens the database on `disk`, with a simulated clock and no background threads.
 pub(crate) fn open(disk: &SimDisk) -> Result<Db> {
     let disk: Arc<SimDisk> = Arc::new(disk.clone());
     Db::open_in(Environment::manual(disk), DIRECTORY, tiny_options())
 }
 
-/// Keys as users have them: shared prefixes, several lengths.
+/// Returns up to `count` sorted, realistic keys, with shared prefixes and varying lengths.
 pub(crate) fn keys(count: usize) -> Vec<Vec<u8>> {
     let mut keys: Vec<Vec<u8>> = (0..count)
         .map(|i| match i % 3 {
@@ -60,7 +62,7 @@ pub(crate) fn keys(count: usize) -> Vec<Vec<u8>> {
     keys
 }
 
-/// Entries in the order of tables: some keys with several versions, some tombstones.
+/// Returns entries in table order, including tombstones and keys with several versions.
 pub(crate) fn entries(count: usize) -> Vec<(Vec<u8>, Tag, Vec<u8>)> {
     let mut random = Random::new(count as u64);
     let mut entries = Vec::new();
@@ -75,7 +77,7 @@ pub(crate) fn entries(count: usize) -> Vec<(Vec<u8>, Tag, Vec<u8>)> {
     entries
 }
 
-/// A whole table file.
+/// Returns the bytes of a table file.
 pub(crate) fn table(
     table_id: u64,
     count: usize,
@@ -95,18 +97,19 @@ pub(crate) fn table(
         direct: false,
         applied: 0,
     };
-    let mut writer = TableWriter::create(&disk, path, spec).expect("a new disk takes everything");
+    let mut writer = TableWriter::create(&disk, path, spec).expect("no faults are injected");
     for (key, tag, value) in entries(count) {
-        writer.add(&key, tag, &value).expect("a new disk takes everything");
+        writer.add(&key, tag, &value).expect("no faults are injected");
     }
-    writer.finish().expect("a new disk takes everything");
+    writer.finish().expect("no faults are injected");
     read_whole(&*disk, path, u64::MAX).expect("the file was just written")
 }
 
-/// The files of a database after `commits` commits, flushed and compacted now and then.
+/// Returns the files of a database after `commits` commits with periodic flushes and compactions.
+/// The database is closed cleanly if `close` is set, and killed otherwise.
 pub(crate) fn database(commits: u64, close: bool) -> Files {
     let disk = SimDisk::new(commits);
-    build(&disk, commits, close).expect("a new disk takes everything");
+    build(&disk, commits, close).expect("no faults are injected");
     files_of(&if close { disk } else { disk.after_kill() })
 }
 

@@ -1,13 +1,15 @@
-//! A whole table file.
+//! Fuzzes the table reader with a whole SST file.
 //!
 //! ```text
-//! input:  mode u8 │ mode bit 2 set: size u32 │ tail offset u32, as the manifest says │ the bytes of the file
-//!         odd modes repair all checksums, bit 1 reads past the page cache
+//! input:  mode u8 │ if mode bit 2 is set: file size u32, tail offset u32 │ file contents
+//!         the optional fields simulate the table's manifest entry
+//!         odd modes fix all checksums, and mode bit 1 selects direct I/O
 //! ```
 //!
-//! Promise: opening, scanning, searching and verifying any file ends with an answer or a damage that names the file. A table that
-//! passes `verify` shows the same forward, backward, with every way of reading ahead, and by key. Memory: the file, the block cache, and
-//! the largest block.
+//! Invariant: opening, scanning, searching and verifying a file each return a result or a
+//! corruption error with the file's path. If a table passes `verify`, forward scans, backward scans
+//! and point lookups agree, in every read-ahead mode. Memory use is bounded by the file, the block
+//! cache and the largest block.
 
 use crate::input::Input;
 use crate::{Target, repair, samples};
@@ -26,13 +28,14 @@ use treering_lsm::{Compression, Error, FilterPolicy, Result};
 
 pub(crate) const TARGET: Target = Target {
     name: "table",
-    promise: "any file is opened, scanned, searched and verified with an answer or a damage that names it",
+    promise: "every table read returns a result or a corruption error with the file's path",
     run,
     seeds,
 };
 
 const PATH: &str = "/000009.sst";
-/// Steps of one scan, and bytes of keys and values copied out: compressed blocks may hold far more than the input.
+/// Maximum number of entries, and of bytes, that one scan copies. Compressed blocks can expand to
+/// far more than the input size.
 const STEPS_MAX: usize = 2000;
 const BYTES_MAX: usize = 1 << 20;
 const MEMORY_LIMIT: u64 = 4 << 20;
@@ -60,15 +63,15 @@ fn assert_is_damage(error: &Error) {
         Error::NewerFormat { path, found, supported } => {
             assert!(path == Path::new(PATH) && found > supported);
         }
-        other => panic!("not an error for damage: {other}"),
+        other => panic!("expected a corruption error, got: {other}"),
     }
 }
 
 fn read(bytes: &[u8], direct: bool, claim: Option<(u32, u32)>) -> Result<()> {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let path = Path::new(PATH);
-    let file = disk.open(path, OpenMode::CREATE).expect("a new disk takes everything");
-    write_full(&*file, 0, bytes, false).expect("a new disk takes everything");
+    let file = disk.open(path, OpenMode::CREATE).expect("no faults are injected");
+    write_full(&*file, 0, bytes, false).expect("no faults are injected");
 
     let mut info = TableReader::info_from_file(&disk, path)?;
     if let Some((size, tail_offset)) = claim {
@@ -88,7 +91,7 @@ fn read(bytes: &[u8], direct: bool, claim: Option<(u32, u32)>) -> Result<()> {
         let mut seen = [scan(&table, options, false), scan(&table, options, true)];
         for scanned in &seen {
             if let Err(error) = scanned {
-                assert!(verified.is_err(), "a verified table cannot be read: {error}");
+                assert!(verified.is_err(), "the table passed verification, but a scan failed: {error}");
                 assert_is_damage(error);
             }
         }
@@ -109,7 +112,7 @@ fn read(bytes: &[u8], direct: bool, claim: Option<(u32, u32)>) -> Result<()> {
     Ok(())
 }
 
-/// All entries from one end to the other, or `None` where they are too many to copy.
+/// Returns all entries in scan order, or `None` if they exceed the scan limits.
 fn scan(
     table: &Arc<TableReader>,
     options: TableCursorOptions,
@@ -138,7 +141,7 @@ fn scan(
     Ok(Some(entries))
 }
 
-/// Every entry of a verified table is found by key, and seeks land where they should.
+/// Checks point lookups and seeks for a sample of the entries of a verified table.
 fn search(table: &Arc<TableReader>, entries: &[Entry]) -> Result<()> {
     let mut cursor = table.cursor(TableCursorOptions::default());
     for (number, (key, tag, value)) in entries.iter().enumerate().step_by(entries.len() / 64 + 1) {
@@ -159,7 +162,8 @@ fn search(table: &Arc<TableReader>, entries: &[Entry]) -> Result<()> {
     Ok(())
 }
 
-/// Searches that need not be right in a damaged table, but come back.
+/// Runs lookups and seeks on a possibly corrupt table. They may return wrong results, but must
+/// terminate and fail only with corruption errors.
 fn probe(table: &Arc<TableReader>) {
     let mut cursor = table.cursor(TableCursorOptions::default());
     for key in [&b"a"[..], b"user", b"user00010", b"zz", &[0], &[0xff; 40]] {

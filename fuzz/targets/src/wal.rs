@@ -1,11 +1,13 @@
-//! The replay of the log from segments and ring.
+//! Fuzzes WAL recovery from the segment files and the ring buffer file.
 //!
 //! ```text
-//! input:  mode u8 │ epoch u8 │ first frame u8 │ promised u16 (in 64 bytes) │ archive        odd modes repair the checksums
+//! input:  mode u8 │ epoch u8 │ first frame u8 │ durable length u16 (units of 64 bytes) │ archive
+//!         odd modes fix the checksums
 //! ```
 //!
-//! Promise: any files give records in order and an end, or an error that names a file; the same again when read again, for nothing
-//! on disk is changed. Memory: the ring, a window of a segment and the longest record.
+//! Invariant: recovery yields either records in order and an end position, or an error with a
+//! file's path. It modifies no file, so a second recovery has the same result. Memory use is
+//! bounded by the ring buffer, a window of one segment and the longest record.
 
 use crate::archive::{DIRECTORY, Files, disk_of, files_of, pack, unpack};
 use crate::input::Input;
@@ -23,7 +25,7 @@ use treering_lsm::{Error, Result};
 
 pub(crate) const TARGET: Target = Target {
     name: "wal",
-    promise: "any segments and ring give records and an end, or an error that names a file, the same each time",
+    promise: "WAL recovery deterministically yields records or an error with a file's path",
     run,
     seeds,
 };
@@ -43,12 +45,12 @@ fn run(data: &[u8]) {
     }
     let disk = disk_of(&files);
     let first = replay(&disk, start, promised);
-    assert_eq!(files_of(&disk), files, "recovery changes nothing");
+    assert_eq!(files_of(&disk), files, "recovery modified the files");
     let second = replay(&disk, start, promised);
     match (&first, &second) {
         (Ok(first), Ok(second)) => assert_eq!(first, second),
         (Err(first), Err(second)) => assert_eq!(first.to_string(), second.to_string()),
-        other => panic!("two recoveries differ: {other:?}"),
+        other => panic!("two recoveries of the same files differ: {other:?}"),
     }
     match first {
         Ok((found, _)) => {
@@ -59,7 +61,7 @@ fn run(data: &[u8]) {
             assert!(path.starts_with(DIRECTORY) && !detail.is_empty());
         }
         Err(Error::NewerFormat { path, .. }) => assert!(path.starts_with(DIRECTORY)),
-        Err(other) => panic!("not an error for damage: {other}"),
+        Err(other) => panic!("expected a corruption error, got: {other}"),
     }
 }
 
@@ -73,10 +75,10 @@ fn repair_log(files: &mut Files, start: LogStart) {
     }
 }
 
-/// Sequence, count and batch bytes of a record.
+/// A recovered record, as (sequence number, operation count, batch size).
 type Record = (u64, u32, usize);
 
-/// What recovery found, and its records.
+/// Recovers the WAL, and returns the summary and the records.
 fn replay(disk: &SimDisk, start: LogStart, promised: u64) -> Result<(Recovered, Vec<Record>)> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let mut records = Vec::new();
@@ -91,12 +93,13 @@ fn replay(disk: &SimDisk, start: LogStart, promised: u64) -> Result<(Recovered, 
     Ok((found, records))
 }
 
-/// A log of records of these lengths, drained and synced now and then.
+/// Returns the files of a WAL with records of the given lengths, as left by a kill. The WAL is
+/// periodically synced, or drained from the ring buffer to the segments.
 fn log(start: LogStart, lengths: &[usize]) -> Files {
     let disk = SimDisk::new(1);
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
     let directory = Path::new(DIRECTORY);
-    let expected = "a new disk takes everything";
+    let expected = "no faults are injected";
     disk.create_directory(directory).expect(expected);
     let options = WalOptions {
         ring_bytes: 128 << 10,

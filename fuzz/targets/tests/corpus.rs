@@ -1,42 +1,41 @@
-//! The kept corpus on stable: every input that ever mattered, and a fixed number of mutations around them.
-//!
-//! A fuzzer that runs for hours is no part of a test run; what it has found is.
-#![allow(missing_docs, clippy::unwrap_used, reason = "a test")]
+//! Regression tests that replay the saved fuzz corpus, and a fixed number of mutations of it, on
+//! stable Rust. Fuzzing takes too long for a test run, but the inputs that it found do not.
+#![allow(missing_docs, clippy::unwrap_used, reason = "test code")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::path::PathBuf;
 use treering_fuzz_targets::{TARGETS, Target, mutate};
 
-/// One allocation above this is taken for a length that was believed.
+/// A larger allocation is assumed to come from an unvalidated length field.
 const ALLOCATION_BYTES_MAX: usize = 256 << 20;
-/// Mutations of each target: a few seconds for all of them.
+/// Number of mutations per target, chosen so that the test takes a few seconds.
 const MUTATIONS: u64 = 400;
 
-/// The system's allocator, with a bound.
+/// Wraps the system allocator and limits the size of each allocation.
 struct Bounded;
 
-// SAFETY: hands everything on to the system's allocator, or gives up.
+// SAFETY: every method either forwards to the system allocator or aborts.
 unsafe impl GlobalAlloc for Bounded {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         assert_bounded(layout.size());
-        // SAFETY: the caller keeps the contract of `alloc`.
+        // SAFETY: the caller upholds the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         assert_bounded(layout.size());
-        // SAFETY: the caller keeps the contract of `alloc_zeroed`.
+        // SAFETY: the caller upholds the contract of `alloc_zeroed`.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         assert_bounded(size);
-        // SAFETY: the caller keeps the contract of `realloc`.
+        // SAFETY: the caller upholds the contract of `realloc`.
         unsafe { System.realloc(pointer, layout, size) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: the caller keeps the contract of `dealloc`.
+        // SAFETY: the caller upholds the contract of `dealloc`.
         unsafe { System.dealloc(pointer, layout) }
     }
 }
@@ -44,15 +43,16 @@ unsafe impl GlobalAlloc for Bounded {
 #[global_allocator]
 static ALLOCATOR: Bounded = Bounded;
 
-/// An allocator may not unwind: the process ends here, and the target and input are in the output above.
+/// Aborts the process if `bytes` exceeds the limit, because an allocator must not unwind. The tests
+/// print each target and input before running it.
 fn assert_bounded(bytes: usize) {
     if bytes > ALLOCATION_BYTES_MAX {
-        eprintln!("one allocation of {bytes} bytes, at most {ALLOCATION_BYTES_MAX} expected");
+        eprintln!("allocation of {bytes} bytes exceeds the limit of {ALLOCATION_BYTES_MAX} bytes");
         std::process::abort();
     }
 }
 
-/// Names and bytes of the kept inputs of a target, in order.
+/// Returns the names and contents of the target's saved inputs, sorted by name.
 fn corpus(target: &Target) -> Vec<(String, Vec<u8>)> {
     let place = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../corpus").join(target.name);
     let mut inputs: Vec<_> = std::fs::read_dir(&place)
@@ -67,7 +67,7 @@ fn corpus(target: &Target) -> Vec<(String, Vec<u8>)> {
     inputs
 }
 
-/// What was found once is never found again.
+/// The corpus includes the inputs that triggered past bugs.
 #[test]
 fn every_kept_input_keeps_its_targets_promise() {
     let mut total = 0;
@@ -75,17 +75,17 @@ fn every_kept_input_keeps_its_targets_promise() {
         let inputs = corpus(target);
         assert!(!inputs.is_empty(), "{} has no corpus", target.name);
         for (name, input) in &inputs {
-            // The last line before a failure names the input.
+            // If the target fails, the last line of output identifies the input.
             println!("{} {name}", target.name);
             (target.run)(input);
         }
         total += inputs.len();
         println!("{:12} {} inputs", target.name, inputs.len());
     }
-    println!("{total} inputs of {} targets", TARGETS.len());
+    println!("{total} inputs across {} targets", TARGETS.len());
 }
 
-/// Damage around what is kept is an answer or a typed error; the same mutations each time.
+/// The seeds are fixed, so every run tests the same mutations.
 #[test]
 fn mutations_of_the_kept_inputs_keep_the_promise() {
     for (number, target) in TARGETS.iter().enumerate() {
@@ -98,7 +98,8 @@ fn mutations_of_the_kept_inputs_keep_the_promise() {
     }
 }
 
-/// The seeds are what the engine writes: a change of a format that nobody meant shows here.
+/// The seed inputs come from the engine's own encoders, so this also checks that the encoders are
+/// deterministic.
 #[test]
 fn seeds_are_the_same_each_time_and_keep_the_promise() {
     for target in TARGETS {

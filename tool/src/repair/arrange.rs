@@ -1,22 +1,29 @@
-//! In which level each table stands, so that every read finds the newest version of its key first.
+//! Assigns tables to levels during repair, so that every read finds the newest version of its key
+//! first.
 //!
-//! A read asks L0 from the largest sequence number down, then one level after the other, and believes the first table that has the
-//! key. So it is not enough to put all tables into L0 by their sequence numbers: one that a compaction wrote may hold a newer
-//! entry of one key than a table above it, and an older one of another. And an entry that reached the bottom has lost its number: 0
-//! is older than everything. What counts is entries: of two tables with a key in common, the one with the newer version of it
-//! must be met first. All tables of a keyspace are read together, key by key, which gives those pairs; then the tables are laid
-//! one upon the other, oldest first, each as deep as its key range falls:
+//! A read searches the L0 tables by descending largest sequence number, then each lower level, and
+//! stops at the first table that has the key. Putting all tables in L0 would therefore be wrong. A
+//! compaction output can be newer than another table for one key and older for another. Also, the
+//! bottommost compaction resets an entry's sequence number to 0, which is older than everything.
+//!
+//! The order must come from the entries: if two tables share a key, the one with the newer version
+//! must be searched first. Repair merges all tables of a keyspace key by key to collect these
+//! constraints. It then stacks the tables, oldest first, each in the deepest level that is above
+//! all overlapping tables placed so far:
 //!
 //! ```text
-//! L4              ┌───────┐          met before everything below it
-//! L5      ┌───────┴───┐   │          ranges of a level are disjoint
+//! L4              ┌───────┐          searched before everything below it
+//! L5      ┌───────┴───┐   │          key ranges within a level are disjoint
 //! L6  ┌───┴──┐  ┌─────┴───┴──┐
 //! ```
 //!
-//! This is what the lost manifest said, or something as good: the depth of the pile is the number of levels that were in use. What
-//! does not fit below L0 goes there, if it is a flushed table, for those are whole ranges of the order of commits. Tables that no
-//! arrangement serves (old inputs beside outputs may contradict each other) are merged into new tables of the last level, entry by
-//! entry, the newest version of each key.
+//! The result is the layout in the lost manifest or an equivalent one, and the stack is as deep as
+//! the number of levels that were in use. A table that does not fit below L0 may go in L0 only if a
+//! flush wrote it, because only those tables cover a contiguous range of commits.
+//!
+//! There may be no valid assignment, for example if leftover inputs of a compaction conflict with
+//! its outputs. The affected tables are then merged into new tables in the last level, keeping the
+//! newest version of each key.
 
 use super::evidence::{Evidence, SoundTable};
 use crate::database::Database;
@@ -30,21 +37,22 @@ use treering_lsm::file::table_cursor::TableCursor;
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::limits::LEVEL_COUNT;
 
-/// Tables to be merged into new ones of the last level.
+/// Tables that must be merged into new tables in the last level.
 #[derive(Clone, Debug)]
 pub(super) struct Merge {
     pub(super) keyspace: KeyspaceId,
     pub(super) inputs: Vec<TableInfo>,
 }
 
-/// Where everything goes.
+/// The tables assigned to a level, as (keyspace, level, table), and those that must be merged.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Arrangement {
     pub(super) placed: Vec<(KeyspaceId, u8, TableInfo)>,
     pub(super) merges: Vec<Merge>,
 }
 
-/// Finds a place for every table that counts.
+/// Assigns every live table to a level or to a merge, and appends warnings to `notes`. If the
+/// manifest is complete, its levels are kept.
 pub(super) fn arrange(
     database: &Database,
     evidence: &Evidence,
@@ -70,8 +78,7 @@ pub(super) fn arrange(
             for (left, right) in doubles {
                 let (left, right) = (pile[left].info.table_id, pile[right].info.table_id);
                 notes.push(format!(
-                    "tables {left} and {right} hold the same entries: one is the output of a compaction that read the other, or was not finished; \
-                     both are kept, so an entry that was deleted or overwritten may come back"
+                    "tables {left} and {right} contain duplicate entries, so one is the output of a possibly unfinished compaction of the other; both are kept, and deleted or overwritten entries may reappear"
                 ));
             }
             let keyspace = KeyspaceId(id);
@@ -82,7 +89,7 @@ pub(super) fn arrange(
                     arrangement.placed.extend(placed);
                 }
                 None => {
-                    // Rather space and time than a read that is wrong.
+                    // Merging costs time and space, but avoids wrong reads.
                     let inputs = pile.iter().map(|table| table.info.clone()).collect();
                     arrangement.merges.push(Merge { keyspace, inputs });
                 }
@@ -94,7 +101,7 @@ pub(super) fn arrange(
     Ok(arrangement)
 }
 
-/// Tables (sorted by their smallest keys) in groups whose key ranges do not meet.
+/// Splits `tables`, which are sorted by smallest key, into groups with disjoint key ranges.
 fn piles<'a>(tables: &[&'a SoundTable]) -> Vec<Vec<&'a SoundTable>> {
     let mut piles: Vec<Vec<&SoundTable>> = Vec::new();
     let mut largest: &[u8] = &[];
@@ -108,10 +115,11 @@ fn piles<'a>(tables: &[&'a SoundTable]) -> Vec<Vec<&'a SoundTable>> {
     piles
 }
 
-/// Pairs of indexes: the first must be met before the second.
+/// Pairs of indexes into a group of tables.
 type Pairs = BTreeSet<(usize, usize)>;
 
-/// Reads all tables of a pile together: which must stand above which, and which share entries.
+/// Reads all tables of a group together. Returns the pairs in which the first table must be
+/// searched before the second, and the pairs that contain the same entry.
 fn compare(database: &Database, pile: &[&SoundTable]) -> Result<(Pairs, Pairs)> {
     let (mut above, mut doubles) = (Pairs::new(), Pairs::new());
     if pile.len() < 2 {
@@ -130,7 +138,8 @@ fn compare(database: &Database, pile: &[&SoundTable]) -> Result<(Pairs, Pairs)> 
         for &(_, below) in versions.iter().filter(|(_, table)| !holders.contains(table)) {
             above.extend(holders.iter().map(|&holder| (holder, below)));
         }
-        // An operand is nothing without what lies below it, so there the order of all of them counts.
+        // A merge operand depends on the older versions of its key, so all of them must be in
+        // order.
         if newest.kind() == Kind::Merge {
             let pairs = versions.windows(2).filter(|pair| pair[0].0 != pair[1].0);
             above.extend(pairs.map(|pair| (pair[0].1, pair[1].1)).filter(|(a, b)| a != b));
@@ -149,14 +158,15 @@ fn compare(database: &Database, pile: &[&SoundTable]) -> Result<(Pairs, Pairs)> 
     Ok((above, doubles))
 }
 
-/// A level for each table of the pile; `None` if no arrangement keeps all pairs.
+/// Returns a level for each table in the group, or `None` if it finds no assignment that satisfies
+/// all constraints in `above`.
 fn levels(pile: &[&SoundTable], above: &Pairs) -> Option<Vec<u8>> {
     let mut levels: Vec<Option<usize>> = vec![None; pile.len()];
-    // How many tables that must lie below one are not laid yet.
+    // For each table, the number of unplaced tables that must be below it.
     let mut waiting = vec![0usize; pile.len()];
     above.iter().for_each(|(upper, _)| waiting[*upper] += 1);
     for _ in 0..pile.len() {
-        // Of those that nothing holds back, the one that was written for the deepest level, with the oldest entries.
+        // Among the unblocked tables, pick the one written for the deepest level, then the oldest.
         let order = |&index: &usize| {
             let SoundTable { info, properties, .. } = pile[index];
             (std::cmp::Reverse(properties.level), info.sequence_max, info.table_id)
@@ -173,7 +183,8 @@ fn levels(pile: &[&SoundTable], above: &Pairs) -> Option<Vec<u8>> {
     }
     let levels: Vec<usize> = levels.into_iter().collect::<Option<_>>()?;
     let in_l0 = |index: usize| levels[index] == 0;
-    // Only flushed tables are whole ranges of the order of commits, so that those of the next replay fit among them.
+    // Only flushed tables may go in L0. They cover contiguous ranges of commits, so the tables that
+    // the next WAL replay writes sort correctly among them.
     let flushed = |index: usize| pile[index].properties.level == 0;
     let age = |index: usize| (pile[index].info.sequence_max, pile[index].info.table_id);
     let kept = |&(upper, lower): &(usize, usize)| {
@@ -183,18 +194,18 @@ fn levels(pile: &[&SoundTable], above: &Pairs) -> Option<Vec<u8>> {
     right.then(|| levels.into_iter().map(|level| level as u8).collect())
 }
 
-/// The entries of several tables, key by key.
+/// An iterator that merges several tables and returns one user key at a time.
 #[derive(Debug)]
 pub(super) struct TableMerge {
     cursors: Vec<TableCursor>,
-    /// Tables by their current keys.
+    /// The current key and index of each cursor that is not exhausted.
     heads: BTreeSet<(Vec<u8>, usize)>,
-    /// The versions of the key that was given last, newest first, each once.
+    /// The versions of the last returned key, newest first and without duplicates.
     pub(super) values: Vec<(Tag, Vec<u8>)>,
 }
 
 impl TableMerge {
-    /// Opens the tables and stands before the first key.
+    /// Opens the tables, positioned before the first key.
     pub(super) fn open<'a>(
         database: &Database,
         tables: impl Iterator<Item = &'a TableInfo>,
@@ -211,7 +222,8 @@ impl TableMerge {
         Ok(TableMerge { cursors, heads, values: Vec::new() })
     }
 
-    /// The next key, and all its versions with the tables that hold them, newest first.
+    /// Returns the next key, and fills `versions` with the tag and table index of each of its
+    /// versions, newest first.
     pub(super) fn next_key(&mut self, versions: &mut Vec<(Tag, usize)>) -> Result<Option<Vec<u8>>> {
         versions.clear();
         let Some((key, _)) = self.heads.first().cloned() else { return Ok(None) };

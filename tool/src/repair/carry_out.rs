@@ -1,11 +1,18 @@
-//! Carries a plan out, so that being cut off anywhere leaves a database that can be repaired again.
+//! Executes a repair plan. The steps are ordered so that a repair that is interrupted at any point
+//! can be run again:
 //!
 //! ```text
-//! lost-<n> made → links of everything that goes there, durable → merged tables → new log, moved into place
-//!   → manifest → CURRENT → the linked names go
+//! 1. create lost-<n>, hard-link every file to be removed into it, and sync it
+//! 2. write the merged tables
+//! 3. if needed, write a new WAL and move it into place
+//! 4. write the new manifest, then CURRENT
+//! 5. unlink the removed files from the database directory
 //! ```
 //!
-//! The files of a log do not change places at one moment. So the directory that the new log was made in stays until CURRENT is the new one; whoever finds it before that puts the old log back (`undo`), and all begins anew.
+//! The WAL has several files and cannot be replaced atomically. The staging directory of the new
+//! WAL therefore serves as a marker, and is removed only after `CURRENT` points to the new
+//! manifest. If a later repair finds the marker before that point, it restores the old WAL
+//! ([`restore_old_wal`]) and starts over.
 
 use super::Plan;
 use super::arrange::{Merge, TableMerge};
@@ -27,14 +34,15 @@ use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::limits::LEVEL_COUNT;
 use treering_lsm::{Error, Result};
 
-/// Lost directories of one database at most.
+/// Maximum number of `lost-<n>` directories in one database.
 const LOST_MAX: u32 = 10_000;
-/// Begins the name of the directory, in the lost one, that a new log is made in; the number of the new manifest ends it.
+/// Name prefix of the staging directory for a new WAL, inside `lost-<n>`. The number of the new
+/// manifest follows it.
 const NEW_LOG: &str = "new-log-";
-/// The size of memtable whose log is written anew.
+/// The memtable size from which the options of a rewritten WAL are derived.
 const LOG_BYTES: u64 = 16 << 20;
 
-/// Does everything; returns the lost directory.
+/// Executes `plan` and returns the path of the new `lost-<n>` directory.
 pub(super) fn carry_out(
     database: &Database,
     mut plan: Plan,
@@ -68,12 +76,12 @@ pub(super) fn carry_out(
         remove_directory(&lost.join(format!("{NEW_LOG}{}", plan.manifest.0)))?;
     }
     for name in &gone {
-        // CURRENT is the new one by now, and a new log may have taken an old one's names.
+        // These names may now refer to the new `CURRENT` and the new WAL, which must stay.
         let is_new = *name == name::CURRENT || rewritten && plan.log.files.contains(name);
         if !is_new {
             let path = database.path.join(name);
             match database.disk.remove(&path) {
-                // A half-made CURRENT has become the new one.
+                // `CURRENT.tmp` may be missing because it was renamed to `CURRENT`.
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(Error::io("remove", &path, error).into());
                 }
@@ -85,9 +93,10 @@ pub(super) fn carry_out(
     Ok(lost)
 }
 
-/// Where the old log is, if a repair was cut off while it changed places with a new one: the lost directory, and the one of the new log in it.
+/// Detects a repair that was interrupted while replacing the WAL. Returns its `lost-<n>` directory,
+/// which holds the old WAL, and the staging directory inside it.
 pub(crate) fn cut_off(database: &Database) -> Result<Option<(PathBuf, PathBuf)>> {
-    // A damaged CURRENT is not the new one.
+    // A corrupt `CURRENT` cannot be the one that the repair wrote.
     let in_force = walk_manifest::named(&database.disk, &database.path).ok().flatten();
     for entry in database.entries()?.iter().filter(|entry| entry.name.starts_with("lost-")) {
         let lost = database.path.join(&entry.name);
@@ -103,7 +112,8 @@ pub(crate) fn cut_off(database: &Database) -> Result<Option<(PathBuf, PathBuf)>>
     Ok(None)
 }
 
-/// Puts the old log back. Can be cut off, too, and done again.
+/// Restores the old WAL from `lost` after an interrupted repair. It is safe to run again if it is
+/// itself interrupted.
 pub(super) fn undo(database: &Database, lost: &Path, made: &Path) -> Result<()> {
     let disk = &database.disk;
     let of_log = |directory: &Path| -> Result<Vec<String>> {
@@ -126,7 +136,7 @@ pub(super) fn undo(database: &Database, lost: &Path, made: &Path) -> Result<()> 
     remove(made)?;
     remove_directory(made)?;
     sync(database, lost)?;
-    // They are not lost any more.
+    // The WAL files are back in the database, so remove their links from `lost-<n>`.
     remove(lost)
 }
 
@@ -141,21 +151,22 @@ fn sync(database: &Database, directory: &Path) -> Result<()> {
     database.disk.sync_directory(directory).map_err(|e| Error::io("sync", directory, e))
 }
 
-/// Makes the first `lost-<n>` that is not there.
+/// Creates `lost-<n>` with the smallest unused number.
 fn make_lost(database: &Database) -> std::result::Result<PathBuf, Failure> {
     let taken = database.entries()?;
     let free = (1..=LOST_MAX)
         .map(|number| format!("lost-{number}"))
         .find(|name| taken.iter().all(|entry| entry.name != *name));
     let Some(name) = free else {
-        return Failure::refused(format!("{LOST_MAX} lost directories are there; remove some"));
+        return Failure::refused(format!("the database already has {LOST_MAX} lost-N directories; remove some and retry"));
     };
     let path = database.path.join(name);
     database.disk.create_directory(&path).map_err(|e| Error::io("create", &path, e))?;
     Ok(path)
 }
 
-/// The newest version of each key, and what is below operands; what is deleted has nothing below it any more.
+/// Merges the input tables into new tables for the last level, numbered from `next`. Tombstones are
+/// dropped, because no older data remains below them.
 fn write_merged(
     database: &Database,
     merge: &Merge,
@@ -167,7 +178,7 @@ fn write_merged(
     let mut made = Vec::new();
     let mut writer: Option<TableWriter> = None;
     while let Some(key) = entries.next_key(&mut versions)? {
-        // Operands, and what they are for; of anything else the newest version alone.
+        // Keep the leading merge operands and the newest version that is not an operand.
         let below = entries.values.iter().position(|(tag, _)| tag.kind() != Kind::Merge);
         entries.values.truncate(below.map_or(usize::MAX, |below| below + 1));
         entries.values.retain(|(tag, _)| tag.kind() != Kind::Delete);
@@ -207,7 +218,8 @@ fn write_merged(
     Ok(made)
 }
 
-/// Writes what can be read of the log to a new one: made aside, durable, then moved over the old files, which have other names by now.
+/// Copies the readable WAL records to a new WAL in a staging directory, syncs it, and moves it into
+/// the database in place of the old files. Those are already linked in `lost`.
 fn rewrite_log(database: &Database, plan: &Plan, from: LogStart, lost: &Path) -> Result<()> {
     let aside = lost.join(format!("{NEW_LOG}{}", plan.manifest.0));
     database.disk.create_directory(&aside).map_err(|e| Error::io("create", &aside, e))?;
@@ -217,7 +229,8 @@ fn rewrite_log(database: &Database, plan: &Plan, from: LogStart, lost: &Path) ->
     let log = Wal::create(&database.disk, &aside, options, start, &[])?;
     let put =
         |(sequence, count, batch): (u64, u32, Vec<u8>)| log.append(sequence, count, &[&batch]);
-    // One whose number comes again was refused to its writer, and what said so is lost.
+    // Hold each record back until the next one is read. If the next one reuses its sequence
+    // numbers, its append had failed and the Cancel fragment was lost, so drop it.
     let mut held: Option<(u64, u32, Vec<u8>)> = None;
     walk::walk(&database.disk, &database.path, from, &mut |record| {
         let next = (record.sequence, record.count, record.batch.to_vec());

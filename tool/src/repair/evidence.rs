@@ -1,4 +1,5 @@
-//! What the files of a damaged database still say: its manifests, every table, read to its last byte.
+//! The first phase of repair: reads every manifest, verifies every table and change file, and
+//! records which of them are usable.
 
 use super::arrange::Arrangement;
 use crate::database::Database;
@@ -16,7 +17,7 @@ use treering_lsm::format::properties::Properties;
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::{Error, Result};
 
-/// A table of which every byte is sound.
+/// A table that passed full verification.
 #[derive(Clone, Debug)]
 pub(super) struct SoundTable {
     pub(super) info: TableInfo,
@@ -24,34 +25,37 @@ pub(super) struct SoundTable {
     pub(super) properties: Properties,
 }
 
-/// True for a table whose entries got their number from the manifest: in the file they have 0, which is older than everything. A flush leaves every entry its
-/// number, so one that was written for L0 without any is of a large batch.
+/// Returns true if only the manifest stores the sequence number of the table's entries. The file
+/// stores 0, which is older than everything.
+///
+/// This applies to ingested tables and to those written for a batch larger than a memtable. A flush
+/// preserves sequence numbers, so an L0 table without any must come from such a batch.
 fn came_from_outside(properties: &Properties) -> bool {
     let info = &properties.info;
     info.ingested.is_some() || info.sequence_max == 0 && properties.level == 0
 }
 
-/// See the head of the file.
+/// The usable and corrupt files found in a database directory.
 #[derive(Debug)]
 pub(super) struct Evidence {
-    /// The manifest that knows most, as far as it can be read.
+    /// The base manifest: the best one available, which may be only partly readable.
     pub(super) base: Option<Manifest>,
-    /// What `base` says is the whole truth: only tables that are damaged are missing from it.
+    /// Whether `base` is intact and up to date, so that repair only has to remove corrupt files.
     pub(super) base_is_whole: bool,
     pub(super) tables: Vec<SoundTable>,
     pub(super) damaged: Vec<(FileNumber, Error)>,
-    /// Change files that count but cannot be read: by the name of each, why.
+    /// The name and error of each live change file that cannot be read.
     damaged_changes: Vec<(String, Error)>,
     pub(super) log_files: LogFiles,
-    /// The largest number of a table or manifest.
+    /// The largest file number of any table or manifest.
     pub(super) highest: u64,
-    /// Manifests, CURRENT and half-made files that are there.
+    /// Names of the files that repair replaces: manifests, `CURRENT` and temporary files.
     replaced: Vec<String>,
     pub(super) notes: Vec<String>,
 }
 
 impl Evidence {
-    /// Reads everything.
+    /// Reads and classifies the files in the directory.
     pub(super) fn gather(database: &Database) -> Result<Evidence> {
         let mut evidence = Evidence {
             base: None,
@@ -99,7 +103,9 @@ impl Evidence {
         Ok(evidence)
     }
 
-    /// Without the damaged ones the feed says what is missing. Where no file counts, the next open removes them all.
+    /// Finds the live change files that are corrupt. Once they are removed, the change feed reports
+    /// the gap. Without a complete manifest no change file is live, and the next open deletes them
+    /// all.
     fn read_changes(&mut self, database: &Database, files: Vec<(u64, String)>) -> Result<()> {
         let base = self.base.as_ref().filter(|_| self.base_is_whole);
         let counted = base.map_or(0, |base| base.state.changes);
@@ -113,7 +119,8 @@ impl Evidence {
         Ok(())
     }
 
-    /// Keeps a manifest if it knows more than the one before: the one in force, else the newer one.
+    /// Makes manifest `number` the base if it is the best so far. The current manifest is
+    /// preferred, then the one with the highest number.
     fn look_at_manifest(
         &mut self,
         database: &Database,
@@ -152,7 +159,7 @@ impl Evidence {
         for &number in numbers {
             progress.at(&format!("{:06}.sst", number.0));
             let base = self.base.as_ref().map(|base| &base.state);
-            // What was ingested is described by the manifest alone.
+            // Only the manifest has the metadata of an ingested table.
             let known = base.and_then(|state| state.ingested(number));
             let is_removed = base.is_some_and(|state| state.removed.contains(&number.0));
             let opened = match known {
@@ -165,7 +172,7 @@ impl Evidence {
                 match known {
                     Some((keyspace, _)) => properties.keyspace = keyspace,
                     None if came_from_outside(&properties) && !is_removed => {
-                        let detail = "it was ingested, or is of a batch larger than a memtable, and no manifest says into which keyspace and when; it is whole: ingest it again";
+                        let detail = "the table was ingested or written by a batch larger than a memtable, and no manifest records its keyspace and sequence number; the file is intact, so ingest it again";
                         return Err(Error::corruption(&path_of(number), 0, detail));
                     }
                     None => {}
@@ -178,7 +185,7 @@ impl Evidence {
                     let (info, keyspace) = (properties.info.clone(), properties.keyspace);
                     self.tables.push(SoundTable { info, keyspace, properties });
                 }
-                // A newer table is sound for a newer release: taking it out would lose it.
+                // A newer release can read this table, so removing it would lose data.
                 Err(error @ Error::NewerFormat { .. }) => return Err(error),
                 Err(error) => self.damaged.push((number, error)),
             }
@@ -196,12 +203,12 @@ impl Evidence {
         let newest = state.named.last().copied().unwrap_or(0).max(base.number.0);
         base.walked.damage.is_none()
             && state.tables().all(|(_, _, info)| is_there(info.table_id))
-            // A manifest that has lost its end does not know the newest tables, nor the newest run of the log.
+            // A truncated manifest lacks the newest tables or the newest WAL epoch.
             && self.tables.iter().all(|table| table.info.table_id <= newest || is_unfinished(state, table))
             && self.log_files.epoch().is_none_or(|epoch| epoch <= state.log.epoch)
     }
 
-    /// True if a manifest says that no database needs the table any more, or nothing of its keyspace.
+    /// Returns true if the base manifest removed the table or dropped its keyspace.
     pub(super) fn is_removed(&self, table: &SoundTable) -> bool {
         self.base.as_ref().is_some_and(|base| {
             let keyspace = base.state.keyspaces.get(table.keyspace as usize);
@@ -210,20 +217,20 @@ impl Evidence {
         })
     }
 
-    /// The largest sequence number in tables, and what a manifest knows of one.
+    /// Returns the largest sequence number in the tables or the base manifest.
     pub(super) fn last_sequence(&self) -> u64 {
         let tables = self.tables.iter().map(|table| table.info.sequence_max);
         let known = self.base.as_ref().map(|base| base.state.last_sequence);
         tables.chain(known).max().unwrap_or(0)
     }
 
-    /// A file number that nobody has had.
+    /// Returns a file number above all known ones.
     pub(super) fn next_file(&self) -> u64 {
         let known = self.base.as_ref().map_or(0, |base| base.state.next_file);
         known.max(self.highest + 1)
     }
 
-    /// What goes to the lost directory, and why.
+    /// Returns the files to move to `lost-<n>`, each with the reason.
     pub(super) fn lost(&self, arrangement: &Arrangement) -> Vec<(String, String)> {
         let replaced = self.replaced.iter().map(|name| (name.clone(), "replaced".to_owned()));
         let damaged = self
@@ -244,7 +251,8 @@ impl Evidence {
     }
 }
 
-/// True for a table that a compaction made of tables which the manifest names, and so still has: it was killed before its edit.
+/// Returns true if `table` appears to be the output of a compaction that was killed before its
+/// manifest edit. The manifest still lists the inputs, so the table is not needed.
 fn is_unfinished(state: &State, table: &SoundTable) -> bool {
     let named = state.tables().filter(|(keyspace, ..)| keyspace.record.id.0 == table.keyspace);
     let named: Vec<&TableInfo> = named.map(|(_, _, info)| info).collect();

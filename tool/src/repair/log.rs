@@ -1,16 +1,23 @@
-//! Where the next open begins to replay, when the manifest that said so is lost.
+//! Decides where the next open starts to replay the WAL, when the manifest that recorded that
+//! position is lost.
 //!
-//! The log is one chain, and every suffix of it that holds what is not in tables yet may be replayed: a record that is in tables, too,
-//! comes with the same sequence number, and whatever was newer than it comes after it in the same suffix. A record without its
-//! successors must not be replayed: it would stand above entries that have lost their number at the bottom of the tree. So
-//! the mark is the first byte of a segment from which the chain is whole, the last one before which every operation is in tables (a
-//! flush gives a keyspace all its operations up to a sequence number). Segments that were used again leave holes in front of it.
+//! It is safe to replay any suffix of the WAL that includes all unflushed records. An already
+//! flushed record is replayed with its original sequence number, and all newer records follow it.
+//! It is not safe to replay a record without its successors, because it would shadow newer entries
+//! whose sequence numbers were reset to 0 by a bottommost compaction.
 //!
-//! Writes of class None are in no log, nor are ingests and batches larger than a memtable. Where more of the log is replayed than is missing from tables (all that a keyspace has has sunk to the
-//! bottom, so that no number says how far it was flushed), an older logged value of such a key may come back.
+//! Replay therefore starts at the last segment boundary before which every operation is in tables
+//! and after which the WAL has no holes. (A flush covers all operations of a keyspace up to some
+//! sequence number.) Recycled segments leave harmless holes before that point.
 //!
-//! Where the chain of what is needed is broken, what can be read of it is written to a new log, and the old files go to the lost
-//! directory: the next open would refuse a log that ends before what it promised.
+//! Writes with `Durability::None`, ingests, and batches larger than a memtable bypass the WAL. If
+//! more is replayed than necessary, an older logged value of such a key may reappear. This happens
+//! when all of a keyspace's sequence numbers were reset to 0, so that its flush position is
+//! unknown.
+//!
+//! If the required part of the WAL has a hole, repair copies the readable records to a new WAL and
+//! moves the old files to `lost-<n>`. The next open would reject a WAL that ends before its durable
+//! LSN.
 
 use super::evidence::Evidence;
 use crate::database::Database;
@@ -24,42 +31,42 @@ use treering_lsm::format::edit::LogMark;
 use treering_lsm::format::log::frame_ceil;
 use treering_lsm::{Error, Result};
 
-/// What happens to the log.
+/// The action that repair takes on the WAL.
 #[derive(Clone, Debug)]
 pub(super) enum LogFate {
-    /// It stays, and is replayed by the next open.
+    /// Keep the WAL for the next open to replay.
     Kept,
-    /// Its records are written to a new one.
+    /// Copy the readable records to a new WAL.
     Rewritten {
-        /// Where the old log is read from.
+        /// The position at which to start reading the old WAL.
         from: LogStart,
     },
 }
 
-/// See the head of the file.
+/// The part of a repair plan that concerns the WAL.
 #[derive(Clone, Debug)]
 pub(super) struct LogPlan {
-    /// What the new manifest says.
+    /// The WAL start position to record in the new manifest.
     pub(super) mark: LogMark,
     pub(super) fate: LogFate,
-    /// Records that the next open replays.
+    /// Number of records that the next open will replay.
     pub(super) records: u64,
-    /// Keyspaces that its operations name.
+    /// One more than the largest keyspace id in the WAL, or 0 if it has no operations.
     pub(super) keyspace_count: u32,
-    /// Names of all its files.
+    /// Names of the existing WAL files.
     pub(super) files: Vec<String>,
 }
 
-/// A record that was read.
+/// A summary of a readable WAL record.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     lsn: u64,
-    /// All its operations are in tables.
+    /// Whether all of the record's operations have been flushed.
     in_tables: bool,
 }
 
 impl LogPlan {
-    /// Reads the log.
+    /// Reads the WAL and decides how to repair it. Appends warnings to `notes`.
     pub(super) fn make(
         database: &Database,
         evidence: &Evidence,
@@ -70,7 +77,8 @@ impl LogPlan {
         let epoch = found.max(known.map(|mark| mark.epoch)).unwrap_or(0);
         let known = known.filter(|mark| mark.epoch == epoch);
         let lowest = evidence.log_files.lowest(epoch).unwrap_or(0);
-        // A manifest that has lost its end names a start that was right once: what lies before it is in tables.
+        // Even in a truncated manifest, the WAL start was once valid: all earlier records are
+        // flushed.
         let lsn = known.map_or(lowest, |mark| frame_ceil(mark.lsn).max(mark.lsn));
         let from = LogStart { epoch, lsn };
         let promised = evidence.base.as_ref().filter(|_| known.is_some());
@@ -107,14 +115,14 @@ impl LogPlan {
         let left = seen.iter().filter(|record| record.lsn < released && !record.in_tables).count();
         if left > 0 {
             notes.push(format!(
-                "{} before LSN {released} are taken for old ones: the segment behind them was used again, so tables held them",
+                "skipping {} before LSN {released}: a later WAL segment was recycled, so they are assumed to have been flushed",
                 count(left as u64, "record")
             ));
         }
         seen.retain(|record| record.lsn >= released);
         for start in starts(evidence, from, &seen) {
             let start = LogStart { epoch, lsn: start };
-            // Its word is what the next open goes by, which also wants them in their order.
+            // Run the same recovery as the next open, including its check of the record order.
             let mut order = RecordOrder::default();
             let apply = &mut |sequence, count, _: &[u8]| {
                 let is_next = order.next(sequence, count);
@@ -135,7 +143,7 @@ impl LogPlan {
         let holes = walked.holes.iter().filter(|hole| hole.lsns.start >= released);
         for gap in holes.chain([&walked.end]) {
             notes.push(format!(
-                "the log cannot be read at LSN {} ({} at offset {}); records that stood there are lost",
+                "the WAL is unreadable at LSN {} ({} at offset {}); any records at that position are lost",
                 gap.lsns.start,
                 gap.path.display(),
                 gap.offset
@@ -144,23 +152,25 @@ impl LogPlan {
         Ok(plan)
     }
 
-    /// In words.
+    /// Describes the plan on one line.
     pub(super) fn line(&self) -> String {
         let LogMark { epoch, lsn } = self.mark;
         let records = count(self.records, "record");
         match self.fate {
             LogFate::Kept => {
-                format!("stays; the next open replays {records} from epoch {epoch}, LSN {lsn}")
+                format!("kept; the next open replays {records} from epoch {epoch}, LSN {lsn}")
             }
             LogFate::Rewritten { .. } => format!(
-                "damaged; {records} that can be read go to a new log from epoch {epoch}, LSN {lsn}"
+                "corrupt; copying {records} to a new WAL that starts at epoch {epoch}, LSN {lsn}"
             ),
         }
     }
 }
 
-/// By keyspace, the sequence number up to which its operations are in tables. None where a table is lost: the log may still hold it. A table that came from outside
-/// says nothing: it may have overtaken a memtable.
+/// Returns, for each keyspace, the sequence number up to which its operations are in tables.
+///
+/// The map is empty if any table is corrupt, because the WAL may still hold that table's data.
+/// Ingested tables are ignored, because they can be newer than an unflushed memtable.
 fn flushed_up_to(evidence: &Evidence) -> BTreeMap<u32, u64> {
     let mut flushed = BTreeMap::new();
     if evidence.damaged.is_empty() {
@@ -172,7 +182,9 @@ fn flushed_up_to(evidence: &Evidence) -> BTreeMap<u32, u64> {
     flushed
 }
 
-/// True for a hole that a released segment has left when its file was used again: whole segments, and no file that could be one of them. Behind the start that a whole manifest names none is released.
+/// Returns true if `hole` was left by recycled segments: it spans whole segments, and no file with
+/// an unreadable header could be one of them. With a complete manifest this is never the case,
+/// because segments after its WAL start are not recycled.
 fn is_reuse(evidence: &Evidence, epoch: u64, hole: &Gap) -> bool {
     let files = &evidence.log_files;
     let unreadable = |segment: &Segment| segment.header.is_none() && !segment.is_spare;
@@ -184,7 +196,8 @@ fn is_reuse(evidence: &Evidence, epoch: u64, hole: &Gap) -> bool {
         && !files.segments.iter().any(unreadable)
 }
 
-/// Where the replay may begin, best first: the last segment before which everything is in tables, or an earlier one.
+/// Returns the candidate LSNs for the start of replay, best first: the last segment boundary before
+/// which everything is flushed, then the earlier ones.
 fn starts(evidence: &Evidence, from: LogStart, seen: &[Seen]) -> Vec<u64> {
     let mut starts = vec![from.lsn];
     if !evidence.base_is_whole {

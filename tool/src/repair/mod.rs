@@ -1,21 +1,24 @@
-//! `repair`: a new CURRENT and manifest for a database that has lost them, from what its files still say.
+//! The `repair` command: rebuilds `CURRENT` and the manifest from the remaining files. It runs in
+//! these phases, which are named after their submodules:
 //!
 //! ```text
-//! evidence (manifests, every table read, headers of the log)
-//!   → arrangement: which table stands in which level      (arrange.rs)
-//!   → log: where the next open begins to replay           (log.rs)
-//!   → plan, printed; with --dry-run that is all
-//!   → links of all that goes to lost-<n>, new tables, new manifest, CURRENT, then the old names go   (carry_out.rs)
+//! inventory   read the manifests and WAL headers, and verify every table
+//! placement   assign each table to a level
+//! wal_plan    decide where the next open starts to replay the WAL
+//! (plan)      print the plan; --dry-run stops here
+//! execute     write the new files, and move the old ones to lost-<n>
 //! ```
 //!
-//! Promises:
-//! 1. What a sound table or an intact record of the log holds is in the repaired database.
-//! 2. Nothing is destroyed: every file that leaves the database has a name in `lost-<n>` first. A repair that is cut off can be run again.
-//! 3. A database that needs no repair is not changed.
+//! Guarantees:
+//! 1. The repaired database contains the data of every intact table and WAL record. The exception
+//!    is an ingested table that no manifest describes, which is set aside to be ingested again.
+//! 2. No data is deleted. A file is linked into `lost-<n>` before it is removed from the database,
+//!    and an interrupted repair can be run again.
+//! 3. A database that needs no repair is not modified.
 //!
-//! What cannot be known without a manifest: that a table is an old input of a compaction whose other inputs are unlinked already. It
-//! looks like a newer table above the output. It is kept (losing nothing comes first) and the plan says so: an entry that was
-//! deleted or overwritten may come back then.
+//! Without a manifest, repair cannot recognize a leftover compaction input once the other inputs
+//! have been deleted. It looks like a newer table above the compaction's output. Repair keeps it,
+//! to avoid losing data, and the plan warns that deleted or overwritten entries may reappear.
 
 mod arrange;
 pub(crate) mod carry_out;
@@ -36,21 +39,21 @@ use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::options::KeyspaceOptions;
 use treering_lsm::format::edit::{KeyspaceRecord, LogMark, VersionEdit};
 
-/// Everything that is to be done.
+/// The changes that a repair will make.
 #[derive(Debug)]
 struct Plan {
-    /// The first edit of the new manifest; merged tables are added when they are written.
+    /// The first edit of the new manifest. Merged tables are added to it after they are written.
     edit: VersionEdit,
     manifest: FileNumber,
     arrangement: Arrangement,
     log: LogPlan,
-    /// Names that go to `lost-<n>`, and why.
+    /// The files to move to `lost-<n>`, each with the reason.
     lost: Vec<(String, String)>,
-    /// What the operator should know.
+    /// Warnings for the operator.
     notes: Vec<String>,
 }
 
-/// Runs the command.
+/// Runs the `repair` command.
 pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
     let mut database = Database::at(&arguments.directory)?;
     database.must_hold_something()?;
@@ -58,7 +61,7 @@ pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result
     if let Some((lost, made)) = carry_out::cut_off(&database)? {
         if arguments.dry_run {
             return Failure::refused(format!(
-                "a repair was cut off: without --dry-run the log is put back first, from {}",
+                "an earlier repair was interrupted; run without --dry-run to restore the WAL from {} and start over",
                 lost.display()
             ));
         }
@@ -67,7 +70,7 @@ pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result
     if check::check(&database)?.damage.is_empty() {
         match json {
             true => writeln!(out, "{}", json!({ "needed": false }))?,
-            false => writeln!(out, "sound: {}: nothing to repair", database.path.display())?,
+            false => writeln!(out, "OK: {}: nothing to repair", database.path.display())?,
         }
         return Ok(Verdict::Sound);
     }
@@ -86,10 +89,10 @@ pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result
     }
     let lost = carry_out::carry_out(&database, plan)?;
     if !json {
-        writeln!(out, "repaired; what was taken out is in {}", lost.display())?;
+        writeln!(out, "repaired; the removed files are in {}", lost.display())?;
         writeln!(
             out,
-            "the next open replays the log; `treering-tool check` reads all of it again"
+            "the next open replays the WAL; run `treering-tool check` to verify the result"
         )?;
     }
     Ok(Verdict::Sound)
@@ -105,17 +108,18 @@ fn make_plan(database: &Database, evidence: &Evidence) -> Result<Plan, Failure> 
         keyspaces: keyspaces(evidence, &log, &mut notes),
         ..VersionEdit::default()
     };
-    // What was promised of a log that is kept still holds; a new one carries its promises itself.
+    // A kept WAL retains its durable LSN. A rewritten WAL records its own.
     if let (LogFate::Kept, Some(base)) = (&log.fate, &evidence.base)
         && base.state.log.epoch == log.mark.epoch
     {
         edit.promised = Some(base.state.promised);
     }
     if let Some(base) = &evidence.base {
-        // Of a manifest without its end nobody knows which change files count: the feed says that its changes are gone.
+        // Without a complete manifest, it is unknown which change files are live. Treat none as
+        // live, so that the change feed reports the earlier changes as unavailable.
         let counted = Some(base.state.changes).filter(|&changes| changes > 0);
         edit.changes = counted.filter(|_| evidence.base_is_whole);
-        // What has expired is told by time and number, whatever else is lost.
+        // Time marks, which drive TTL expiry, stay valid even if the manifest is incomplete.
         edit.time_marks = base.state.time_marks.clone();
         for keyspace in &base.state.keyspaces {
             let ranges = keyspace.ranges.ranges().map(|range| (keyspace.record.id, range));
@@ -132,10 +136,10 @@ fn make_plan(database: &Database, evidence: &Evidence) -> Result<Plan, Failure> 
         }
     }
     if !evidence.base_is_whole {
-        // One that was forgotten later would hide what is newer.
+        // A lost edit may have removed a range delete, and restoring it could hide newer entries.
         edit.range_deletes.clear();
         notes.push(
-            "range deletes stood in the manifest only: those that tables had not applied are lost, and what they deleted may come back".to_owned(),
+            "range deletes are stored in the manifest, which is incomplete or missing; those not yet applied to the tables are lost, and the entries they deleted may reappear".to_owned(),
         );
     }
     edit.added = arrangement.placed.clone();
@@ -147,7 +151,8 @@ fn make_plan(database: &Database, evidence: &Evidence) -> Result<Plan, Failure> 
     Ok(Plan { edit, manifest, arrangement, log, lost, notes })
 }
 
-/// Names and options from the manifest where one knows them, else guessed from the tables.
+/// Returns the keyspace records. Names and options come from the base manifest where possible.
+/// Otherwise the name is generated and the options are inferred from the tables.
 fn keyspaces(evidence: &Evidence, log: &LogPlan, notes: &mut Vec<String>) -> Vec<KeyspaceRecord> {
     let base = evidence.base.as_ref().map(|base| &base.state.keyspaces);
     let known = base.map_or(0, Vec::len) as u32;
@@ -159,7 +164,7 @@ fn keyspaces(evidence: &Evidence, log: &LogPlan, notes: &mut Vec<String>) -> Vec
         }
         let name = if id == 0 { "default".to_owned() } else { format!("recovered-{id}") };
         notes.push(format!(
-            "keyspace {id}: no manifest names it; called {name:?}, options are guessed"
+            "keyspace {id} is not in any manifest; it is named {name:?} and its options are inferred from its tables"
         ));
         KeyspaceRecord {
             id: KeyspaceId(id),
@@ -171,7 +176,8 @@ fn keyspaces(evidence: &Evidence, log: &LogPlan, notes: &mut Vec<String>) -> Vec
     (0..total).map(record).collect()
 }
 
-/// Block size, filter and its prefixes of the newest table, compression by level of the newest table that was written for it.
+/// Infers a keyspace's options. The block size, filter and prefix length come from its newest
+/// table, and each level's compression from the newest table written for that level.
 fn guess_options(evidence: &Evidence, id: u32) -> KeyspaceOptions {
     let mut options = KeyspaceOptions::default();
     let mut tables: Vec<_> = evidence.tables.iter().filter(|table| table.keyspace == id).collect();
@@ -193,7 +199,7 @@ fn print(plan: &Plan, out: &mut dyn Write) -> std::io::Result<()> {
         writeln!(out, "note: {note}")?;
     }
     for (name, why) in &plan.lost {
-        writeln!(out, "take out {name}: {why}")?;
+        writeln!(out, "set aside {name}: {why}")?;
     }
     for record in &edit.keyspaces {
         writeln!(out, "keyspace {} \"{}\"", record.id.0, record.name.escape_debug())?;
@@ -202,10 +208,10 @@ fn print(plan: &Plan, out: &mut dyn Write) -> std::io::Result<()> {
         }
         for merge in plan.arrangement.merges.iter().filter(|merge| merge.keyspace == record.id) {
             let from = count(merge.inputs.len() as u64, "table");
-            writeln!(out, "  L6 a merge of {from} whose order no arrangement can keep")?;
+            writeln!(out, "  L6 merge of {from} that cannot be ordered by level")?;
         }
     }
-    writeln!(out, "log: {}", plan.log.line())?;
+    writeln!(out, "WAL: {}", plan.log.line())?;
     writeln!(out, "new manifest: MANIFEST-{:06}", plan.manifest.0)
 }
 

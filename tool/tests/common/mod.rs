@@ -1,10 +1,11 @@
-//! What the tests of the program share: databases with a model of what is in them, and the program.
+//! Shared test helpers: a database fixture with a model of its contents, and functions that run
+//! `treering-tool`.
 #![allow(
     dead_code,
     unreachable_pub,
     clippy::unwrap_used,
     clippy::disallowed_methods,
-    reason = "a test; each binary uses its own part"
+    reason = "test code; each test binary uses only some of the helpers"
 )]
 
 use std::collections::BTreeMap;
@@ -14,10 +15,10 @@ use std::process::{Command, Output};
 pub use treering_random::Random;
 use treering_lsm::{Db, KeyspaceOptions, Options, ReadOptions, WriteOptions};
 
-/// What each keyspace holds.
+/// The expected contents of each keyspace, by name.
 pub type Model = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// Keys that the tests use.
+/// Number of distinct keys that the tests use.
 pub const KEYS: u64 = 6000;
 
 pub fn keyspace_options() -> KeyspaceOptions {
@@ -30,7 +31,7 @@ pub fn keyspace_options() -> KeyspaceOptions {
     keyspace
 }
 
-/// Limits so small that a few thousand writes fill several levels.
+/// Returns options with limits so small that a few thousand writes fill several levels.
 pub fn options() -> Options {
     let mut options = Options::default();
     options.memory_limit = 4 << 20;
@@ -39,7 +40,7 @@ pub fn options() -> Options {
     options
 }
 
-/// A database whose directory goes with it.
+/// A database in a temporary directory, and a model of its contents.
 pub struct World {
     pub directory: tempfile::TempDir,
     pub model: Model,
@@ -61,7 +62,8 @@ impl World {
         Db::open(self.path(), options()).unwrap()
     }
 
-    /// Random puts, overwrites and deletes of `keys` keys in every keyspace of the model.
+    /// Applies `count` random puts and deletes to the database and the model. They are spread over
+    /// the model's keyspaces and over `keys` distinct keys.
     pub fn write(&mut self, db: &Db, count: u64, keys: u64) {
         let names: Vec<String> = self.model.keys().cloned().collect();
         for number in 0..count {
@@ -83,7 +85,8 @@ impl World {
         }
     }
 
-    /// A closed database with several levels, overwrites and deletes, and a log that is not in tables.
+    /// Creates a closed database with several levels, overwrites, deletes and unflushed WAL
+    /// records.
     pub fn filled(seed: u64) -> World {
         let mut world = World::new(seed);
         world.model.insert("other".to_owned(), BTreeMap::new());
@@ -95,7 +98,7 @@ impl World {
         world
     }
 
-    /// What the database holds, through cursors; each key is read by `get`, too.
+    /// Returns the contents of the database, after checking that scans and point lookups agree.
     pub fn contents(&self) -> Model {
         let db = self.open();
         let mut model = Model::new();
@@ -120,7 +123,7 @@ impl World {
         model
     }
 
-    /// Files whose names `wanted` says.
+    /// Returns the sorted paths of the database files whose names match `predicate`.
     pub fn files(&self, wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
         files(&self.path(), wanted)
     }
@@ -147,7 +150,7 @@ pub fn tool(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_treering-tool")).args(arguments).output().unwrap()
 }
 
-/// Standard output of a run that must end with `code`.
+/// Runs the tool, asserts that it exits with `code`, and returns its stdout.
 pub fn run(code: i32, arguments: &[&str]) -> String {
     let output = tool(arguments);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -156,7 +159,7 @@ pub fn run(code: i32, arguments: &[&str]) -> String {
     text
 }
 
-/// What a run that could not answer says.
+/// Runs the tool, asserts that it exits with code 2, and returns its stderr.
 pub fn refusal(arguments: &[&str]) -> String {
     let output = tool(arguments);
     assert_eq!(output.status.code(), Some(2), "{arguments:?}");

@@ -1,6 +1,9 @@
-//! Writes the seeds of every target: `cargo run -p treering-fuzz-targets --bin seeds -- fuzz/corpus`.
+//! Writes the seed inputs of every fuzz target to `DIRECTORY/TARGET/seed-NN`. Other files in those
+//! directories are not changed.
 //!
-//! Each becomes `DIRECTORY/TARGET/seed-NN`; files of other names stay.
+//! ```text
+//! cargo run -p treering-fuzz-targets --bin seeds -- fuzz/corpus
+//! ```
 
 use std::error::Error;
 use std::path::Path;

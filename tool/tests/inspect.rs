@@ -1,5 +1,6 @@
-//! The commands that only look: what they print, and that they find every flipped bit in the right file.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+//! Tests of the read-only commands: their output, and that they detect bit flips and report the
+//! corrupt file.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code")]
 
 mod common;
 
@@ -17,7 +18,7 @@ fn lines(output: &str) -> Vec<Value> {
     output.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// A small database with known contents: a table, and a batch that is only in the log.
+/// Creates a small database with one table, and one batch that is only in the WAL.
 fn small() -> World {
     let world = World::new(0);
     let db = world.open();
@@ -43,9 +44,9 @@ fn the_manifest_shows_edits_and_what_they_add_up_to() {
     let path = world.path();
     let shown = run(0, &["manifest", text(&path)]);
     for part in [
-        "make keyspace 1 \"ages\"",
+        "create keyspace 1 \"ages\"",
         "change options of keyspace 1 \"ages\"",
-        "2 in L0, time to live 3600s",
+        "L0 trigger 2, TTL 3600s",
         "+ 000002.sst to L0",
         "L0: 1 table",
         "\"ash\" to \"yew",
@@ -55,9 +56,9 @@ fn the_manifest_shows_edits_and_what_they_add_up_to() {
     let document = &lines(&run(0, &["--json", "manifest", text(&path)]))[0];
     assert_eq!(document["keyspaces"][1]["name"], "ages");
     let manifest = world.files(|name| name.starts_with("MANIFEST")).pop().unwrap();
-    assert!(run(0, &["manifest", text(&manifest)]).contains("in force"));
+    assert!(run(0, &["manifest", text(&manifest)]).contains("current manifest"));
     flip(&manifest, 40);
-    assert!(run(1, &["manifest", text(&manifest)]).contains("damaged"));
+    assert!(run(1, &["manifest", text(&manifest)]).contains("corrupt: "));
 }
 
 #[test]
@@ -75,7 +76,7 @@ fn the_log_shows_records_and_operations_and_its_end() {
     for segment in world.files(|name| name.ends_with(".wal")) {
         flip(&segment, 4100);
     }
-    assert!(run(1, &["wal", text(&path)]).contains("damaged at LSN"));
+    assert!(run(1, &["wal", text(&path)]).contains("corrupt at LSN"));
 }
 
 #[test]
@@ -88,14 +89,14 @@ fn a_table_shows_properties_and_entries() {
         "blocked, 10 bits per key",
         "yew\\x00\\xff @2 put 4",
         "ash @3 delete 0",
-        "sound",
+        "OK: ",
     ] {
         assert!(shown.contains(part), "{part}: {shown}");
     }
     let printed = lines(&run(0, &["table", text(&table), "--entries", "--json"]));
     assert_eq!(printed[0]["table"]["entries"], 3);
     assert_eq!(printed[2]["key"], "oak");
-    // What the program prints as a key it takes as a key.
+    // A printed key is accepted as an argument.
     assert_eq!(
         run(0, &["scan", text(&world.path()), "--from", "yew\\x00\\xff", "--keys-only"]),
         "yew\\x00\\xff\n"
@@ -104,11 +105,11 @@ fn a_table_shows_properties_and_entries() {
 
 #[test]
 fn a_clean_database_checks_and_every_flipped_bit_is_found_in_its_file() {
-    // Promise: whatever byte of table, manifest or CURRENT is wrong, the check says so and names the file.
+    // `check` must detect a bit flip in a table, the manifest or `CURRENT`, and report that file.
     let mut world = World::filled(21);
     let path = world.path();
     let shown = run(0, &["check", text(&path)]);
-    assert!(shown.contains("sound"), "{shown}");
+    assert!(shown.contains("OK: "), "{shown}");
     let all = world.files(|_| true);
     let files: Vec<&str> = all.iter().map(|file| text(file)).collect();
     run(0, &[&["verify"], &files[..]].concat());
@@ -118,13 +119,14 @@ fn a_clean_database_checks_and_every_flipped_bit_is_found_in_its_file() {
         let intact = fs::read(&file).unwrap();
         let name = file.file_name().unwrap().to_str().unwrap();
         for _ in 0..2 {
-            // The last mark of a manifest is promised to nobody; a table has four bytes that nobody reads.
+            // Avoid the end of the file. A corrupt final mark record in a manifest counts as a torn
+            // tail, and a table has 4 bytes that are never read.
             let at = world.random.below(intact.len() as u64 * 3 / 4);
             flip(&file, at);
             let shown = run(1, &["check", text(&path)]);
             assert!(shown.contains(name), "{name} at {at}: {shown}");
             let shown = run(1, &["verify", text(&file)]);
-            assert!(shown.contains("damaged") && shown.contains(name), "{shown}");
+            assert!(shown.contains("corrupt: ") && shown.contains(name), "{shown}");
             fs::write(&file, &intact).unwrap();
         }
     }
@@ -140,7 +142,7 @@ fn a_damaged_log_is_found() {
     flip(&segment, 4100);
     let name = segment.file_name().unwrap().to_str().unwrap();
     assert!(run(1, &["check", text(&path)]).contains(name));
-    assert!(run(1, &["verify", text(&segment)]).contains("damaged"));
+    assert!(run(1, &["verify", text(&segment)]).contains("corrupt: "));
 }
 
 #[test]
@@ -150,7 +152,7 @@ fn missing_and_stray_files_are_named() {
     fs::write(path.join("000999.sst"), b"").unwrap();
     fs::write(path.join("notes"), b"").unwrap();
     let shown = run(0, &["check", text(&path)]);
-    assert!(shown.contains("stray: 000999.sst") && shown.contains("stray: notes"), "{shown}");
+    assert!(shown.contains("orphaned file: 000999.sst") && shown.contains("orphaned file: notes"), "{shown}");
     fs::remove_file(path.join("000002.sst")).unwrap();
     let document = &lines(&run(1, &["check", text(&path), "--json"]))[0];
     assert_eq!(document["verdict"], "damaged");
@@ -194,7 +196,7 @@ fn stats_add_up() {
     let entries: u64 =
         keyspaces.iter().flat_map(levels).map(|level| level["entries"].as_u64().unwrap()).sum();
     assert_eq!(Some(entries), check["entries"].as_u64());
-    // What the tests of repair stand on: several levels.
+    // The repair tests rely on this fixture having several levels.
     let used = levels(&keyspaces[0]).iter().filter(|level| level["tables"] != 0).count();
     assert!(used >= 3, "{shown}");
 }
@@ -216,7 +218,7 @@ fn who_looks_in_the_wrong_place_is_told_the_right_one() {
     ages.put(b"oak", b"600 years").unwrap();
     drop(ages);
     db.close().unwrap();
-    assert!(scan().contains("--keyspace shows others: ages"));
+    assert!(scan().contains("use --keyspace to scan another: ages"));
     for command in ["verify", "table"] {
         assert!(refusal(&[command, text(&path)]).contains("or `check` the whole database"));
     }
@@ -236,7 +238,7 @@ fn a_scan_shows_what_was_asked_for() {
     assert_eq!(scan(&["--limit", "0"]), "");
     assert_eq!(lines(&scan(&["--json"]))[0]["key"], "yew\\x00\\xff");
     let said = refusal(&["scan", text(&path), "--keyspace", "age"]);
-    assert!(said.contains("there are: default, ages"), "{said}");
+    assert!(said.contains("available keyspaces: default, ages"), "{said}");
 }
 
 #[test]
@@ -245,17 +247,17 @@ fn a_wrong_command_line_is_answered_with_what_is_right() {
     let path = world.path();
     for (arguments, part) in [
         (&["chek", text(&path)][..], "'check'"),
-        (&["scan", text(&path), "--from", "a\\q"], "begins none of"),
+        (&["scan", text(&path), "--from", "a\\q"], "invalid escape sequence"),
         (&["scan", text(&path), "--prefix", "a", "--from", "b"], "cannot be used with"),
         (&["wal", text(&path), "--values"], "--operations"),
-        (&["check", "/nowhere/at/all"], "is not there"),
-        (&["table", text(&path.join("CURRENT"))], "not named as a table is"),
+        (&["check", "/nowhere/at/all"], "does not exist"),
+        (&["table", text(&path.join("CURRENT"))], "is not a table file name"),
         (&["verify"], "FILE"),
     ] {
         let said = refusal(arguments);
         assert!(said.contains(part), "{arguments:?}: {said}");
     }
-    assert!(run(0, &["repair", "--help"]).contains("may come back"));
+    assert!(run(0, &["repair", "--help"]).contains("may reappear"));
     assert!(run(0, &["scan", "--help"]).contains("read-only"));
 }
 
@@ -276,7 +278,7 @@ fn change_files_are_checked_and_strange_ones_are_named() {
     assert!(run(0, &["verify", text(&files[0])]).contains("commits, sequence numbers 2 to"));
     let stray = path.join("999999.chg");
     std::fs::copy(&files[0], &stray).unwrap();
-    assert!(run(0, &["check", text(&path)]).contains("999999.chg (the manifest does not count it"));
+    assert!(run(0, &["check", text(&path)]).contains("999999.chg (not recorded in the manifest"));
     common::flip(&files[0], 60);
     run(1, &["verify", text(&files[0])]);
     assert!(run(1, &["check", text(&path)]).contains(".chg at offset 32"));
