@@ -1,6 +1,7 @@
-//! A counter service: page views by page and day, counted by many threads at once without a read or a lock.
+//! Counts page views from several threads with the `Counter` merge operator. An increment needs
+//! neither a read nor an application-level lock.
 //!
-//! `cargo run --release -p treering-lsm --example counter`
+//! Run with `cargo run --release -p treering-lsm --example counter`.
 
 use std::error::Error;
 use std::thread;
@@ -23,9 +24,9 @@ fn main() -> Result<(), Box<dyn Error>> {
                 let (db, views) = (&db, &views);
                 scope.spawn(move || -> treering_lsm::Result<()> {
                     for view in 0..VIEWS {
-                        // Some pages are seen more often than others.
+                        // Skew the distribution so that some pages get more views than others.
                         let page = (view * 7 + thread) % PAGES * (view % 3) / 2;
-                        // Both counts or none, also when the power goes in between.
+                        // The batch updates both counters atomically, even across a power failure.
                         let mut batch = WriteBatch::new();
                         batch.merge(
                             views,
@@ -39,7 +40,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 })
             })
             .collect();
-        counting.into_iter().try_for_each(|thread| thread.join().expect("no panic"))
+        counting.into_iter().try_for_each(|thread| thread.join().expect("a counting thread panicked"))
     })?;
     println!("{} views counted by {THREADS} threads", THREADS * VIEWS);
 
@@ -51,12 +52,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         pages.push((Counter::value(&value).unwrap_or(0), page));
     }
     pages.sort_by(|a, b| b.cmp(a));
-    println!("the most seen of {} pages:", pages.len());
+    println!("most viewed of {} pages:", pages.len());
     for (count, page) in pages.iter().take(5) {
         println!("  {:10} {}", count, page.escape_ascii());
     }
 
-    // A flush folds what was counted: one entry is left for each page.
+    // Compaction combines the merge operands, leaving one entry per counter.
     db.compact()?;
     println!("{} entries in tables", views.estimate(..)?.entries);
     drop(views);

@@ -1,22 +1,31 @@
-//! Makes the golden database of this release: `cargo run -p treering-lsm --example make_golden -- lsm/tests/golden/v1`.
+//! Generates the golden database for the current on-disk format version.
 //!
-//! A golden database is written once, by the release that first wrote its format version, and never again: the tests open
-//! it for ever. Run this only for a new format version, with a new directory; it refuses one that exists.
+//! ```text
+//! cargo run -p treering-lsm --features zstd --example make_golden -- lsm/tests/golden/v1
+//! ```
 //!
-//! It writes the directory and, beside it, `v1.txt` with what the database must answer. Everything happens on the simulated
-//! disk with a fixed seed, so the same release gives the same bytes. The process "dies" at the end: the newest commits are in
-//! the log only, the very newest in the ring only. Inside are, besides the small files:
+//! A golden database is generated once, by the release that introduces its format version. All
+//! later releases must be able to read it, which the `format_golden` tests check. Run this program
+//! only for a new format version. It fails if the target directory exists.
 //!
-//! - three keyspaces: LZ4 with a blocked filter, Zstandard with a standard filter, raw without a filter;
-//! - tables of L0 and of a compacted level (sequence number 0), tombstones, and several versions of a key under a snapshot;
-//! - a segment that an earlier run had used, a sync mark, a record in First and Last fragments, and a batch over all
-//!   keyspaces.
+//! The output is the database directory and, next to it, a text file (such as `v1.txt`) that lists
+//! the expected contents. The database is built on the simulated disk with a fixed seed, so a given
+//! release always produces the same bytes. The run ends with a simulated process kill. The newest
+//! commits are therefore only in the WAL, and the last of them only in the WAL ring buffer (the
+//! `RING` file). In addition to the small metadata files, the database contains:
 //!
-//! What would need hundreds of kilobytes is not: a sealed segment, an index in partitions. `tests/format_golden` makes
-//! those when it runs.
+//! - three keyspaces: LZ4 with a blocked filter, Zstandard with a standard filter, and uncompressed
+//!   without a filter;
+//! - L0 tables, tables in a compacted level (with sequence number 0), tombstones, and several
+//!   versions of a key retained by a snapshot;
+//! - a WAL segment recycled from an earlier run, a sync mark, a record split into First and Last
+//!   fragments, and a batch that spans all keyspaces.
+//!
+//! A sealed WAL segment and a partitioned index would need hundreds of kilobytes, so they are
+//! omitted. The `format_golden` tests generate them at run time.
 #![allow(
     clippy::disallowed_methods,
-    reason = "it writes what the simulated disk holds to real files"
+    reason = "copies the simulated disk's contents to real files"
 )]
 
 use std::collections::BTreeMap;
@@ -32,9 +41,9 @@ use treering_lsm::{
 };
 
 const SEED: u64 = 1;
-/// Where the database stands on the simulated disk.
+/// The database's path on the simulated disk.
 const DIRECTORY: &str = "/db";
-/// Values up to this length stand in the text file themselves.
+/// The longest value that the text file lists in full.
 const SHOWN_BYTES_MAX: usize = 200;
 
 type Model = BTreeMap<(String, Vec<u8>), Vec<u8>>;
@@ -60,7 +69,7 @@ fn options() -> Options {
     options
 }
 
-/// The database and what it must answer.
+/// An open database and the model of its expected contents.
 struct World {
     db: Db,
     keyspaces: Vec<Keyspace>,
@@ -83,7 +92,8 @@ impl World {
         Ok(World { db, keyspaces, model })
     }
 
-    /// One commit over any keyspaces: number of the keyspace, key, value or delete.
+    /// Commits one batch. Each operation is a keyspace index, a key, and a value or `None` to
+    /// delete.
     fn write(
         &mut self,
         operations: &[(usize, String, Option<Vec<u8>>)],
@@ -107,11 +117,11 @@ impl World {
         self.db.write(&batch, &WriteOptions { durability: Some(durability) })
     }
 
-    /// Puts every `step`th key of a keyspace, one commit each.
+    /// Writes every `step`th key of a keyspace, in one commit per key.
     fn fill(&mut self, keyspace: usize, step: usize, round: usize) -> treering_lsm::Result<()> {
         for number in (0..80).step_by(step) {
             let value = format!("round {round} ").repeat(1 + number % 4).into_bytes();
-            // Not in the log: it would pad its segment to 32 KiB at the flush that follows.
+            // Bypass the WAL, because the next flush would pad its segment to 32 KiB.
             self.write(&[(keyspace, key(number), Some(value))], Durability::None)?;
         }
         Ok(())
@@ -119,7 +129,8 @@ impl World {
 }
 
 fn key(number: usize) -> String {
-    // Short, shared and long prefixes, so that blocks and separators have something to shorten.
+    // Mix short keys with long shared prefixes to exercise prefix compression in blocks and the
+    // shortening of index separators.
     match number % 3 {
         0 => format!("k{number}"),
         1 => format!("tree/ring/{:08}", number * 37),
@@ -131,7 +142,8 @@ fn make(disk: &SimDisk) -> treering_lsm::Result<(SimDisk, Model)> {
     let mut world = World::open(disk, Model::new())?;
     for keyspace in 0..3 {
         world.fill(keyspace, 1, 1)?;
-        // Two tables that overlap: compaction rewrites them, it would move one alone.
+        // Create two overlapping tables so that compaction rewrites them. A single table would only
+        // be moved.
         world.db.flush()?;
         world.fill(keyspace, 7, 1)?;
     }
@@ -152,8 +164,8 @@ fn make(disk: &SimDisk) -> treering_lsm::Result<(SimDisk, Model)> {
 
     let synced: Vec<u8> = (0..4_500u32).map(|i| (i / 50) as u8).collect();
     world.write(&[(0, "synced".into(), Some(synced))], Durability::Sync)?;
-    // After a sync the log writes zeros ahead of the next one. A full disk keeps them, a quarter of a megabyte, out of the
-    // golden files.
+    // After a sync, the WAL zero-fills 256 KiB ahead of its end. Simulating a full disk keeps those
+    // zeros out of the golden files.
     disk.set_free_bytes(Some(0));
     world.write(&[(1, "after the mark".into(), Some(Vec::new()))], Durability::Buffered)?;
     disk.set_free_bytes(None);
@@ -186,7 +198,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let target = std::env::args().nth(1).ok_or("usage: make_golden DIRECTORY")?;
     let target = PathBuf::from(target);
     if target.exists() {
-        return Err(format!("{} exists; golden files are never rewritten", target.display()).into());
+        return Err(format!("{} already exists; golden files must not be rewritten, so choose a new directory", target.display()).into());
     }
     let (image, model) = make(&SimDisk::new(SEED))?;
     std::fs::create_dir_all(&target)?;

@@ -1,12 +1,14 @@
-//! A queue of jobs that several workers share: each job is done once, whatever happens to a worker or to the machine.
+//! A job queue shared by several workers. Each job's result is recorded exactly once, even if a
+//! worker or the machine fails.
 //!
 //! ```text
-//! jobs/     number, big-endian  →  job        waiting, oldest first
-//! done/     number, big-endian  →  result     what came of it
+//! jobs/     number, big-endian  →  job        pending jobs, oldest first
+//! done/     number, big-endian  →  result     completed jobs
 //! ```
 //!
-//! Taking a job and storing its result is one optimistic transaction: two workers that take the same job conflict, the second one
-//! looks again. After a crash a job is waiting or done, never lost and never both.
+//! A worker removes a job and stores its result in one optimistic transaction. If two workers take
+//! the same job, the second commit fails with a conflict and that worker picks another job. After a
+//! crash, each job in the database is either pending or done, never both.
 //!
 //! Run with `cargo run --release -p treering-lsm --example queue [DIRECTORY]`.
 
@@ -16,7 +18,7 @@ use treering_lsm::{Db, Error, Isolation, Keyspace, Options, Result, WriteOptions
 const JOBS: u64 = 2000;
 const WORKERS: u64 = 4;
 
-/// Puts a job at the end of the queue and returns its number.
+/// Appends a job to the queue and returns its number.
 fn push(db: &Db, jobs: &Keyspace, job: &[u8]) -> Result<u64> {
     loop {
         let mut transaction = db.transaction(Isolation::Snapshot);
@@ -32,9 +34,10 @@ fn push(db: &Db, jobs: &Keyspace, job: &[u8]) -> Result<u64> {
     }
 }
 
-/// Does one job, if there is one: `Some(true)`, or `Some(false)` if another worker was faster.
+/// Tries to complete one job. Returns `Some(true)` on success, `Some(false)` if another worker
+/// completed the job first, and `None` if the queue is empty.
 fn work_once(db: &Db, jobs: &Keyspace, done: &Keyspace, offset: u64) -> Result<Option<bool>> {
-    // Each worker looks at another place first, so that they seldom want the same job.
+    // Each worker starts at a different offset, which makes conflicts rare.
     let ahead = jobs.range(offset.to_be_bytes().., &Default::default())?.next();
     let first = match ahead {
         Some(entry) => Some(entry),
@@ -80,10 +83,10 @@ fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
                 })
             })
             .collect();
-        workers.into_iter().try_for_each(|worker| worker.join().expect("no worker panics"))
+        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker thread panicked"))
     })?;
     println!(
-        "{} jobs done by {WORKERS} workers, {} times another was faster; {} results in all",
+        "{} jobs completed by {WORKERS} workers with {} conflicts; {} results stored in total",
         finished.into_inner(),
         collisions.into_inner(),
         done.range(.., &Default::default())?.count(),

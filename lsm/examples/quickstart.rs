@@ -1,4 +1,6 @@
-//! The ten lines that an embedder starts from: `cargo run -p treering-lsm --example quickstart`.
+//! A minimal program that opens a database, writes, reads and scans a prefix.
+//!
+//! Run with `cargo run -p treering-lsm --example quickstart [DIRECTORY]`.
 
 use treering_lsm::{Db, Options, ReadOptions, Result};
 

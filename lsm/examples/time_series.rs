@@ -1,7 +1,9 @@
-//! A time series: readings of many sensors, kept for a while by a time to live, with whole sensors removed by range deletes.
+//! Stores a time series of sensor readings. A time to live (TTL) expires old readings, and range
+//! deletes remove many readings at once. All readings share one keyspace, ordered by sensor and
+//! then by time:
 //!
 //! ```text
-//! sensor/   time in milliseconds, big-endian  →  reading     one keyspace, newest at the end of each sensor
+//! sensor/   time in milliseconds, big-endian  →  reading
 //! ```
 //!
 //! Run with `cargo run --release -p treering-lsm --example time_series [DIRECTORY]`.
@@ -16,7 +18,7 @@ fn key(sensor: &str, millis: u64) -> Vec<u8> {
     [sensor.as_bytes(), b"/", &millis.to_be_bytes()].concat()
 }
 
-/// The readings of a sensor between two times, the newest first.
+/// Returns a sensor's readings in the time range `from..to`, newest first.
 fn readings(
     series: &Keyspace,
     sensor: &str,
@@ -32,7 +34,8 @@ fn readings(
 
 fn keyspace(db: &Db) -> Result<Keyspace> {
     let mut options = KeyspaceOptions::default();
-    // Readings go by themselves after a week, table by table. No job looks for old ones.
+    // Readings expire after a week. The engine drops expired tables whole, so the application needs
+    // no cleanup job.
     options.ttl = Some(Duration::from_secs(7 * 24 * 3600));
     db.open_or_create_keyspace("series", options)
 }
@@ -53,29 +56,29 @@ fn main() -> Result<()> {
     }
     println!("{} readings of {SENSORS} sensors", SENSORS * READINGS);
 
-    // The last hour of one sensor.
+    // Query the last hour of one sensor.
     let to = READINGS * 60_000;
     let hour: Vec<f64> =
         readings(&series, "sensor-07", to - 3_600_000, to)?.collect::<Result<_>>()?;
     let mean = hour.iter().sum::<f64>() / hour.len() as f64;
-    println!("sensor-07: {} readings in its last hour, {mean:.2} on average", hour.len());
+    println!("sensor-07: {} readings in the last hour, mean {mean:.2}", hour.len());
     assert_eq!(hour.len(), 60);
 
-    // A sensor is taken down: one small write, however many readings it has.
+    // Remove a sensor. This is one small write, regardless of the number of readings.
     series.delete_range(key("sensor-07", 0)..key("sensor-08", 0))?;
     assert_eq!(readings(&series, "sensor-07", 0, to)?.count(), 0);
-    // Nobody wants the first day of the others: a range for each, and the first 1440 readings of every sensor are gone.
+    // Delete the first day (1,440 readings) of every sensor, with one range delete per sensor.
     for sensor in 0..SENSORS {
         let sensor = format!("sensor-{sensor:02}");
         series.delete_range(key(&sensor, 0)..key(&sensor, 24 * 3_600_000))?;
     }
     let left = series.range(.., &ReadOptions::default())?.count() as u64;
-    println!("{left} readings are left");
+    println!("{left} readings remain");
     assert_eq!(left, (SENSORS - 1) * (READINGS - 24 * 60));
 
     db.compact()?;
     println!(
-        "{} of them in tables, and {} range deletes to apply",
+        "after compaction: {} entries in tables, {} pending range deletes",
         series.estimate(..)?.entries,
         {
             let stats = db.stats();

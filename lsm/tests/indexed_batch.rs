@@ -1,5 +1,6 @@
-//! Batches and transactions that read their own writes: beside a model, both ways, through commits, conflicts and crashes.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests read-your-own-writes in indexed batches and transactions. Covers gets and scans in both
+//! directions against a model, commits, conflicts and crashes.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod common;
 
@@ -14,7 +15,7 @@ use treering_lsm::{
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Either of the two that read their own writes.
+/// A set of uncommitted writes that can be read back: an indexed batch or a transaction.
 enum Own {
     Batch(IndexedBatch),
     Transaction(Box<Transaction>),
@@ -77,7 +78,7 @@ fn key(number: u64) -> Vec<u8> {
     format!("key{number:03}").into_bytes()
 }
 
-/// Appends, as the operator of the keyspace does.
+/// Applies a merge to the model, as the keyspace's `append` operator would.
 fn add(map: &mut Map, key: &[u8], operand: &[u8]) {
     map.entry(key.to_vec()).or_default().extend_from_slice(operand);
 }
@@ -92,7 +93,7 @@ fn appending() -> treering_lsm::Options {
     options
 }
 
-/// A range of any kind of bounds that is not the wrong way round.
+/// Returns a random range with any kind of bounds. Its start is never after its end.
 fn bounds(random: &mut Random, keys: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
     let from = random.below(keys);
     let length = if random.one_in(4) { keys } else { 10 };
@@ -109,7 +110,7 @@ fn slices(range: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) -> Bounds<'_> {
     (range.0.as_ref().map(Vec::as_slice), range.1.as_ref().map(Vec::as_slice))
 }
 
-/// Random writes to `own` and to the model of what it shows.
+/// Applies one random write to both `pending` and `model`.
 fn write(own: &mut Own, keyspace: &Keyspace, model: &mut Map, random: &mut Random, keys: u64) {
     let key = key(random.below(keys));
     match random.below(12) {
@@ -134,7 +135,7 @@ fn write(own: &mut Own, keyspace: &Keyspace, model: &mut Map, random: &mut Rando
     }
 }
 
-/// Every way of reading shows the model.
+/// Checks that gets and scans through `pending` match `model`.
 fn check(own: &mut Own, keyspace: &Keyspace, model: &Map, random: &mut Random, keys: u64) {
     for number in 0..keys {
         let found = own.get(keyspace, &key(number)).unwrap();
@@ -156,7 +157,7 @@ fn check(own: &mut Own, keyspace: &Keyspace, model: &Map, random: &mut Random, k
         own.range(keyspace, slices(&range)).unwrap().rev().map(owned).collect();
     backward.reverse();
     assert_eq!(backward, expected);
-    // From both ends in turn, until they meet.
+    // Advance the two ends in random order until they meet.
     let mut both = own.range(keyspace, slices(&range)).unwrap();
     let (mut front, mut back) = (Vec::new(), Vec::new());
     loop {
@@ -181,7 +182,7 @@ fn contents(db: &Db) -> Map {
 
 #[test]
 fn own_reads_show_what_a_commit_makes_true() {
-    // Promise: what is read before the commit is what everybody reads after it.
+    // Reads through the uncommitted writes must match the database's contents after the commit.
     for seed in 0..40u64 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let db = open(&disk, &appending()).unwrap();
@@ -202,10 +203,10 @@ fn own_reads_show_what_a_commit_makes_true() {
                 }
             }
             check(&mut own, &keyspace, &model, &mut random, keys);
-            assert_eq!(contents(&db), stored, "seed {seed}: nothing shows before");
+            assert_eq!(contents(&db), stored, "seed {seed}: uncommitted writes are visible");
             if random.one_in(5) {
                 drop(own);
-                assert_eq!(contents(&db), stored, "seed {seed}: nothing is left of it");
+                assert_eq!(contents(&db), stored, "seed {seed}: discarded writes are visible");
                 continue;
             }
             own.commit().unwrap();
@@ -219,7 +220,7 @@ fn own_reads_show_what_a_commit_makes_true() {
             assert_eq!(contents(&db), stored, "seed {seed}");
         }
         let db = open(&disk.after_power_cut(seed, LossModel::DropAll), &appending()).unwrap();
-        assert_eq!(contents(&db), stored, "seed {seed}: all commits were synced");
+        assert_eq!(contents(&db), stored, "seed {seed}: a synced commit was lost");
     }
 }
 
@@ -253,7 +254,7 @@ fn a_crash_leaves_all_of_an_indexed_batch_or_nothing() {
             let image = disk.after_power_cut(at, LossModel::Tear512);
             let found = contents(&open(&image, &appending()).unwrap());
             let near = states.iter().rev().take(2).any(|state| *state == found);
-            assert!(near, "seed {seed} call {at}");
+            assert!(near, "seed {seed} call {at}: the recovered state is not one of the last two states");
         }
     }
 }
@@ -290,7 +291,8 @@ fn merges_and_range_deletes_of_a_transaction_conflict_with_what_others_write() {
     commit(&delete, &|| keyspace.put(b"key3", b"beyond").unwrap()).unwrap();
     assert!(db.get(b"key1").unwrap().is_none() && db.get(b"key3").unwrap().is_some());
 
-    // A key that was merged here is read from the database, and so relied on.
+    // Reading a key with a pending merge also reads the database, so the transaction depends on the
+    // stored value.
     let mut reading = db.transaction(Isolation::Serializable);
     reading.merge(keyspace, b"key5", b"+").unwrap();
     assert_eq!(reading.get(keyspace, b"key5").unwrap().as_deref(), Some(&b"+"[..]));
@@ -321,7 +323,7 @@ fn what_cannot_be_written_is_refused_and_changes_nothing() {
     batch.write(&WriteOptions::default()).unwrap();
     assert_eq!(db.snapshot().sequence(), before);
 
-    // Ranges that touch become one, however they come.
+    // Overlapping and adjacent ranges are coalesced, regardless of their order.
     for (from, to) in [("a", "c"), ("e", "g"), ("x", "z"), ("c", "e"), ("b", "f")] {
         batch.delete_range(&plain, from.as_bytes()..to.as_bytes()).unwrap();
     }
@@ -336,6 +338,6 @@ fn what_cannot_be_written_is_refused_and_changes_nothing() {
     let answer = other.write(&WriteOptions::default());
     assert!(matches!(answer, Err(Error::KeyspaceDropped { .. })), "{answer:?}");
     let answer = other.get(&plain, b"elsewhere").map(drop);
-    assert!(answer.is_ok(), "the batch deletes it, whatever the database has: {answer:?}");
+    assert!(answer.is_ok(), "the batch's range delete covers the key, so the get must not read the database: {answer:?}");
     assert!(matches!(other.range(&plain, ..), Err(Error::KeyspaceDropped { .. })));
 }

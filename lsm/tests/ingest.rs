@@ -1,5 +1,6 @@
-//! Export and ingest: beside a model, at every call of a crash, among writers, and with files that are not what they should be.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test, also on real files")]
+//! Tests the export and ingestion of SST files: against a model, with a crash or an error at every
+//! I/O call, with concurrent writers, and with invalid files.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests fail by panicking and use real files")]
 
 mod common;
 
@@ -18,7 +19,7 @@ use treering_lsm::{
 
 const FILES: &str = "/files";
 
-/// A file with these entries, `None` being a delete.
+/// Writes an SST file with the given entries. A value of `None` is a delete.
 fn file(disk: &SimDisk, name: &str, entries: &[(&[u8], Option<&[u8]>)]) -> Result<SortedFile> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     disk.create_directory(Path::new(FILES)).unwrap();
@@ -46,7 +47,7 @@ fn commit_of(random: &mut Random, number: usize) -> Commit {
     commit
 }
 
-/// A commit as one to three files, which are there.
+/// A commit that has been written to 1 to 3 SST files and is ready to ingest.
 struct Prepared {
     commit: Commit,
     paths: Vec<PathBuf>,
@@ -92,7 +93,7 @@ fn work_and_ingest(
         work(db, random, history, commits)?;
         let prepared = prepare(disk, random, history.commits.len());
         prepared.ingest(db, history)?;
-        // Linked or copied: the database needs them no more.
+        // The database linked or copied the files, so it no longer needs the originals.
         prepared.paths.iter().for_each(|path| disk.remove(path).unwrap());
     }
     Ok(())
@@ -107,7 +108,8 @@ fn started(seed: u64) -> (SimDisk, Db) {
 
 #[test]
 fn an_ingest_is_a_commit_like_any_other() {
-    // Guards: promise 1 of db/ingest.rs, over flushes, compactions, snapshots, reopens and checkpoints.
+    // Checks guarantee 1 of `db::bulk::ingest` across flushes, compactions, snapshots, reopens and
+    // checkpoints.
     for seed in 0..24 {
         let (disk, mut db) = started(seed);
         let (mut random, mut history) = (Random::new(seed), History::default());
@@ -121,9 +123,9 @@ fn an_ingest_is_a_commit_like_any_other() {
             for number in (0..300).step_by(7) {
                 let key = format!("key{number:03}").into_bytes();
                 let (now, before) = (keyspace.get(&key), keyspace.get_with(&key, &old));
-                let of = |map: &Map| map.get(&(0, key.clone())).cloned();
-                assert_eq!(now.unwrap().map(|value| value.to_vec()), of(&expected));
-                assert_eq!(before.unwrap().map(|value| value.to_vec()), of(&then), "seed {seed}");
+                let value_in = |map: &Map| map.get(&(0, key.clone())).cloned();
+                assert_eq!(now.unwrap().map(|value| value.to_vec()), value_in(&expected));
+                assert_eq!(before.unwrap().map(|value| value.to_vec()), value_in(&then), "seed {seed}");
             }
             let backward = keyspace.range(.., &old).unwrap().rev().map(|e| e.unwrap().0);
             let forward = then.keys().filter(|(of, _)| *of == 0).map(|(_, key)| key.clone());
@@ -149,7 +151,8 @@ fn an_ingest_is_a_commit_like_any_other() {
 
 #[test]
 fn an_ingest_cut_at_any_call_leaves_a_prefix_of_the_commits() {
-    // Guards: promises 2 and 4: what was buffered before an ingest that survives a power cut survives it too.
+    // Checks guarantees 2 and 4 of `db::bulk::ingest`. If an ingest survives a power cut, so do the
+    // buffered writes that preceded it.
     let (mut with, mut without) = (0, 0);
     for seed in 0..4 {
         let run = |cut: Option<u64>| {
@@ -180,7 +183,7 @@ fn an_ingest_cut_at_any_call_leaves_a_prefix_of_the_commits() {
                 match found == history.commits.len() {
                     true => with += 1,
                     false => {
-                        assert!(result.is_err(), "{place}: acknowledged and lost");
+                        assert!(result.is_err(), "{place}: an acknowledged ingest was lost");
                         without += 1;
                     }
                 }
@@ -198,11 +201,11 @@ fn an_ingest_cut_at_any_call_leaves_a_prefix_of_the_commits() {
                         keyspace.map_or(0, |k| k.levels.iter().map(|level| level.files).sum())
                     })
                     .sum();
-                assert_eq!(tables(&image) as u64, shape, "{place}: a stray file");
+                assert_eq!(tables(&image) as u64, shape, "{place}: an orphaned table file remains");
             }
         }
     }
-    assert!(with > 10 && without > 100, "{with} with, {without} without");
+    assert!(with > 10 && without > 100, "the ingest survived {with} crashes and was absent after {without}");
 }
 
 #[test]
@@ -280,7 +283,8 @@ fn what_is_in_memory_neither_hides_an_ingest_nor_is_hidden_by_it() {
         .to_vec();
     assert_eq!(seen(&db), expected);
     db.delete_range(..).unwrap();
-    // The same file again, over a range delete that is newer than its first time; and beside it in the other keyspace.
+    // Ingest the same file again, after a range delete that covers its first copy. Also ingest it
+    // into the other keyspace.
     keyspace.ingest(&[&made.path], &IngestOptions::default()).unwrap();
     let other = db.keyspace("other").unwrap();
     other.ingest(&[&made.path], &IngestOptions::default()).unwrap();
@@ -322,10 +326,10 @@ fn an_export_holds_what_a_reader_sees_and_nothing_else() {
         assert_eq!(contents(&there), expected, "seed {seed}");
         assert_eq!(files.iter().map(|file| file.entries).sum::<u64>(), expected.len() as u64);
     }
-    assert!(most > 1, "never more than one file");
+    assert!(most > 1, "no export produced more than one file");
 }
 
-/// Takes a file from one disk to another.
+/// Copies a file into the directory `/in` on another disk and returns its new path.
 fn carry(from: &SimDisk, to: &SimDisk, path: &Path) -> PathBuf {
     let source = from.open(path, OpenMode::READ).unwrap();
     let mut bytes = vec![0; source.size().unwrap() as usize];
@@ -347,7 +351,7 @@ fn an_export_in_the_way_of_files_removes_only_its_own() {
     let Err(refused @ Error::InvalidOption { option: "directory", .. }) = refused else {
         panic!("{refused:?}")
     };
-    assert!(refused.to_string().contains("/files holds \"000003.sst\" already"), "{refused}");
+    assert!(refused.to_string().contains("/files already contains \"000003.sst\""), "{refused}");
     assert_eq!(disk.list(Path::new(FILES)).unwrap(), ["000003.sst"]);
     db.default_keyspace().ingest(&[mine.path], &IngestOptions::default()).unwrap();
 }
@@ -373,14 +377,14 @@ fn files_that_are_not_right_are_refused_and_change_nothing() {
     let own = disk.list(Path::new("/db")).unwrap();
     let own = own.iter().find(|name| name.ends_with(".sst")).unwrap();
     let foreign = refusal(&[&Path::new("/db").join(own)]).to_string();
-    assert!(foreign.contains("is a table of a database"), "{foreign}");
+    assert!(foreign.contains("is a table file from a database directory"), "{foreign}");
     let names = disk.list(Path::new("/db")).unwrap();
     let size = disk.open(&two, OpenMode::READ).unwrap().size().unwrap();
     for bit in (0..size * 8).step_by(101) {
         disk.flip_bit(&two, bit).unwrap();
-        // In the padding a flipped bit is damage as well.
+        // A flipped bit counts as corruption even in padding.
         let error = refusal(&[&two]);
-        // Without the mark of a table nobody knows what it was.
+        // If the magic number is corrupt, the file cannot be recognized as an SST file.
         let is_marked = !(size - 64..size - 56).contains(&(bit / 8));
         let is_told = match error {
             Error::Corruption { .. } | Error::NewerFormat { .. } => is_marked,
@@ -390,7 +394,7 @@ fn files_that_are_not_right_are_refused_and_change_nothing() {
         assert!(is_told, "bit {bit}: {error}");
         disk.flip_bit(&two, bit).unwrap();
     }
-    assert_eq!(disk.list(Path::new("/db")).unwrap(), names, "a file was left behind");
+    assert_eq!(disk.list(Path::new("/db")).unwrap(), names, "a failed ingest left a file in the database directory");
     keyspace.ingest(&[&two], &IngestOptions::default()).unwrap();
     assert_eq!(
         keyspace.ingest(&[&one][..0], &IngestOptions::default()).unwrap(),
@@ -400,7 +404,7 @@ fn files_that_are_not_right_are_refused_and_change_nothing() {
 
 #[test]
 fn a_file_that_is_no_sorted_file_is_not_called_damaged() {
-    // Guards: whoever gives the wrong file is not sent to restore it.
+    // A corruption error would mislead a user who passed the wrong file into restoring it.
     let (disk, db) = started(1);
     db.put(b"a", b"1").unwrap();
     disk.create_directory(Path::new(FILES)).unwrap();
@@ -416,13 +420,14 @@ fn a_file_that_is_no_sorted_file_is_not_called_damaged() {
         let Err(refused @ Error::InvalidOption { option: "files", .. }) = refused else {
             panic!("{}: {refused:?}", path.display())
         };
-        assert!(refused.to_string().contains("is no sorted file"), "{refused}");
+        assert!(refused.to_string().contains("is not an SST file"), "{refused}");
     }
 }
 
 #[test]
 fn a_table_of_a_compacted_database_is_refused_like_any_other() {
-    // Guards: what its database has deleted since, which the manifest says and the table does not, stays deleted.
+    // Range deletes are stored in the manifest, not in tables. Ingesting a database's table would
+    // therefore resurrect deleted keys.
     let (disk, db) = started(1);
     for key in [b"a", b"b", b"c"] {
         db.put(key, b"1").unwrap();
@@ -440,8 +445,8 @@ fn a_table_of_a_compacted_database_is_refused_like_any_other() {
     other.create_directory(Path::new("/in")).unwrap();
     let copy = carry(&disk, &other, &table);
     let refused = there.default_keyspace().ingest(&[copy], &IngestOptions::default());
-    let refused = refused.expect_err("a deleted key is back").to_string();
-    assert!(refused.contains("is a table of a database"), "{refused}");
+    let refused = refused.expect_err("ingesting a database's table must fail").to_string();
+    assert!(refused.contains("is a table file from a database directory"), "{refused}");
     let files = db.default_keyspace().export(.., "/out", &ReadOptions::default()).unwrap();
     let copy = carry(&disk, &other, &files[0].path);
     there.default_keyspace().ingest(&[copy], &IngestOptions::default()).unwrap();
@@ -480,7 +485,7 @@ fn a_file_system_without_links_gets_a_copy() {
     disk.fail_matching(|call, _| call == Call::Link, libc::EXDEV, true);
     db.default_keyspace().ingest(&[&made.path], &IngestOptions::default()).unwrap();
     assert_eq!(disk.fired(), 1);
-    // Not shared: what happens to the file is none of the database's business.
+    // The database has its own copy, so overwriting the source file must not affect it.
     let file = disk.open(&made.path, OpenMode { write: true, ..OpenMode::READ }).unwrap();
     treering_lsm::io::write_full(&*file, 0, &[0; 100], false).unwrap();
     db.verify().unwrap();
@@ -489,7 +494,8 @@ fn a_file_system_without_links_gets_a_copy() {
 
 #[test]
 fn snapshots_see_a_prefix_while_writers_ingests_and_compactions_race() {
-    // Guards: promise 1 with threads. A writer and an ingester each write down what they have seen of the other.
+    // Checks guarantee 1 of `db::bulk::ingest` under concurrency. The writer and the ingester each
+    // store the other's last completed commit in their values, so a reader can check the order.
     let home = tempfile::tempdir().unwrap();
     let mut options = tiny_options();
     options.memory_limit = 8 << 20;
@@ -506,7 +512,7 @@ fn snapshots_see_a_prefix_while_writers_ingests_and_compactions_race() {
                     return;
                 }
                 let seen = ingested.load(Ordering::SeqCst);
-                // "b" lies between the keys of the files, "m" does not.
+                // "b" is inside the key range of the ingested files, and "m" is outside it.
                 let key = if n % 2 == 0 { &b"m"[..] } else { b"b" };
                 let value = [&n.to_be_bytes()[..], &seen.to_be_bytes(), &[0; 80]].concat();
                 db.put(key, &value).unwrap();
@@ -525,10 +531,10 @@ fn snapshots_see_a_prefix_while_writers_ingests_and_compactions_race() {
                     value.map_or((0, 0), |value| (word(&value, 0), word(&value, 8)))
                 };
                 let (b, m, file, file_end) = (value(b"b"), value(b"m"), value(b"a"), value(b"c"));
-                assert_eq!(file, file_end, "half an ingest");
-                assert!(b.0.max(m.0) >= file.1, "an ingest without a write before it");
-                assert!(file.0 >= b.1.max(m.1), "a write without an ingest before it");
-                assert!(b.0.abs_diff(m.0) <= 1, "a write without the one before it");
+                assert_eq!(file, file_end, "an ingest is partially visible");
+                assert!(b.0.max(m.0) >= file.1, "an ingest is visible without an earlier write");
+                assert!(file.0 >= b.1.max(m.1), "a write is visible without an earlier ingest");
+                assert!(b.0.abs_diff(m.0) <= 1, "a write is visible without the previous write");
             }
         });
         for n in 1..=60u64 {
@@ -556,7 +562,7 @@ fn snapshots_see_a_prefix_while_writers_ingests_and_compactions_race() {
 
 #[test]
 fn a_symbolic_link_is_not_what_is_taken_in() {
-    // Guards: the database has the file, not a name that leads to it.
+    // The database must link or copy the target file, not the symbolic link.
     let home = tempfile::tempdir().unwrap();
     let (path, link) = (home.path().join("a.sst"), home.path().join("link.sst"));
     let mut writer = SortedFileWriter::create(&path, &KeyspaceOptions::default()).unwrap();
@@ -575,7 +581,8 @@ fn a_symbolic_link_is_not_what_is_taken_in() {
 
 #[test]
 fn a_range_delete_in_memory_comes_to_the_tables_before_an_ingest() {
-    // Guards: a compaction of the files says of its output that all older range deletes are applied; one that is still in a memtable would never be.
+    // A compaction of the ingested files marks all older range deletes as applied to its output. A
+    // range delete that was still in a memtable would then never be applied.
     let (disk, db) = started(1);
     let keyspace = db.default_keyspace();
     db.put(b"old", b"1").unwrap();
@@ -594,7 +601,7 @@ fn a_range_delete_in_memory_comes_to_the_tables_before_an_ingest() {
     db.write(&large, &WriteOptions::default()).unwrap();
     assert!(
         db.stats().flush_count > flushes,
-        "the range delete is in the manifest, or needed no more"
+        "the large batch must first flush the memtable's range delete"
     );
     db.compact().unwrap();
     assert!(db.get(b"old").unwrap().is_none());
@@ -605,7 +612,7 @@ fn a_writer_of_sorted_files_may_move_between_threads() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("moved.sst");
     let mut writer = SortedFileWriter::create(&path, &KeyspaceOptions::default()).unwrap();
-    // Enough to have writes in flight.
+    // Write enough data to have writes in flight when the writer moves.
     let put = |writer: &mut SortedFileWriter, numbers: std::ops::Range<u32>| {
         let mut random = Random::new(u64::from(numbers.start));
         for n in numbers {

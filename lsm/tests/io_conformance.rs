@@ -1,10 +1,10 @@
-//! Every body of the I/O door keeps the same promises: the same checks run on `sim`, `posix` and `uring`, and on `fault` around each
-//! of them with nothing armed.
+//! Conformance tests for the I/O backends. The same checks run on `sim`, `posix` and `uring`, and
+//! on each of them wrapped in the `fault` backend with no faults configured.
 //!
-//! Where the machine refuses io_uring its checks say so on stderr and pass; that the fall-back then works is itself a test here, in a
-//! child process under a seccomp filter.
+//! If io_uring is unavailable, its checks are skipped with a message on stderr. The fallback to
+//! `posix` is tested in a child process whose seccomp filter blocks io_uring.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -23,7 +23,7 @@ use treering_lsm::io::{
 
 const UPDATE: OpenMode = OpenMode { write: true, create: true, exclusive: false, direct: false };
 
-/// Runs `check` on each body, in an empty directory.
+/// Runs `check` in an empty directory on `sim`, `posix` and `uring`.
 fn on_every_real_body(check: impl Fn(Arc<dyn Disk>, &Path)) {
     let sim = SimDisk::new(7);
     sim.create_directory(Path::new("/work")).unwrap();
@@ -31,18 +31,18 @@ fn on_every_real_body(check: impl Fn(Arc<dyn Disk>, &Path)) {
     check(Arc::new(PosixDisk::new()), tempfile::tempdir().unwrap().path());
     match UringDisk::probe() {
         Ok(disk) => check(Arc::new(disk), tempfile::tempdir().unwrap().path()),
-        Err(error) => eprintln!("not run on uring: {error}"),
+        Err(error) => eprintln!("skipped on uring: {error}"),
     }
 }
 
-/// Runs `check` on each body, bare and with a wrapper for faults around it, in an empty directory.
+/// Runs `check` in an empty directory on each backend, with and without a `FaultDisk` wrapper.
 fn on_every_body(check: impl Fn(&dyn Disk, &Path)) {
     on_every_real_body(|disk, directory| check(&*disk, directory));
     on_every_real_body(|disk, directory| {
         let disk = FaultDisk::new(disk, 3);
         check(&disk, directory);
         assert!(disk.io_count() > 0);
-        assert_eq!(disk.fired(), 0, "nothing was armed");
+        assert_eq!(disk.fired(), 0, "a fault fired although none was configured");
     });
 }
 
@@ -64,7 +64,7 @@ fn reads_see_writes_and_stop_at_the_end_of_the_file() {
         let mut buffer = [9; 20];
         assert_eq!(read_full(&*file, 0, &mut buffer).unwrap(), 15, "{}", disk.name());
         assert_eq!(&buffer[..15], b"hello\0\0\0\0\0world");
-        assert_eq!(buffer[15..], [9; 5], "bytes beyond the end are left alone");
+        assert_eq!(buffer[15..], [9; 5], "the read modified the buffer beyond the end of the file");
         assert_eq!(file.read_at(15, &mut buffer).unwrap(), 0);
         assert_eq!(file.read_at(1 << 40, &mut buffer).unwrap(), 0);
         assert_eq!(read_whole(disk, &path, 15).unwrap().len(), 15);
@@ -85,7 +85,7 @@ fn sizes_cut_and_extend_with_zeros() {
         file.set_size(200).unwrap();
         let bytes = read_whole(disk, &path, 200).unwrap();
         assert_eq!(bytes[..50], [7; 50]);
-        assert_eq!(bytes[50..], [0; 150], "{}: cut bytes come back", disk.name());
+        assert_eq!(bytes[50..], [0; 150], "{}: truncated bytes reappeared", disk.name());
     });
 }
 
@@ -98,7 +98,7 @@ fn opening_obeys_its_mode() {
         write_full(&*file, 0, b"x", false).unwrap();
         let again = disk.open(&path, OpenMode::CREATE).unwrap_err();
         assert_eq!(again.kind(), ErrorKind::AlreadyExists);
-        assert_eq!(disk.open(&path, UPDATE).unwrap().size().unwrap(), 1, "nothing is truncated");
+        assert_eq!(disk.open(&path, UPDATE).unwrap().size().unwrap(), 1, "opening truncated the file");
         let reader = disk.open(&path, OpenMode::READ).unwrap();
         assert_eq!(reader.write_at(0, b"y", false).unwrap_err().raw_os_error(), Some(libc::EBADF));
         let lost = disk.open(&directory.join("no/f"), UPDATE).unwrap_err();
@@ -123,15 +123,15 @@ fn names_follow_creates_renames_and_unlinks() {
         assert_eq!(disk.list(&below).unwrap(), ["1", "c"]);
         assert_eq!(read_whole(disk, &below.join("1"), 9).unwrap(), b"2");
         let mut old = [0];
-        assert_eq!(replaced.read_at(0, &mut old).unwrap(), 1, "an open file outlives its name");
+        assert_eq!(replaced.read_at(0, &mut old).unwrap(), 1, "an open file must stay readable after it is replaced");
         assert_eq!(&old, b"1");
         let missing = below.join("3");
         assert_eq!(disk.remove(&missing).unwrap_err().kind(), ErrorKind::NotFound);
         let nothing = disk.rename(&missing, &below.join("4")).unwrap_err();
         assert_eq!(nothing.kind(), ErrorKind::NotFound);
         assert_eq!(disk.list(&below.join("d")).unwrap_err().kind(), ErrorKind::NotFound);
-        assert!(disk.create_directory(&below.join("1")).is_err(), "a file is in the way");
-        assert!(disk.create_directory(&below.join("1/x")).is_err(), "a file is in the way");
+        assert!(disk.create_directory(&below.join("1")).is_err(), "a file has that name");
+        assert!(disk.create_directory(&below.join("1/x")).is_err(), "the parent is a file");
         disk.sync_directory(&below).unwrap();
         assert!(disk.sync_directory(&below.join("d")).is_err());
         assert!(disk.free_bytes(directory).unwrap() > 0);
@@ -154,7 +154,7 @@ fn a_lock_is_free_at_once_even_while_a_child_is_being_started() {
     on_every_body(|disk, directory| {
         let path = directory.join("LOCK");
         std::thread::scope(|scope| {
-            // The standard library may fork: until its exec the child shares every open file.
+            // `Command` may fork. Until the child calls exec, it shares every open file.
             let children = scope.spawn(|| {
                 for _ in 0..20 {
                     assert!(std::process::Command::new("true").status().unwrap().success());
@@ -173,7 +173,7 @@ fn direct_files_take_whole_units_and_read_the_odd_tail() {
         let path = directory.join("f");
         let file = disk.open(&path, OpenMode::CREATE_DIRECT).unwrap();
         if !file.direct() {
-            return eprintln!("{}: no direct I/O on this file system", disk.name());
+            return eprintln!("{}: skipped, because this file system has no direct I/O", disk.name());
         }
         write_full(&*file, 0, &AlignedBuffer::copy_of(&[5; 3 * IO_ALIGN]), false).unwrap();
         write_full(&*file, 0, &AlignedBuffer::copy_of(&[6; IO_ALIGN]), true).unwrap();
@@ -202,17 +202,17 @@ fn a_shared_map_and_its_file_are_the_same_bytes() {
         assert_eq!(map.length(), 10_000);
         assert_eq!(map.pointer() as usize % IO_ALIGN, 0);
         assert_eq!(file.size().unwrap(), 10_000);
-        // SAFETY: inside the map, which nobody else has.
+        // SAFETY: The offset is within the mapping, and no other thread accesses it.
         unsafe { map.pointer().add(9_999).write(3) };
         write_full(&*file, 5, b"!", false).unwrap();
-        // SAFETY: as above.
+        // SAFETY: The offset is within the mapping, and no other thread accesses it.
         assert_eq!(unsafe { map.pointer().add(5).read() }, b'!', "{}", disk.name());
         let bytes = read_whole(disk, &path, 10_000).unwrap();
         assert_eq!(&bytes[..7], b"old\0\0!\0");
         assert_eq!(bytes[9_999], 3);
         drop(map);
         let again = disk.map_shared(&path, 10_000).unwrap();
-        // SAFETY: as above.
+        // SAFETY: The offset is within the mapping, and no other thread accesses it.
         assert_eq!(unsafe { again.pointer().add(9_999).read() }, 3);
     });
 }
@@ -223,7 +223,8 @@ fn a_queue_hands_back_every_request_once_with_its_own_buffer() {
         for mode in [OpenMode::CREATE, OpenMode::CREATE_DIRECT] {
             let path = directory.join(if mode.direct { "direct" } else { "buffered" });
             let file = disk.open(&path, mode).unwrap();
-            // Depths below, at and above the number of requests; the ring has 256 entries at most.
+            // Use depths below, equal to and above the number of requests. An io_uring queue has at
+            // most 256 entries.
             for depth in [1, 7, 300, 1000] {
                 let mut queue = disk.queue(depth);
                 assert!(queue.wait().is_none());
@@ -254,7 +255,7 @@ fn check_round_trip(disk: &dyn Disk, file: &Arc<dyn File>, queue: &mut dyn Queue
             assert_eq!(completion.result.unwrap(), IO_ALIGN, "{}", disk.name());
             assert_eq!(completion.buffer.as_ptr() as usize, addresses[token as usize]);
             assert!(completion.buffer.iter().all(|byte| *byte == token as u8));
-            assert!(seen.insert(token), "{token} came twice");
+            assert!(seen.insert(token), "request {token} completed twice");
         }
         assert_eq!(seen.len(), COUNT as usize);
         assert_eq!(queue.in_flight(), 0);
@@ -377,7 +378,7 @@ fn many_threads_share_a_file() {
     });
 }
 
-/// What was written, read back through the inner disk, whatever is armed on the outer one.
+/// Returns the first byte of each page of a file. Reads from the inner disk to bypass faults.
 fn pages(disk: &FaultDisk, path: &Path) -> Vec<u8> {
     let bytes = read_whole(&**disk.inner(), path, 1 << 20).unwrap();
     bytes.chunks(IO_ALIGN).map(|page| page[0]).collect()
@@ -391,7 +392,7 @@ fn queued_faults_strike_one_request_each_on_every_body() {
             let path = directory.join(format!("{}", mode.direct));
             let disk = FaultDisk::new(inner.clone(), 5);
             let file = disk.open(&path, mode).unwrap();
-            assert!(file.descriptor().is_none(), "no ring gets past the faults");
+            assert!(file.descriptor().is_none(), "a descriptor would let io_uring bypass the faults");
             let mut queue = disk.queue(16);
             let arm = |first: u64| {
                 disk.fail_at(first + 10, libc::ENOSPC, true);
@@ -413,7 +414,7 @@ fn queued_faults_strike_one_request_each_on_every_body() {
                 let mut seen = BTreeSet::new();
                 while let Some(completion) = queue.wait() {
                     let token = completion.token;
-                    assert!(seen.insert(token), "{token} came twice");
+                    assert!(seen.insert(token), "request {token} completed twice");
                     let code = completion.result.as_ref().err().and_then(|e| e.raw_os_error());
                     let wanted = match token {
                         10 => Some(libc::ENOSPC),
@@ -422,10 +423,11 @@ fn queued_faults_strike_one_request_each_on_every_body() {
                     };
                     assert_eq!(code, wanted, "{} {operation:?} {token}", inner.name());
                     let wrong = completion.buffer.iter().map(|b| (b ^ token as u8).count_ones());
-                    // What was written with a wrong bit is read back with that bit wrong, and another.
+                    // The read returns the bit that the write flipped and flips one more. The two
+                    // flips may cancel out.
                     let flips = u32::from(token == 30 && operation == Operation::Read) * 2;
                     let wrong = wrong.sum::<u32>();
-                    assert!(wrong == flips || (wrong == 0 && flips == 2), "{token}: {wrong} bits");
+                    assert!(wrong == flips || (wrong == 0 && flips == 2), "request {token}: {wrong} flipped bits");
                 }
                 assert_eq!(seen.len() as u64, COUNT);
             }
@@ -435,7 +437,7 @@ fn queued_faults_strike_one_request_each_on_every_body() {
             }
             assert_eq!((written[10], written[20], written[40]), (0, 20, 0));
             let fired = disk.fired_by();
-            // A direct transfer of one unit cannot be shortened.
+            // A direct transfer of a single alignment unit cannot be shortened.
             let reads = 5 - u64::from(file.read_unit() == IO_ALIGN);
             let writes = 5 - u64::from(file.direct());
             let counts = (fired.of_call(Call::Read), fired.of_call(Call::Write));
@@ -460,7 +462,7 @@ fn plain_faults_strike_where_they_are_armed_on_every_body() {
         assert_eq!(file.sync_data().unwrap_err().raw_os_error(), Some(libc::EIO));
         let mut buffer = AlignedBuffer::zeroed(4 * IO_ALIGN);
         disk.fail_matching(|call, _| call == Call::Read, Fault::Short, false);
-        // Halves of halves, down to one unit, which cannot be shortened.
+        // Each retry is halved again, down to one alignment unit, which cannot be shortened.
         assert_eq!(read_full(&*file, 0, &mut buffer).unwrap(), 4 * IO_ALIGN, "{}", inner.name());
         assert!(buffer.iter().all(|byte| *byte == 1));
         let halvings = (4 * IO_ALIGN / file.read_unit()).ilog2();
@@ -469,14 +471,14 @@ fn plain_faults_strike_where_they_are_armed_on_every_body() {
         disk.fail_matching(|_, path| path.ends_with("g"), libc::EROFS, false);
         let refused = disk.open(&directory.join("g"), OpenMode::CREATE).unwrap_err();
         assert_eq!(refused.raw_os_error(), Some(libc::EROFS));
-        assert_eq!(disk.list(directory).unwrap(), ["f"], "it had no effect");
+        assert_eq!(disk.list(directory).unwrap(), ["f"], "the failed open created a file");
     });
 }
 
-/// Set in the child processes of the tests below: what is to happen there.
+/// The environment variable that selects the task of a child process.
 const CHILD: &str = "TREERING_IO_TEST_CHILD";
 
-/// Runs the test `child_process` alone in a process of its own; returns what it printed.
+/// Runs only the `child_process` test in a new process and returns its stdout.
 fn in_a_child(task: &str, directory: &Path) -> String {
     let output = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "child_process", "--nocapture", "--test-threads=1"])
@@ -491,7 +493,7 @@ fn in_a_child(task: &str, directory: &Path) -> String {
     text
 }
 
-/// Does nothing unless a test below started this process.
+/// The entry point of child processes. Does nothing in a normal test run.
 #[test]
 fn child_process() {
     let Ok(task) = std::env::var(CHILD) else { return };
@@ -507,7 +509,8 @@ fn child_process() {
         "later" => {
             let Ok(disk) = UringDisk::probe() else { return };
             refuse_io_uring(libc::ENOMEM);
-            // The probe left one ring; the second queue finds none and is refused another.
+            // The first queue reuses the probe's io_uring instance. The second needs a new
+            // instance, which now cannot be created.
             let mut queues = [disk.queue(8), disk.queue(8)];
             println!("[{queues:?}]");
             for (index, queue) in queues.iter_mut().enumerate() {
@@ -536,21 +539,22 @@ fn a_container_that_refuses_io_uring_gets_posix() {
 #[test]
 fn a_ring_that_cannot_be_made_later_is_replaced_by_threads() {
     if UringDisk::probe().is_err() {
-        return eprintln!("not run: io_uring is refused from the start");
+        return eprintln!("skipped: io_uring is unavailable");
     }
     let directory = tempfile::tempdir().unwrap();
     let text = in_a_child("later", directory.path());
     assert!(text.contains("[[UringQueue(") && text.contains(", PosixQueue"), "{text}");
 }
 
-/// Promise 4 on real files: a supervisor lets each system call fail with EINTR once before it goes through.
+/// Checks guarantee 4 of the `io` module on real files. A seccomp supervisor fails every second
+/// invocation of each system call with EINTR.
 #[cfg(target_arch = "x86_64")]
 #[test]
 fn a_signal_during_any_system_call_is_nobodys_business() {
     let directory = tempfile::tempdir().unwrap();
     let text = in_a_child("interrupted", directory.path());
-    if let Some(why) = text.split("[not run: ").nth(1) {
-        return eprintln!("not run: {why}");
+    if let Some(why) = text.split("[skipped: ").nth(1) {
+        return eprintln!("skipped: {why}");
     }
     for (call, _) in interruptible() {
         let ring = call == "io_uring_enter" && UringDisk::probe().is_err();
@@ -560,7 +564,7 @@ fn a_signal_during_any_system_call_is_nobodys_business() {
     }
 }
 
-/// The system calls of the real bodies that may say EINTR.
+/// Returns the system calls that the real backends use and that can fail with EINTR.
 #[cfg(target_arch = "x86_64")]
 fn interruptible() -> [(&'static str, i64); 13] {
     [
@@ -580,40 +584,42 @@ fn interruptible() -> [(&'static str, i64); 13] {
     ]
 }
 
-/// The child's part: everything once more, with every call interrupted.
+/// Exercises the real backends while their system calls are interrupted. Runs in the child process.
 #[cfg(target_arch = "x86_64")]
 fn interrupted(directory: &Path) {
     use std::sync::atomic::{AtomicU64, Ordering};
     static ANSWERS: [AtomicU64; 13] = [const { AtomicU64::new(0) }; 13];
-    // The supervisor starts first: it is not under the filter. It ends with the process.
+    // Start the supervisor before installing the filter, so that it does not inherit the filter. It
+    // runs until the process exits.
     let (sender, receiver) = std::sync::mpsc::channel();
-    #[allow(clippy::disallowed_methods, reason = "a test")]
+    #[allow(clippy::disallowed_methods, reason = "the test needs its own thread")]
     let _supervisor = std::thread::spawn(move || {
         let listener: i32 = receiver.recv().unwrap();
         loop {
-            // SAFETY: all zeros is what the kernel wants to be given.
+            // SAFETY: All zeros is a valid value of this struct, and the kernel requires it as
+            // input.
             let mut notice: libc::seccomp_notif = unsafe { std::mem::zeroed() };
-            // SAFETY: a notice to fill in.
+            // SAFETY: `notification` is valid for writes and has the type that this ioctl expects.
             if unsafe { libc::ioctl(listener, libc::SECCOMP_IOCTL_NOTIF_RECV, &mut notice) } != 0 {
                 continue;
             }
             let number = i64::from(notice.data.nr);
             let kind = interruptible().iter().position(|(_, of)| *of == number).unwrap();
             let interrupts = ANSWERS[kind].fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
-            // SAFETY: plain numbers.
+            // SAFETY: The struct contains only integers, so all zeros is a valid value.
             let mut answer: libc::seccomp_notif_resp = unsafe { std::mem::zeroed() };
             answer.id = notice.id;
             match interrupts {
                 true => answer.error = -libc::EINTR,
                 false => answer.flags = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32,
             }
-            // SAFETY: an answer to read.
+            // SAFETY: `response` is initialized and has the type that this ioctl expects.
             unsafe { libc::ioctl(listener, libc::SECCOMP_IOCTL_NOTIF_SEND, &mut answer) };
         }
     });
     let listener = supervise(&interruptible().map(|(_, number)| number));
     if listener < 0 {
-        return println!("[not run: {}]", std::io::Error::last_os_error());
+        return println!("[skipped: {}]", std::io::Error::last_os_error());
     }
     sender.send(listener).unwrap();
     let mut disks: Vec<Box<dyn Disk>> = vec![Box::new(PosixDisk::new())];
@@ -646,12 +652,12 @@ fn interrupted(directory: &Path) {
     }
 }
 
-/// Puts this thread, and what it starts, under a filter that asks a supervisor about these system calls. Returns the descriptor
-/// to listen at, or -1.
+/// Installs a seccomp filter that forwards `calls` to a supervisor. The filter applies to this
+/// thread and to the threads it spawns. Returns the listener's file descriptor, or -1 on failure.
 #[cfg(target_arch = "x86_64")]
 fn supervise(calls: &[i64]) -> i32 {
     let statement = |code: u32, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
-    // The first word is the number of the system call.
+    // The first word of `seccomp_data` is the system call number.
     let mut program = vec![statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0)];
     for (index, call) in calls.iter().enumerate() {
         let compare = statement(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, *call as u32);
@@ -661,7 +667,7 @@ fn supervise(calls: &[i64]) -> i32 {
     program.push(statement(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ALLOW));
     program.push(statement(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_USER_NOTIF));
     let filter = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
-    // SAFETY: a flag of this process, and a filter program that lives through the call.
+    // SAFETY: `prctl` only sets a flag, and the filter program outlives the call that reads it.
     unsafe {
         assert_eq!(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0), 0);
         let (operation, flags) =
@@ -670,7 +676,8 @@ fn supervise(calls: &[i64]) -> i32 {
     }
 }
 
-/// Makes `io_uring_setup` fail with `errno` for this thread and what it starts, as a container's seccomp profile does.
+/// Makes `io_uring_setup` fail with `errno` in this thread and the threads it spawns, as a
+/// container's seccomp profile does.
 fn refuse_io_uring(errno: i32) {
     let load_number = libc::sock_filter {
         code: (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16,
@@ -689,7 +696,8 @@ fn refuse_io_uring(errno: i32) {
     let refuse = answer(libc::SECCOMP_RET_ERRNO | errno as u32);
     let mut program = [load_number, compare, refuse, answer(libc::SECCOMP_RET_ALLOW)];
     let filter = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
-    // SAFETY: a flag of this process, and a filter program that lives through the call.
+    // SAFETY: The first call only sets a flag, and the filter program outlives the call that reads
+    // it.
     unsafe {
         assert_eq!(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0), 0);
         let mode = libc::SECCOMP_MODE_FILTER;

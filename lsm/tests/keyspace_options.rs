@@ -1,5 +1,6 @@
-//! Options of keyspaces that change while they are in use: for new tables only, whole or not at all, and nothing else changes with them.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test, also with threads")]
+//! Tests changing the options of a live keyspace. A change is atomic, affects only tables written
+//! afterwards, and leaves the data and the change feed intact.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests fail by panicking and spawn threads")]
 
 mod common;
 
@@ -21,7 +22,7 @@ fn contents(keyspace: &Keyspace) -> Map {
     entries.map(|entry| entry.map(|(key, value)| (key, value.to_vec())).unwrap()).collect()
 }
 
-/// Any that are possible, with the merge operator of `old`.
+/// Returns random valid options that keep the merge operator of `old`.
 fn any_options(random: &mut Random, old: &KeyspaceOptions) -> KeyspaceOptions {
     let mut options = old.clone();
     options.block_bytes = 1 << (10 + random.below(4));
@@ -36,7 +37,7 @@ fn any_options(random: &mut Random, old: &KeyspaceOptions) -> KeyspaceOptions {
     options.level_base_bytes = (16 << 10) << random.below(3);
     options.level_fanout = 2 + random.below(6) as u32;
     options.level0_tables = 1 + random.below(5) as u32;
-    // Longer than the test takes.
+    // The TTL is long enough that nothing expires during the test.
     options.ttl = random.one_in(2).then(|| Duration::from_secs(1000 + random.below(1000)));
     options
 }
@@ -56,7 +57,8 @@ fn assert_shown(keyspace: &Keyspace, model: &Map, random: &mut Random, place: &s
 
 #[test]
 fn whatever_options_tables_were_made_under_all_of_them_are_read() {
-    // Guards: no reader and no compaction takes the options of now for those that a table was made with.
+    // Readers and compactions must use the options that a table was written with, not the
+    // keyspace's current options.
     for seed in 0..8 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let mut db = open(&disk, &tiny_options()).unwrap();
@@ -86,7 +88,8 @@ fn whatever_options_tables_were_made_under_all_of_them_are_read() {
                 db = open(&image, &tiny_options()).unwrap();
                 keyspace = db.keyspace("changing").unwrap();
                 assert_eq!(keyspace.options().unwrap(), options, "{place}");
-                // The images go their own ways; this one is left.
+                // A kill image diverges from the original disk. Check it, then continue on the
+                // original.
                 keyspace.flush().unwrap();
                 assert_shown(&keyspace, &model, &mut random, &place);
                 drop((keyspace, db));
@@ -100,7 +103,7 @@ fn whatever_options_tables_were_made_under_all_of_them_are_read() {
         db.compact().unwrap();
         while db.step().unwrap() {}
         db.verify().unwrap();
-        assert_shown(&keyspace, &model, &mut random, "in the end");
+        assert_shown(&keyspace, &model, &mut random, "after the final compaction");
     }
 }
 
@@ -119,9 +122,9 @@ fn new_options_hold_for_the_next_table() {
     let raw = fill();
     options.compression = [DENSE; 7];
     keyspace.set_options(options).unwrap();
-    assert_eq!(keyspace.estimate(..).unwrap().file_bytes, raw, "what is there stays as it is");
+    assert_eq!(keyspace.estimate(..).unwrap().file_bytes, raw, "changing the options modified existing tables");
     let dense = fill();
-    assert!(dense * 3 < raw, "{dense} of {raw} bytes");
+    assert!(dense * 3 < raw, "{dense} bytes compressed, {raw} bytes uncompressed");
 }
 
 #[test]
@@ -142,7 +145,8 @@ fn what_cannot_change_is_refused_and_nothing_changes() {
         }
     };
     let (option, detail) = refused(&|options| options.merge_operator = None);
-    assert!(option == "merge_operator" && detail.starts_with("it is append"), "{detail}");
+    let expected = "the merge operator (currently append) cannot be changed";
+    assert!(option == "merge_operator" && detail.starts_with(expected), "{detail}");
     assert_eq!(refused(&|options| options.level_fanout = 1).0, "level_fanout");
     assert_eq!(refused(&|options| options.filter = FilterPolicy::None).0, "prefix_bytes");
     assert_eq!(keyspace.options().unwrap(), before);
@@ -190,11 +194,11 @@ fn a_change_cut_at_any_call_is_whole_or_did_not_happen() {
             model.insert(b"synced".to_vec(), b"1".to_vec());
             let first = disk.io_count();
             cut.iter().for_each(|at| disk.cut_power_at(*at));
-            // Those in force after each change, and how many changes were acknowledged.
+            // Track the options after each change, and the number of acknowledged changes.
             let (mut options, mut acknowledged) = (vec![other_options()], 0);
             let result = (0..4).try_for_each(|_| {
                 let mut next = any_options(&mut random, &options[acknowledged]);
-                // Each is another one.
+                // Make each set of options distinct.
                 next.level_base_bytes += acknowledged as u64 + 1;
                 options.push(next.clone());
                 keyspace.set_options(next)?;
@@ -217,8 +221,8 @@ fn a_change_cut_at_any_call_is_whole_or_did_not_happen() {
                 let keyspace = db.keyspace("changing").unwrap();
                 let found = keyspace.options().unwrap();
                 let which = options.iter().position(|options| *options == found);
-                let which = which.unwrap_or_else(|| panic!("{place}: a mixture: {found:?}"));
-                assert!(which >= acknowledged, "{place}: change {acknowledged} is lost");
+                let which = which.unwrap_or_else(|| panic!("{place}: the recovered options match no change: {found:?}"));
+                assert!(which >= acknowledged, "{place}: acknowledged change {acknowledged} was lost");
                 *(if which > acknowledged { &mut new } else { &mut old }) += 1;
                 assert!(contents(&keyspace) == model, "{place}");
                 while db.step().unwrap() {}
@@ -227,12 +231,13 @@ fn a_change_cut_at_any_call_is_whole_or_did_not_happen() {
             }
         }
     }
-    assert!(old > 20 && new > 3, "{old} old, {new} new");
+    assert!(old > 20 && new > 3, "recovered the old options {old} times and the new options {new} times");
 }
 
 #[test]
 fn a_follower_meets_no_gap_where_a_time_to_live_began_or_could_not() {
-    // Guards: the sequence number that a first time to live takes is accounted for, also when the disk is full.
+    // Adding a TTL consumes a sequence number. The change feed must not report it as a gap, even if
+    // the change fails because the disk is full.
     let disk = SimDisk::new(1);
     let mut settings = tiny_options();
     settings.change_log_bytes = 1 << 20;
@@ -266,7 +271,8 @@ fn a_follower_meets_no_gap_where_a_time_to_live_began_or_could_not() {
 
 #[test]
 fn a_death_after_a_time_to_live_began_sends_no_follower_away() {
-    // Guards: the sequence number that it takes is in no log, and must not look like a commit that the death took.
+    // The sequence number that adding a TTL consumes has no WAL record. Recovery must not mistake
+    // it for a commit that was lost in the crash.
     let disk = SimDisk::new(1);
     let mut settings = tiny_options();
     settings.change_log_bytes = 1 << 20;
@@ -293,7 +299,7 @@ fn a_death_after_a_time_to_live_began_sends_no_follower_away() {
 
 #[test]
 fn options_change_among_writers_and_background_work() {
-    // Guards: the order of locks, and that no job minds the options that its keyspace has when it ends.
+    // Checks the lock order, and that a background job tolerates a change of options while it runs.
     let home = tempfile::tempdir().unwrap();
     let db = Db::open(home.path().join("db"), tiny_options()).unwrap();
     let keyspace = db.create_keyspace("changing", other_options()).unwrap();

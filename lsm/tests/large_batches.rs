@@ -1,5 +1,6 @@
-//! Batches larger than a memtable: beside a model, at every call of a crash, and what they leave alone.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests batches that are larger than a memtable, which are written directly to tables. Covers a
+//! model comparison, a crash or an error at every I/O call, transactions and merges.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod common;
 
@@ -19,12 +20,13 @@ fn started(seed: u64) -> (SimDisk, Db) {
     (disk, db)
 }
 
-/// Random bytes, so that tables are as large as what is in them.
+/// Returns a random, incompressible value, so that table sizes reflect the amount of data.
 fn value(random: &mut Random) -> Vec<u8> {
     (0..random.below(400)).map(|_| random.below(256) as u8).collect()
 }
 
-/// One batch far above the memtable's 16 KiB, of puts, deletes and range deletes that meet each other.
+/// Builds a batch of overlapping puts, deletes and range deletes that exceeds the 16 KiB memtable
+/// size. Applies the same operations to `model`.
 fn large_batch(db: &Db, random: &mut Random, model: &mut Map) -> WriteBatch {
     let keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
     let mut batch = WriteBatch::new();
@@ -67,7 +69,7 @@ fn a_large_batch_does_what_its_operations_say_in_their_order() {
             let durability = [Durability::None, Durability::Buffered, Durability::Sync];
             let durability = Some(durability[random.below(3) as usize]);
             db.write(&batch, &WriteOptions { durability }).unwrap();
-            assert!(db.stats().flush_count <= flushes + 2, "it went through memtables");
+            assert!(db.stats().flush_count <= flushes + 2, "the batch did not bypass the memtables");
             for _ in 0..random.below(60) {
                 let at = random.below(2) as u8;
                 let keyspace = db.keyspace(["default", "other"][usize::from(at)]).unwrap();
@@ -84,7 +86,7 @@ fn a_large_batch_does_what_its_operations_say_in_their_order() {
                 assert_eq!(seen.map(|value| value.to_vec()), expected, "seed {seed}");
             }
             if round % 4 == 3 {
-                // What no log holds is in the tables.
+                // The batch is not in the WAL, so it must be recovered from its tables.
                 drop(old);
                 drop(db);
                 db = open(&disk.after_kill(), &tiny_options()).unwrap();
@@ -143,7 +145,7 @@ fn a_large_batch_cut_or_failed_at_any_call_is_whole_or_not_there() {
         ] {
             let db = open(&image, &tiny_options()).unwrap();
             db.verify().unwrap();
-            let found = check_prefix("after the cut", &contents(&db), &history, history.synced);
+            let found = check_prefix("after the power cut", &contents(&db), &history, history.synced);
             *(if found == history.commits.len() { &mut with } else { &mut without }) += 1;
         }
         for code in [libc::ENOSPC, libc::EIO] {
@@ -162,7 +164,7 @@ fn a_large_batch_cut_or_failed_at_any_call_is_whole_or_not_there() {
             }
         }
     }
-    assert!(with > 0 && without > 20 && failed > 20, "{with} {without} {failed}");
+    assert!(with > 0 && without > 20 && failed > 20, "{with} survived, {without} absent, {failed} failed");
 }
 
 #[test]

@@ -1,13 +1,13 @@
-//! The engine keeps to `Options::memory_limit` when values are large.
+//! Tests that the engine stays within `Options::memory_limit` when values are large.
 //!
 //! Each memory test runs in a child process and reads its peak resident set size from the kernel.
-//! The default sizes are a quarter of the server's smallest configuration. To run at full size:
+//! The default sizes are 25% of the server's smallest configuration. To run at full size:
 //!
 //! ```text
 //! LIMIT_MIB=128 VALUE_KIB=16384 cargo test -p treering-lsm --test large_values -- --nocapture
 //! ```
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests fail by panicking, spawn threads and use real files")]
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -24,7 +24,7 @@ use treering_lsm::{
 
 const CHILD: &str = "LARGE_VALUES_CHILD";
 
-/// Code, thread stacks and I/O buffers, which do not shrink with the scaled-down limit.
+/// An allowance for code, thread stacks and I/O buffers, which do not scale with the limit.
 const FIXED_BYTES: usize = 6 << 20;
 
 fn setting(name: &str, default: usize) -> usize {
@@ -39,7 +39,7 @@ fn value_bytes() -> usize {
     setting("VALUE_KIB", 4096) << 10
 }
 
-/// Number of values that take four times the memory limit.
+/// Returns the number of values whose total size is 4 times the memory limit.
 fn value_count() -> usize {
     4 * limit_bytes() / value_bytes()
 }
@@ -50,8 +50,8 @@ fn status_bytes(field: &str) -> usize {
     line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() << 10
 }
 
-/// Runs the calling test again in a child process, where `body` must keep to the limit plus two
-/// values. `caller_values` is the number of values in buffers that the test itself allocates.
+/// Reruns the calling test in a child process and checks that `body` stays within the limit plus 2
+/// values. `caller_values` is the number of value-sized buffers that the test itself allocates.
 fn within_limit(caller_values: usize, body: impl FnOnce()) {
     let name = std::thread::current().name().unwrap().to_owned();
     if std::env::var_os(CHILD).is_none() {
@@ -75,7 +75,7 @@ fn key(number: usize) -> Vec<u8> {
     format!("key{number:06}").into_bytes()
 }
 
-/// A database that is written as the server writes: each put comes with a merge operand.
+/// A database with the server's write pattern: each put is batched with a merge operand.
 struct Store {
     db: Db,
     records: Keyspace,
@@ -86,7 +86,8 @@ struct Store {
 }
 
 impl Store {
-    /// `random_percent` of each 4 KiB of a value are random bytes, and the rest are zeros.
+    /// Creates the database. In each 4 KiB of a value, `random_percent` of the bytes are random and
+    /// the rest are zero.
     fn open(value_bytes: usize, random_percent: usize, records: KeyspaceOptions) -> Store {
         let directory = tempfile::tempdir().unwrap();
         let mut options = Options::default();
@@ -217,7 +218,7 @@ fn short_scans_during_writes_keep_to_the_limit() {
     });
 }
 
-/// Sends the number of its task when woken.
+/// A waker that sends its task's index to the executor.
 struct Task(usize, Sender<usize>);
 
 impl Wake for Task {
@@ -251,7 +252,7 @@ fn block_on<F: Future + Unpin>(future: F) -> F::Output {
     result.unwrap()
 }
 
-/// Polls a future once, as a caller does that then turns to other work.
+/// Polls a future once, like a caller that then switches to other work.
 fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
     Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))
 }
@@ -271,7 +272,7 @@ fn concurrent_async_gets_keep_to_the_limit() {
 #[test]
 fn async_gets_awaited_in_any_order_finish_within_the_limit() {
     within_limit(2, || {
-        // Their stored size is small, so only the read shows that the blocks are large.
+        // The values compress well, so the blocks turn out to be large only when they are read.
         let mut store = Store::open(value_bytes(), 0, without_compactions());
         store.fill(value_count());
         store.records.put(b"small", b"1").unwrap();
@@ -279,7 +280,7 @@ fn async_gets_awaited_in_any_order_finish_within_the_limit() {
         let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
         let get = |key: &[u8]| store.records.get_async(key, &cold);
         let mut futures: Vec<_> = (0..value_count()).map(|at| (at, get(&key(at)))).collect();
-        // The reactor has seen the gets above when this one returns.
+        // When this get returns, the reactor has also processed the gets above.
         assert_eq!(block_on(get(b"small")).unwrap().unwrap(), b"1");
         futures.retain_mut(|(_, future)| poll_once(future).is_pending());
         assert!(futures.len() > value_count() / 2);
@@ -328,7 +329,8 @@ fn closing_the_database_ends_pending_large_gets() {
     assert!(matches!(block_on(never_polled), Err(Error::Closed)));
 }
 
-/// Covers released cursors, streamed blocks with several versions, and direct reads of them.
+/// Covers cursors that release their blocks, streamed blocks that hold several versions of a key,
+/// and direct reads of such blocks.
 #[test]
 fn cursors_and_gets_agree_with_a_model_when_sizes_are_mixed() {
     for direct_io in [false, true] {

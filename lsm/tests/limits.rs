@@ -1,6 +1,7 @@
-//! Keys and values at their limits, and one byte beyond.
+//! Tests input validation: keys and values at and above their size limits, invalid options, and
+//! handles that belong to another database.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use treering_lsm::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use treering_lsm::{Db, Durability, Error, Options, ReadOptions, WriteBatch, WriteOptions};
@@ -16,7 +17,8 @@ fn large(length: usize, seed: u8) -> Vec<u8> {
     (0..length).map(|i| (i as u8).wrapping_mul(31) ^ (i >> 8) as u8 ^ seed).collect()
 }
 
-/// The largest key and value work in every class, alone and in a batch, from memory, from the log and from a table.
+/// Writes the largest key and value, alone and in a batch, with synced and buffered durability.
+/// Reads them back immediately, after a reopen and after a compaction.
 #[test]
 fn the_largest_key_and_value_come_back() {
     let directory = tempfile::tempdir().unwrap();
@@ -86,7 +88,7 @@ fn wrong_options_name_the_option() {
     refused(|options| options.default_keyspace.level_fanout = 1, "level_fanout");
 }
 
-/// Sequence numbers and keyspace numbers mean something in their own database only.
+/// Sequence numbers and keyspace IDs are valid only in the database that assigned them.
 #[test]
 fn a_snapshot_or_batch_of_another_database_is_refused() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,5 +1,6 @@
-//! Merge operators: beside a model, through flushes, compactions, snapshots, range deletes, crashes and reopens.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests merge operators against a model, across flushes, compactions, snapshots, range deletes,
+//! crashes and reopens.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod common;
 
@@ -15,7 +16,8 @@ use treering_lsm::{
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Appends with a comma, cannot combine, and fails while it is told to.
+/// A merge operator that joins operands with commas. It has no partial merge, and can be set to
+/// fail or panic.
 #[derive(Debug, Default)]
 struct Listing {
     fails: AtomicBool,
@@ -33,9 +35,9 @@ impl MergeOperator for Listing {
         existing: Option<&[u8]>,
         operands: &[&[u8]],
     ) -> Result<Vec<u8>, String> {
-        assert!(!self.panics.load(Ordering::Relaxed), "told to");
+        assert!(!self.panics.load(Ordering::Relaxed), "injected panic");
         if self.fails.load(Ordering::Relaxed) {
-            return Err("told to".into());
+            return Err("injected failure".into());
         }
         let parts: Vec<&[u8]> = existing.into_iter().chain(operands.iter().copied()).collect();
         Ok(parts.join(&b','))
@@ -55,7 +57,8 @@ fn options(listing: &Arc<Listing>) -> Options {
     options
 }
 
-/// What a merge does to the model. `kind` is the number of the keyspace: listing, counter, append, set-union.
+/// Applies a merge to the model. `kind` is the keyspace's index and selects the operator: 0 is
+/// listing, 1 is counter, 2 is append and 3 is set union.
 fn add(model: &mut Map, kind: usize, key: Vec<u8>, operand: &[u8]) {
     let old = model.get(&key).map(Vec::as_slice);
     let new = match kind {
@@ -101,7 +104,7 @@ fn check(keyspace: &Keyspace, model: &Map, snapshot: Option<&Snapshot>, place: &
         assert_eq!(found.unwrap().as_deref(), expected, "{place}: multi_get");
         assert_eq!(keyspace.get_with(key, &options).unwrap().as_deref(), expected, "{place}: get");
     }
-    // Turns on and beside merged entries.
+    // Change direction on and next to merged entries.
     let mut cursor = keyspace.cursor(&options).unwrap();
     for key in &slices {
         if cursor.seek(key).unwrap() {
@@ -210,7 +213,7 @@ fn merges_do_what_the_model_does() {
                         check(&keyspace, &models[at], Some(snapshot), &place);
                     }
                 }
-                // What an operator cannot do stays to be done.
+                // Flushes and compactions must keep the operands that the operator fails to merge.
                 93 => {
                     listing.fails.store(true, Ordering::Relaxed);
                     db.flush().unwrap();
@@ -222,7 +225,7 @@ fn merges_do_what_the_model_does() {
         }
         held.clear();
         for (number, name) in NAMES.iter().enumerate() {
-            check(&db.keyspace(name).unwrap(), &models[number], None, "the end");
+            check(&db.keyspace(name).unwrap(), &models[number], None, "at the end");
         }
         db.compact().unwrap();
         db.verify().unwrap();
@@ -267,7 +270,7 @@ fn operands_survive_what_their_class_says() {
                         copy.get(b"sum").unwrap().map_or(0, |v| Counter::value(&v).unwrap());
                     assert!(
                         (synced..=sum).contains(&found),
-                        "seed {seed}: {found} of {synced} to {sum}"
+                        "seed {seed}: recovered {found}, expected {synced} to {sum}"
                     );
                 }
                 let copy = open(&disk.after_kill(), &options).unwrap();
@@ -330,7 +333,7 @@ fn an_operator_that_fails_is_told_to_readers_and_loses_nothing() {
 #[test]
 fn operators_must_be_at_hand() {
     let disk = SimDisk::new(1);
-    // An operator that nobody knows: nothing is made.
+    // With an unregistered operator, the open fails and creates no database.
     let mut unknown = tiny_options();
     unknown.default_keyspace = keyspace_options("listing");
     assert!(matches!(
@@ -354,7 +357,7 @@ fn operators_must_be_at_hand() {
     assert!(WriteBatch::new().merge(&plain, b"k", b"v").is_err());
     db.merge(b"k", b"v").unwrap();
     drop((db, plain));
-    // A database whose operator is not given is not opened, and is as before.
+    // Reopening without the required operator fails and leaves the database unchanged.
     let refused = Db::open_in(Environment::manual(Arc::new(disk.clone())), "/db", tiny_options());
     assert!(refused.unwrap_err().to_string().contains("\"listing\""));
     let db = open(&disk, &options(&listing)).unwrap();

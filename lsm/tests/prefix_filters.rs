@@ -1,5 +1,6 @@
-//! Filters over prefixes: scans of a prefix pass over tables without it, and never over one that has it.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests prefix filters. A prefix scan skips tables that do not contain the prefix, and never skips
+//! a table that does.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod common;
 
@@ -28,7 +29,7 @@ fn options(bytes: u16) -> Options {
     options
 }
 
-/// One to six bytes, many of which share their first ones.
+/// Returns a key of 1 to 6 bytes from a small alphabet, so that many keys share a prefix.
 fn key(random: &mut Random) -> Vec<u8> {
     let bytes = [0, b'a', b'b', 0xfe, 0xff];
     (0..=random.below(6)).map(|_| bytes[random.below(5) as usize]).collect()
@@ -63,7 +64,7 @@ fn check(keyspace: &Keyspace, map: &Map, random: &mut Random, place: &str) {
     }
     let expected: Vec<Vec<u8>> =
         map.range::<[u8], _>((from, to)).map(|(key, _)| key.clone()).collect();
-    // There and back: a table that was passed over stays passed over.
+    // Scan in both directions with one cursor, which must keep skipping the same tables.
     let mut cursor = keyspace.cursor(&read).unwrap();
     let (mut there, mut back) = (Vec::new(), Vec::new());
     let mut found = cursor.seek_to_first().unwrap();
@@ -79,14 +80,14 @@ fn check(keyspace: &Keyspace, map: &Map, random: &mut Random, place: &str) {
     back.reverse();
     assert_eq!(there, expected, "{place}: {read:?}");
     assert_eq!(back, expected, "{place}: {read:?}");
-    // To anywhere, in and out of the bounds.
+    // Seek to a random key, inside or outside the bounds.
     let target = key(random);
     let found = cursor.seek(&target).unwrap().then(|| cursor.key().to_vec());
     let after = expected.iter().find(|key| **key >= target).cloned();
-    assert_eq!(found, after, "{place}: {read:?} from {target:?}");
+    assert_eq!(found, after, "{place}: {read:?}, seek to {target:?}");
     let found = cursor.seek_for_prev(&target).unwrap().then(|| cursor.key().to_vec());
     let before = expected.iter().rfind(|key| **key <= target).cloned();
-    assert_eq!(found, before, "{place}: {read:?} back from {target:?}");
+    assert_eq!(found, before, "{place}: {read:?}, seek_for_prev to {target:?}");
     if !expected.is_empty() {
         let at = random.below(expected.len() as u64) as usize;
         assert!(cursor.seek(&expected[at]).unwrap());
@@ -95,7 +96,8 @@ fn check(keyspace: &Keyspace, map: &Map, random: &mut Random, place: &str) {
     }
 }
 
-/// A file of a keyspace whose filters hold other prefixes.
+/// Exports `map` through `other`, a keyspace whose prefix length may differ. Returns the paths of
+/// the SST files.
 fn foreign(db: &Db, other: &Keyspace, map: &Map, number: u64) -> Vec<PathBuf> {
     for (key, value) in map {
         other.put(key, value).unwrap();
@@ -109,7 +111,8 @@ fn foreign(db: &Db, other: &Keyspace, map: &Map, number: u64) -> Vec<PathBuf> {
 
 #[test]
 fn scans_with_prefix_filters_agree_with_a_map() {
-    // Guards: no key is missing from a scan, whatever its length, the prefix of its table and the bounds are.
+    // A scan must return every key, for any combination of key length, table prefix length and
+    // bounds.
     for seed in 0..16 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let options = options(1 + random.below(4) as u16);
@@ -163,7 +166,8 @@ fn scans_with_prefix_filters_agree_with_a_map() {
     }
 }
 
-/// A database of even users in several levels and two tables of L0, with filters that err once in some million questions.
+/// Creates a database with keys for even user IDs only, in L0 (at least 2 tables) and below. Its
+/// filters have a false positive rate of about one in several million.
 fn even_users(disk: &SimDisk, bytes: Option<u16>) -> Db {
     let mut options = tiny_options();
     options.default_keyspace = with_prefix(bytes);
@@ -189,7 +193,8 @@ fn even_users(disk: &SimDisk, bytes: Option<u16>) -> Db {
     db
 }
 
-/// Scans all odd users, of whom there is nothing; what that costs, and calls of the disk.
+/// Scans the prefix of each odd user ID, none of which has keys. Returns the performance counters
+/// and the number of disk calls.
 fn scan_odd_users(disk: &SimDisk, db: &Db) -> (PerfContext, u64) {
     let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
     let scan = |user: u32| db.default_keyspace().prefix(&user.to_be_bytes(), &cold).unwrap();
@@ -198,7 +203,7 @@ fn scan_odd_users(disk: &SimDisk, db: &Db) -> (PerfContext, u64) {
             assert_eq!((scan(user).count(), scan(user).rev().count()), (0, 0));
         }
     };
-    // The first round opens the tables.
+    // The first pass opens the tables.
     scan_all();
     let before = disk.io_count();
     let ((), cost) = db.measure(scan_all);
@@ -207,12 +212,12 @@ fn scan_odd_users(disk: &SimDisk, db: &Db) -> (PerfContext, u64) {
 
 #[test]
 fn a_scan_of_a_prefix_that_is_nowhere_reads_no_block() {
-    // Guards: what the filters are for; from L0 and from levels, forward and backward.
+    // Covers L0 and the deeper levels, and both scan directions.
     let disk = SimDisk::new(1);
     let without = even_users(&disk, None);
     let (cost, calls) = scan_odd_users(&disk, &without);
     assert_eq!(cost.prefix_negatives, 0);
-    assert!(calls >= 400, "{calls} {cost:?}");
+    assert!(calls >= 400, "{calls} disk calls, {cost:?}");
     drop(without);
 
     let disk = SimDisk::new(1);
@@ -221,7 +226,7 @@ fn a_scan_of_a_prefix_that_is_nowhere_reads_no_block() {
     assert_eq!((cost.blocks_read, calls), (0, 0), "{cost:?}");
     assert!(cost.prefix_negatives >= 3 * 400, "{cost:?}");
 
-    // A transaction's scans go the same way, with its own writes over it.
+    // A transaction's scans also use the filters, and still see its own writes.
     let keyspace = with.default_keyspace().clone();
     let mut transaction = with.transaction(Isolation::Snapshot);
     transaction.put(&keyspace, &7u32.to_be_bytes(), b"own").unwrap();
@@ -235,7 +240,8 @@ fn a_scan_of_a_prefix_that_is_nowhere_reads_no_block() {
 
 #[test]
 fn what_filters_hold_is_that_of_the_keyspace_after_reopening_too() {
-    // Guards: the manifest keeps `prefix_bytes`; what options of an opening say of it later changes nothing.
+    // The manifest stores `prefix_bytes`. A different value in the options of a later open is
+    // ignored.
     let disk = SimDisk::new(1);
     let db = even_users(&disk, Some(4));
     db.close().unwrap();
@@ -245,7 +251,7 @@ fn what_filters_hold_is_that_of_the_keyspace_after_reopening_too() {
     db.compact().unwrap();
     let (cost, calls) = scan_odd_users(&disk, &db);
     assert_eq!((cost.blocks_read, calls), (0, 0), "{cost:?}");
-    // User 399 lies behind all tables.
+    // User 399 is beyond the key range of every table, so its scans need no filter.
     assert!(cost.prefix_negatives >= 2 * 199, "{cost:?}");
     db.verify().unwrap();
 }

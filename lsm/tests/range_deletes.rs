@@ -1,5 +1,6 @@
-//! Range deletes: beside a model, through flushes, compactions, snapshots, crashes and reopens; and what they cost.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests range deletes against a model, across flushes, compactions, snapshots, crashes and
+//! reopens. Also checks their cost in memory and I/O.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod common;
 
@@ -20,7 +21,7 @@ fn key(random: &mut Random, keys: u64) -> Vec<u8> {
     format!("key{:04}", random.below(keys)).into_bytes()
 }
 
-/// A range of any kind of bounds, and short ones more often than long ones.
+/// Returns a random range with any kind of bounds. Most ranges are short.
 fn range(random: &mut Random, keys: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
     let from = random.below(keys);
     let to = from + if random.one_in(4) { random.below(keys) } else { random.below(12) };
@@ -32,7 +33,7 @@ fn range(random: &mut Random, keys: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
             _ => Bound::Included(key),
         }
     };
-    // An excluded bound at either end of one key: an empty range, not an inverted one.
+    // Equal bounds of which one or both are excluded form an empty range, not an inverted one.
     (bound(random, from), bound(random, to))
 }
 
@@ -130,7 +131,8 @@ fn range_deletes_do_what_the_model_does() {
                     }
                 }
                 76..80 => {
-                    // Later operations of a batch win, also over ranges and for keys in them.
+                    // Within a batch, later operations override earlier ones, including range
+                    // deletes.
                     let (a, b) = (key(&mut random, keys), key(&mut random, keys));
                     let range = range(&mut random, keys);
                     let mut batch = WriteBatch::new();
@@ -178,10 +180,10 @@ fn range_deletes_do_what_the_model_does() {
         db.compact().unwrap();
         db.verify().unwrap();
         for (number, name) in ["default", "other"].iter().enumerate() {
-            check(&db.keyspace(name).unwrap(), &db, &models[number], None, "the end");
+            check(&db.keyspace(name).unwrap(), &db, &models[number], None, "at the end");
         }
         let left: usize = db.stats().keyspaces.iter().map(|k| k.range_deletes).sum();
-        assert_eq!(left, 0, "seed {seed}: nothing needs a range delete after a full compaction");
+        assert_eq!(left, 0, "seed {seed}: range deletes remain after a full compaction");
     }
     assert!(most_ranges > 20, "{most_ranges}");
 }
@@ -192,7 +194,7 @@ fn a_range_delete_survives_what_its_class_says() {
     for seed in 0..40 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let db = open(&disk, &tiny_options()).unwrap();
-        // States after each write; the number of those that are durable.
+        // Track the state after each write, and the index of the last synced state.
         let (mut states, mut synced) = (vec![Map::new()], 0);
         for number in 0..300u64 {
             let mut state = states.last().unwrap().clone();
@@ -234,8 +236,8 @@ fn a_range_delete_survives_what_its_class_says() {
                 let found = contents(&open(&image, &tiny_options()).unwrap());
                 let survived = states.iter().rposition(|state| *state == found);
                 let survived =
-                    survived.unwrap_or_else(|| panic!("seed {seed}: no state of any moment"));
-                assert!(survived >= synced, "seed {seed}: {survived} survived of {synced}");
+                    survived.unwrap_or_else(|| panic!("seed {seed}: the recovered state never existed"));
+                assert!(survived >= synced, "seed {seed}: {survived} writes survived, but {synced} were synced");
                 cut_short += u32::from(survived < states.len() - 1);
             }
             let found = contents(&open(&disk.after_kill(), &tiny_options()).unwrap());
@@ -257,7 +259,7 @@ fn numbered(n: u64) -> Vec<u8> {
 fn filled(disk: &SimDisk, count: u64) -> Db {
     let db = open(disk, &tiny_options()).unwrap();
     for n in 0..count {
-        // Values that do not compress.
+        // Use incompressible values.
         let mut random = Random::new(n);
         let value: Vec<u8> = (0..100).map(|_| random.next_u64() as u8).collect();
         db.put(&numbered(n), &value).unwrap();
@@ -278,25 +280,26 @@ fn tables_that_lie_in_a_range_are_forgotten_unread() {
     db.delete_range(..&numbered(4000)[..]).unwrap();
     db.flush().unwrap();
     db.wait_for_compactions().unwrap();
-    assert_eq!(tables(&db), before, "a snapshot sees past the range");
+    assert_eq!(tables(&db), before, "tables were dropped while a snapshot needed them");
     drop(snapshot);
     let read = db.stats().compaction_read_bytes;
     db.wait_for_compactions().unwrap();
-    assert_eq!(db.stats().compaction_read_bytes, read, "nothing is read for it");
-    assert!(tables(&db) <= before / 5 + 2, "{} of {before} tables", tables(&db));
+    assert_eq!(db.stats().compaction_read_bytes, read, "dropping covered tables must not read them");
+    assert!(tables(&db) <= before / 5 + 2, "{} of {before} tables remain", tables(&db));
     assert_eq!(contents(&db).len(), 1000);
-    // The files are gone, and the database says the same when it is opened again.
+    // The dropped tables must stay dropped after a reopen.
     drop(db);
     let db = open(&disk, &tiny_options()).unwrap();
     assert_eq!(contents(&db).len(), 1000);
-    assert_eq!(db.stats().keyspaces[0].range_deletes, 1, "one table is cut into");
+    assert_eq!(db.stats().keyspaces[0].range_deletes, 1, "one partially covered table still needs the range delete");
     db.compact().unwrap();
     assert_eq!(db.stats().keyspaces[0].range_deletes, 0);
 }
 
 #[test]
 fn what_was_put_after_a_range_delete_stays_through_every_compaction_and_reopening() {
-    // Guards: entries that lose their sequence number at the bottom stay newer than a range delete that the manifest still names.
+    // Compaction into the last level zeroes sequence numbers. Such entries must still count as
+    // newer than a range delete that remains in the manifest.
     for seed in 0..30 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let mut db = filled(&disk, 300);
@@ -335,7 +338,7 @@ fn very_many_ranges_fill_a_memtable_and_are_forgotten_in_time() {
         db.delete_range(&numbered(n)[..]..=&numbered(n)[..]).unwrap();
     }
     assert!(db.stats().memtable_bytes < 4 << 20);
-    // Their memory counts, though they are not in the arena.
+    // Range deletes count towards the memtable's size, although they are stored outside its arena.
     assert!(db.stats().flush_count > flushes + 10);
     assert!(contents(&db).is_empty());
     db.flush().unwrap();
@@ -351,7 +354,7 @@ fn a_transaction_meets_range_deletes() {
     let disk = SimDisk::new(1);
     let db = filled(&disk, 100);
     for flushed in [false, true] {
-        // A key that it writes lies in a range that somebody deletes meanwhile.
+        // A concurrent range delete covers a key that the transaction writes.
         let mut transaction = db.transaction(Isolation::Snapshot);
         transaction.put(db.default_keyspace(), &numbered(5), b"mine").unwrap();
         db.delete_range(&numbered(3)[..]..&numbered(9)[..]).unwrap();
@@ -362,7 +365,8 @@ fn a_transaction_meets_range_deletes() {
             matches!(transaction.commit(&WriteOptions::default()), Err(Error::Conflict { .. })),
             "flushed: {flushed}"
         );
-        // A range that it has read; and one beside it.
+        // A concurrent range delete conflicts only if it overlaps a range that the transaction
+        // read.
         for (from, to, conflict) in
             [(15, 30, true), (20, 21, true), (40, 50, false), (30, 31, false)]
         {
@@ -406,7 +410,7 @@ fn bad_and_empty_ranges_change_nothing() {
     batch.delete_range(db.default_keyspace(), range("k", "k")).unwrap();
     assert!(batch.delete_range(db.default_keyspace(), range("l", "k")).is_err());
     assert!(batch.is_empty());
-    // The longest key, and the bound after it.
+    // Delete the longest key, whose exclusive upper bound is one byte longer than any valid key.
     let longest = vec![b'k'; 64 << 10];
     db.put(&longest, b"1").unwrap();
     db.delete_range(&longest[..]..=&longest[..]).unwrap();
@@ -434,7 +438,8 @@ fn what_scans_stumble_over_is_compacted_away_and_nothing_else_is() {
         db.compact().unwrap();
         for n in 0..6000 {
             if by_range {
-                // Newer than the range delete below are only these, so that no source can be passed whole.
+                // Put the covered keys in the same memtable as the range delete and a newer entry,
+                // so that the scan cannot skip that whole source.
                 db.put(&numbered(n), b"w").unwrap();
             } else {
                 db.delete(&numbered(n)).unwrap();
@@ -445,21 +450,22 @@ fn what_scans_stumble_over_is_compacted_away_and_nothing_else_is() {
             db.put(&numbered(7999), b"w").unwrap();
         }
         db.wait_for_compactions().unwrap();
-        assert!(entries(&db) >= 8000, "nobody asked: {}", entries(&db));
+        assert!(entries(&db) >= 8000, "compacted before any scan: {} entries", entries(&db));
         let mut cursor = db.default_keyspace().cursor(&ReadOptions::default()).unwrap();
         assert!(cursor.seek_to_first().unwrap());
         assert_eq!(cursor.key(), numbered(6000));
         drop(cursor);
         db.wait_for_compactions().unwrap();
-        assert!(entries(&db) <= 2001, "by range {by_range}: {} entries", entries(&db));
+        assert!(entries(&db) <= 2001, "by_range {by_range}: {} entries remain", entries(&db));
         assert_eq!(contents(&db).len(), 2000);
     }
 }
 
 #[test]
 fn a_forgotten_range_delete_does_not_come_back() {
-    // Guards: what is forgotten is forgotten in the manifest before an entry loses the number that made it newer. A later table whose key range
-    // meets the range, made of two that did not, must not bring it back.
+    // A discarded range delete must be removed from the manifest before a newer entry's sequence
+    // number is zeroed. Otherwise it would take effect again when a compaction merges two tables
+    // outside the range into one that spans it.
     let disk = SimDisk::new(1);
     let mut options = tiny_options();
     options.default_keyspace.level0_tables = 2;
@@ -478,7 +484,7 @@ fn a_forgotten_range_delete_does_not_come_back() {
     }
     keyspace.delete_range(&b"m"[..]..&b"n"[..]).unwrap();
     keyspace.flush().unwrap();
-    assert_eq!(db.stats().keyspaces[0].range_deletes, 0, "it meets no table");
+    assert_eq!(db.stats().keyspaces[0].range_deletes, 0, "a range delete that overlaps no table must be discarded");
     keyspace.put(b"m1", b"precious").unwrap();
     keyspace.flush().unwrap();
     keyspace.compact_range(Some((b"m", b"n"))).unwrap();
@@ -494,19 +500,19 @@ fn a_forgotten_range_delete_does_not_come_back() {
 fn ranges_inside_one_another_stay_one() {
     let disk = SimDisk::new(1);
     let db = filled(&disk, 2000);
-    // Over flushes and openings.
+    // Nested ranges in separate flushes are coalesced.
     for n in 1..400 {
         db.delete_range(..&numbered(n)[..]).unwrap();
         db.flush().unwrap();
     }
     assert!(db.stats().keyspaces[0].range_deletes <= 1);
-    // In one batch: no reader stands between its parts.
+    // So are nested ranges in one batch, because no reader can see a partial batch.
     let mut batch = WriteBatch::new();
     for n in 400..1900 {
         batch.delete_range(db.default_keyspace(), ..&numbered(n)[..]).unwrap();
     }
     db.write(&batch, &WriteOptions::default()).unwrap();
-    // What a batch of so many numbers in so many steps would take is 9 MB.
+    // Keeping every sequence number in every fragment would take 9 MB.
     let before = db.stats().memory_used;
     assert!(before < 4 << 20, "{before}");
     assert_eq!(contents(&db).len(), 101);

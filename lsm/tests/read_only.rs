@@ -1,5 +1,5 @@
-//! Opening read-only: it shows what a usual opening shows, and changes no byte.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test, also on real files")]
+//! Tests read-only mode. A read-only open sees the same data as a normal open and modifies no file.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests fail by panicking and use real files")]
 
 mod common;
 
@@ -18,7 +18,7 @@ fn open_read_only(disk: &SimDisk, path: &str) -> Result<Db> {
     Db::open_read_only_in(Environment::manual(Arc::new(disk.clone())), path, tiny_options())
 }
 
-/// Names and bytes of all files.
+/// Returns the name and contents of every file in the database directory.
 fn bytes_of(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
     let directory = Path::new("/db");
     let read = |name: String| {
@@ -42,7 +42,7 @@ fn filled(seed: u64) -> (SimDisk, Db, History) {
 
 #[test]
 fn a_reader_sees_what_the_next_opening_would_see_and_leaves_no_trace() {
-    // Guards: promise 3 of db/open.rs, after clean closes, kills and power cuts.
+    // Checks guarantee 3 of `db::open::startup` after a clean close, a kill and a power cut.
     for seed in 0..16 {
         let (disk, db, _) = filled(seed);
         let killed = disk.after_kill();
@@ -68,9 +68,9 @@ fn a_reader_sees_what_the_next_opening_would_see_and_leaves_no_trace() {
             while reader.step().unwrap() {}
             reader.close().unwrap();
             drop(second);
-            assert!(image.io_count() > calls && image.fired() == 0, "seed {seed}: it wrote");
+            assert!(image.io_count() > calls && image.fired() == 0, "seed {seed}: the read-only database attempted a write or did no I/O");
             image.clear_faults();
-            assert!(bytes_of(&image) == before, "seed {seed}: a byte was changed");
+            assert!(bytes_of(&image) == before, "seed {seed}: the read-only database modified a file");
             let db = open(&image, &tiny_options()).unwrap();
             assert_eq!(contents(&db), seen, "seed {seed}");
         }
@@ -115,7 +115,7 @@ fn everything_that_writes_is_refused_and_changes_nothing() {
     let health = db.health();
     assert!(matches!(health.state, HealthState::ReadOnly) && !health.takes_writes());
     assert!(health.to_string().starts_with("read-only"));
-    // Reading goes on, and files may be written elsewhere.
+    // Reads still work, and so does an export to another directory.
     let files = keyspace.export(.., "/files", &ReadOptions::default()).unwrap();
     assert!(files[0].entries > 0);
     db.delete_range(..).unwrap_err();
@@ -142,7 +142,7 @@ fn readers_and_a_writer_keep_each_other_out() {
     drop(second);
     open(&disk, &tiny_options()).unwrap();
 
-    // The same on real files.
+    // Repeat the checks on real files.
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("db");
     let writer = Db::open(&path, tiny_options()).unwrap();
@@ -174,7 +174,7 @@ fn a_checkpoint_that_was_never_opened_gets_no_file_by_being_read() {
 fn what_cannot_be_read_is_told() {
     let disk = SimDisk::new(1);
     assert!(matches!(open_read_only(&disk, "/db"), Err(Error::NotADatabase { .. })));
-    assert!(disk.list(Path::new("/db")).is_err(), "a directory was made");
+    assert!(disk.list(Path::new("/db")).is_err(), "the failed open created the directory");
     let (disk, db, _) = filled(1);
     db.close().unwrap();
     let manifest = disk.list(Path::new("/db")).unwrap();

@@ -1,5 +1,6 @@
-//! Point reads: the requests that they make, and where they find a key.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests the read API: the I/O that `multi_get` issues, key location, size estimates and cursor
+//! refresh.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod common;
 
@@ -13,7 +14,7 @@ fn key(number: u32) -> Vec<u8> {
     format!("key{number:04}").into_bytes()
 }
 
-/// A database with 2,000 keys in tables and nothing cached.
+/// Creates a database with 2,000 keys in tables and an empty cache.
 fn filled(disk: &SimDisk) -> Db {
     let db = open(disk, &tiny_options()).unwrap();
     (0..2000).for_each(|number| db.put(&key(number), &[7; 100]).unwrap());
@@ -21,7 +22,8 @@ fn filled(disk: &SimDisk) -> Db {
     db
 }
 
-/// Promise 6 of the simulated disk holds above it too: a read of many blocks must not take its order from a random hash.
+/// Simulations must be reproducible (guarantee 6 of `io::sim`), so the order of block reads must
+/// not depend on a randomly seeded hash.
 #[test]
 fn a_multi_get_never_asks_for_its_blocks_in_another_order() {
     let trace = || {
@@ -37,7 +39,8 @@ fn a_multi_get_never_asks_for_its_blocks_in_another_order() {
     assert!((0..4).all(|_| trace() == first));
 }
 
-/// Without filters every key goes through three tables of L0, of which two do not have it, to the level below.
+/// Filters are disabled, so a lookup reads each of the 3 L0 tables, and then the level below, until
+/// it finds the key.
 #[test]
 fn a_multi_get_goes_on_to_older_tables_and_reads_what_single_gets_read() {
     let layered = |disk: &SimDisk| {
@@ -55,7 +58,8 @@ fn a_multi_get_goes_on_to_older_tables_and_reads_what_single_gets_read() {
         }
         db
     };
-    // More than are taken together, more than are in flight together, some twice, some never written.
+    // Use more keys than `multi_get` processes at once and more than it keeps in flight. Some are
+    // duplicates and some were never written.
     let keys: Vec<Vec<u8>> = (0..300).map(|number| key(number * 37 % 2100)).collect();
     let keys: Vec<&[u8]> = keys.iter().chain(&keys[..50]).map(Vec::as_slice).collect();
     let (one_disk, many_disk) = (SimDisk::new(3), SimDisk::new(3));
@@ -69,9 +73,9 @@ fn a_multi_get_goes_on_to_older_tables_and_reads_what_single_gets_read() {
     assert_eq!(ask(&ReadOptions::default()), expected);
     let asked = many_disk.io_count() - many_began;
     assert_eq!(asked, one_disk.io_count() - one_began);
-    assert!(asked > 100, "{asked} reads");
+    assert!(asked > 100, "only {asked} reads");
     assert_eq!(ask(&ReadOptions::default()), expected);
-    assert_eq!(many_disk.io_count() - many_began, asked, "all was cached");
+    assert_eq!(many_disk.io_count() - many_began, asked, "the second multi_get should read only from the cache");
     let nothing_kept = ReadOptions { fill_cache: false, ..ReadOptions::default() };
     assert_eq!(ask(&nothing_kept), expected);
 }
@@ -110,7 +114,7 @@ fn an_estimate_is_right_to_about_a_block_of_each_table() {
     assert!(whole.entries - left.entries - right.entries <= 2, "{left:?} {right:?}");
     let nothing = [keyspace.estimate(&last[..]..), keyspace.estimate(&middle[..]..&first[..])];
     assert!(nothing.iter().all(|found| found.as_ref().is_ok_and(|found| found.file_bytes == 0)));
-    // Answered by what the manifest and the indexes say, whatever is in memory.
+    // Estimates use only the manifest and the table indexes, and ignore the memtables.
     db.put(b"unflushed", b"1").unwrap();
     assert_eq!(keyspace.estimate(..).unwrap(), whole);
 }
@@ -132,14 +136,14 @@ fn a_refreshed_cursor_sees_now_stays_on_its_key_and_lets_go_of_dead_tables() {
     (0..2000).for_each(|number| db.put(&key(number), b"new").unwrap());
     db.delete(&key(700)).unwrap();
     db.compact().unwrap();
-    assert!(tables() > before, "the cursors keep the old tables: {} after {before}", tables());
+    assert!(tables() > before, "the cursors should pin the old tables: {} tables, {before} before", tables());
     assert_eq!((now.key(), now.value()), (&key(700)[..], &[7; 100][..]));
     assert!(now.refresh().unwrap() && then.refresh().unwrap());
     assert_eq!((now.key(), now.value()), (&key(701)[..], &b"new"[..]));
     assert_eq!((then.key(), then.value()), (&key(700)[..], &[7; 100][..]));
     assert!(now.prev().unwrap() && then.prev().unwrap());
     assert_eq!((now.key(), then.key()), (&key(699)[..], &key(699)[..]));
-    // The bounds stay; a cursor that stands nowhere stays nowhere.
+    // A refresh keeps the bounds, and an invalid cursor stays invalid.
     assert!(now.seek_to_last().unwrap());
     assert_eq!(now.key(), key(1998));
     assert!(!now.next().unwrap() && !now.refresh().unwrap());
@@ -148,7 +152,7 @@ fn a_refreshed_cursor_sees_now_stays_on_its_key_and_lets_go_of_dead_tables() {
     db.compact().unwrap();
     now.refresh().unwrap();
     while db.step().unwrap() {}
-    assert!(tables() <= before, "{} tables are left of {before}", tables());
+    assert!(tables() <= before, "obsolete tables are still pinned: {} tables, {before} before", tables());
     db.close().unwrap();
     assert!(matches!(now.refresh(), Err(Error::Closed)));
 }

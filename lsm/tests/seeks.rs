@@ -1,5 +1,6 @@
-//! Cold seeks: what they ask the device for, that they show what is there, and that errors reach the caller.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests cursor seeks with a cold cache: the reads they issue, their results, and the propagation
+//! of I/O errors. A *source* is one input of the merging cursor: an L0 table or a deeper level.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod common;
 
@@ -12,7 +13,7 @@ use treering_lsm::io::Disk;
 use treering_lsm::io::sim::{Call, Fault};
 use treering_lsm::{Cursor, Db, Environment, Error, Options, ReadOptions};
 
-/// Tables of L0 over the level below.
+/// The number of L0 tables in the test database.
 const L0_COUNT: usize = 4;
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -35,8 +36,8 @@ fn open(disk: &WatchedDisk, direct_io: bool) -> Db {
     Db::open_in(environment, "/db", options(direct_io)).unwrap()
 }
 
-/// 3,000 keys in one level, and every eighth in each of [`L0_COUNT`] tables over it; and nothing cached, since the database is
-/// opened anew. Some keys are gone.
+/// Creates a database with 3,000 keys in one level and [`L0_COUNT`] L0 tables. Each L0 table
+/// overwrites every 8th key and deletes a few keys. The database is reopened to empty its cache.
 fn filled(seed: u64, direct_io: bool) -> (WatchedDisk, Db, Model) {
     let disk = WatchedDisk::new(seed);
     let (mut random, mut model) = (Random::new(seed), Model::new());
@@ -59,7 +60,7 @@ fn filled(seed: u64, direct_io: bool) -> (WatchedDisk, Db, Model) {
     assert_eq!(db.stats().keyspaces[0].levels[0].files, L0_COUNT as u64);
     db.close().unwrap();
     let db = open(&disk, direct_io);
-    // Opens the tables.
+    // Open the tables without caching any data blocks.
     let nothing_kept = ReadOptions { fill_cache: false, ..ReadOptions::default() };
     let mut cursor = db.default_keyspace().cursor(&nothing_kept).unwrap();
     cursor.seek_to_first().unwrap();
@@ -75,12 +76,12 @@ fn a_cold_seek_asks_for_the_blocks_of_all_sources_at_once() {
         for fill_cache in [false, true] {
             let options = ReadOptions { fill_cache, ..ReadOptions::default() };
             let mut cursor = db.default_keyspace().cursor(&options).unwrap();
-            // A key that every source has, so that none goes on to a second block.
+            // Every source contains this key, so none needs to read a second block.
             assert!(cursor.seek(&key(1600)).unwrap());
             assert_eq!((cursor.key(), cursor.value()), (&key(1600)[..], &model[&key(1600)][..]));
             let asked = disk.take();
             assert_eq!((asked.queues.as_slice(), asked.waits()), (&[L0_COUNT + 1][..], 1));
-            // Again, with another cursor: from the cache, if it was to be filled.
+            // A second cursor's seek is served from the cache if `fill_cache` is set.
             let mut cursor = db.default_keyspace().cursor(&options).unwrap();
             assert!(cursor.seek(&key(1600)).unwrap());
             let asked = disk.take();
@@ -103,7 +104,7 @@ fn a_cold_seek_asks_for_the_blocks_of_all_sources_at_once() {
     }
 }
 
-/// The same call makes the same requests, however the queue orders their ends.
+/// A seek issues the same reads in the same order, regardless of the order in which they complete.
 #[test]
 fn a_seek_never_asks_for_its_blocks_in_another_order() {
     let trace = || {
@@ -128,7 +129,8 @@ fn a_scan_after_a_cold_seek_waits_for_the_device_a_few_times() {
                 assert!(if reverse { cursor.prev() } else { cursor.next() }.unwrap());
             }
             let asked = disk.take();
-            // One for the seek (a reverse scan seeks twice), then one or two for each source: 100 entries are some 12 blocks.
+            // The seek waits once (a reverse scan seeks twice). Each source then waits once or
+            // twice, because 100 entries span about 12 blocks.
             assert!(asked.waits() <= 3 + 2 * (L0_COUNT + 1), "{number}: {asked:?}");
             assert!(asked.reads.len() > asked.waits());
         }
@@ -164,9 +166,9 @@ fn nothing_is_read_ahead_beyond_a_bound() {
         };
         let (seen, bounded) = read(&options, reverse);
         assert!((25..=31).contains(&seen), "{seen}");
-        // Thirty entries are four blocks of the level, and each table of L0 has one or two.
+        // 30 entries span 4 blocks in the level, and 1 or 2 blocks in each L0 table.
         assert!(bounded <= (6 + 2 * L0_COUNT) * 1200, "{bounded} bytes read");
-        assert!(free > bounded + (16 << 10), "{free} bytes read without a bound, {bounded} with");
+        assert!(free > bounded + (16 << 10), "{free} bytes read without a bound, {bounded} with one");
     }
 }
 
@@ -267,9 +269,10 @@ fn an_error_under_one_block_reaches_the_caller_and_the_next_seek_is_whole() {
                         assert_eq!(path, table);
                         assert!(!cursor.valid());
                     }
-                    // The flip may have met what direct reads fetch beside the block.
+                    // The flipped bit may be in the extra bytes that a direct read fetches around
+                    // the block.
                     (_, Ok(true)) if !hit || !matches!(fault, Fault::Error(_)) => {}
-                    (fault, outcome) => panic!("{fault:?} of {table:?}: {outcome:?}"),
+                    (fault, outcome) => panic!("{fault:?} in {table:?}: unexpected result {outcome:?}"),
                 }
                 assert!(cursor.seek(&key(1600)).unwrap());
                 assert_eq!(cursor.value(), model[&key(1600)]);
@@ -278,6 +281,6 @@ fn an_error_under_one_block_reaches_the_caller_and_the_next_seek_is_whole() {
             }
         }
     }
-    // A direct read of one unit cannot be short.
-    assert!(fired as usize >= 5 * (L0_COUNT + 1), "{fired} faults fired");
+    // A direct read of a single alignment unit cannot be shortened.
+    assert!(fired as usize >= 5 * (L0_COUNT + 1), "only {fired} faults fired");
 }

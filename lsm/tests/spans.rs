@@ -1,5 +1,5 @@
-//! Spans of the feature `tracing`: which there are, and that each one ends.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests the spans that the `tracing` feature emits.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod common;
 
@@ -10,7 +10,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 use treering_lsm::io::sim::SimDisk;
 
-/// Names of spans by their ids, and what was entered and left.
+/// The names of all spans in creation order, and the number that were entered but not yet exited.
 #[derive(Default)]
 struct Seen {
     names: Mutex<Vec<&'static str>>,

@@ -1,6 +1,7 @@
-//! Many threads on one database with its own background threads: writers, readers, snapshots, flushes and manual compactions
-//! at once, all with tiny sizes, so that generations and levels change all the time.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test")]
+//! Tests a database with real background threads under concurrent writes, reads, snapshots, flushes
+//! and manual compactions, and under background failures. Tiny size limits keep the memtables and
+//! levels changing constantly.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests fail by panicking and spawn threads")]
 
 mod common;
 
@@ -21,8 +22,9 @@ fn number(value: &[u8]) -> u64 {
     u64::from_be_bytes(value[..8].try_into().unwrap())
 }
 
-/// Each writer puts its round number under all its keys, by batches over two keyspaces. What was acknowledged is never unseen, no
-/// batch is seen in part, and no snapshot changes.
+/// Each writer stores its round number under each of its keys, in batches that span two keyspaces.
+/// Readers check that acknowledged writes stay visible, batches are atomic and snapshots are
+/// stable.
 #[test]
 fn what_was_acknowledged_is_seen_by_everybody_from_then_on() {
     let disk = SimDisk::new(1);
@@ -105,7 +107,7 @@ fn what_was_acknowledged_is_seen_by_everybody_from_then_on() {
                             .map_or(0, |at| seen[at].1)
                     };
                     for (slot, round) in floor.iter().enumerate() {
-                        assert!(seen_of(slot) >= *round, "slot {slot} is behind round {round}");
+                        assert!(seen_of(slot) >= *round, "slot {slot} is older than acknowledged round {round}");
                     }
                     assert_eq!(seen, all(random.one_in(2)));
                 }
@@ -136,7 +138,8 @@ fn what_was_acknowledged_is_seen_by_everybody_from_then_on() {
     }
 }
 
-/// Guards: a thread that panics (a bug of ours) is an error for whoever waits for its work, not a wait for ever.
+/// If a background thread panics, callers that wait for its work must get an error instead of
+/// blocking forever.
 #[test]
 fn a_panic_in_the_background_leaves_nobody_waiting() {
     for thread in ["treering-flush", "treering-compact"] {
@@ -169,8 +172,8 @@ fn a_panic_in_the_background_leaves_nobody_waiting() {
     }
 }
 
-/// A writer waits for a free memtable while flushes fail now and then, but not for ever for a device that takes no table at all;
-/// and when the device is well again, so is the database.
+/// A writer waits for a free memtable through occasional flush failures, but gets an error if
+/// flushes keep failing. Writes succeed again once the disk recovers.
 #[test]
 fn nobody_waits_for_ever_for_a_flush_that_cannot_succeed() {
     let disk = SimDisk::new(1);
@@ -185,12 +188,12 @@ fn nobody_waits_for_ever_for_a_flush_that_cannot_succeed() {
         }
     };
     assert!(matches!(error, Error::Io { operation: "sync", .. }), "{error}");
-    assert!(written >= 16, "the memtables take some: {written}");
+    assert!(written >= 16, "only {written} writes succeeded before the memtables filled");
     disk.clear_faults();
     while db.put(&written.to_be_bytes(), b"again").is_err() {
         std::thread::yield_now();
     }
     for number in 0..=written {
-        assert!(db.get(&number.to_be_bytes()).unwrap().is_some(), "write {number} is gone");
+        assert!(db.get(&number.to_be_bytes()).unwrap().is_some(), "write {number} was lost");
     }
 }

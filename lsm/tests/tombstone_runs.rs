@@ -1,5 +1,6 @@
-//! Scans write down that a long run of deleted keys is empty: once, and never over what somebody has written since.
-#![allow(clippy::unwrap_used, reason = "a test panics where something is wrong")]
+//! Tests the optimization in which a scan covers a long run of point tombstones with a range
+//! tombstone. Each run is covered only once, and the range tombstone never hides a newer write.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod common;
 
@@ -17,7 +18,7 @@ fn key(number: u32) -> [u8; 4] {
     number.to_be_bytes()
 }
 
-/// Keys up to 120, of which the first hundred are deleted.
+/// Creates a database with 120 keys and deletes the first 100.
 fn with_run(disk: &SimDisk) -> Db {
     let db = common::open(disk, &tiny_options()).unwrap();
     (0..DELETED + 20).for_each(|number| db.put(&key(number), b"value").unwrap());
@@ -83,7 +84,7 @@ fn what_came_after_the_moment_of_the_scan_is_not_covered() {
         let mut cursor = db.default_keyspace().cursor(&ReadOptions::default()).unwrap();
         write(&db);
         assert!(cursor.seek_to_first().unwrap());
-        assert_eq!(cursor.key(), key(DELETED), "it sees its moment");
+        assert_eq!(cursor.key(), key(DELETED), "the cursor must not see writes made after its creation");
         assert_eq!(db.get(&key(7)).unwrap().as_deref(), Some(&b"new"[..]), "write {at}");
         assert_eq!(first(&db), key(7));
     }
@@ -91,7 +92,8 @@ fn what_came_after_the_moment_of_the_scan_is_not_covered() {
 
 #[test]
 fn deletes_that_are_in_no_log_come_back_with_what_they_were_part_of() {
-    // Guards: keys that were moved by a batch without a log, and were in neither place after a crash.
+    // An unlogged batch moves keys by deleting and rewriting them, and a crash loses that batch. If
+    // the range tombstone over its deletes survived, the keys would be lost from both locations.
     let disk = SimDisk::new(1);
     let db = common::open(&disk, &tiny_options()).unwrap();
     (0..50).for_each(|number| db.put(&key(number), b"value").unwrap());

@@ -1,5 +1,5 @@
-//! Optimistic transactions: what they see, what they refuse, and what is left after a crash.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests optimistic transactions: visibility, conflict detection and crash atomicity.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod common;
 
@@ -49,12 +49,13 @@ fn a_transaction_sees_its_own_writes_over_its_snapshot() {
     assert_eq!(keys(&mut transaction, b"a", b"zz"), [&b"a"[..], b"b", b"bb", b"d"]);
     assert_eq!(keys(&mut transaction, b"b", b"c"), [&b"b"[..], b"bb"]);
     assert!(keys(&mut transaction, b"c", b"b").is_empty());
-    assert!(keyspace.get(b"bb").unwrap().is_none(), "nobody else sees it before the commit");
+    assert!(keyspace.get(b"bb").unwrap().is_none(), "an uncommitted write is visible outside the transaction");
 }
 
 #[test]
 fn a_lost_update_is_refused_wherever_the_other_version_has_gone() {
-    // Guards: a conflict is found in a memtable, in L0, after a compaction, and when the other commit was a delete.
+    // The conflicting write must be detected in a memtable, in L0 and after a compaction, whether
+    // it is a put or a delete.
     for isolation in ISOLATIONS {
         for moved in 0..4 {
             for is_delete in [false, true] {
@@ -75,11 +76,11 @@ fn a_lost_update_is_refused_wherever_the_other_version_has_gone() {
                     db.compact().unwrap();
                 }
                 if moved > 2 {
-                    // Something newer of other keys on top.
+                    // Add a newer table that contains only other keys.
                     db.put(b"j", b"1").unwrap();
                     db.flush().unwrap();
                 }
-                assert!(is_refused(loser), "{isolation:?}, moved {moved}, delete {is_delete}");
+                assert!(is_refused(loser), "no conflict: {isolation:?}, stage {moved}, delete {is_delete}");
                 let expected = (!is_delete).then_some(&b"winner"[..]);
                 assert_eq!(db.get(b"k").unwrap().as_deref(), expected);
             }
@@ -123,7 +124,7 @@ fn a_read_for_update_is_guarded_also_where_nothing_is_written() {
         let (quiet, beside, lost) = (begin(), begin(), begin());
         assert!(!is_refused(quiet));
         keyspace.put(b"other", b"1").unwrap();
-        assert!(!is_refused(beside), "what was only read is the state at one moment");
+        assert!(!is_refused(beside), "plain reads must not conflict in a transaction that writes nothing");
         keyspace.put(b"lease", b"taken").unwrap();
         assert!(is_refused(lost));
     }
@@ -150,7 +151,7 @@ fn a_range_that_cannot_be_read_on_ends_and_shows_no_own_writes_behind_the_gap() 
         let rest: Vec<_> = range.by_ref().collect();
         disk.clear_faults();
         assert!(disk.fired() > fired);
-        assert!(rest.last().unwrap().is_err(), "own writes follow the error");
+        assert!(rest.last().unwrap().is_err(), "the scan returned pending writes after the error");
         assert_eq!(rest.iter().filter(|entry| entry.is_err()).count(), 1);
         assert!(range.next().is_none());
     }
@@ -173,7 +174,7 @@ fn a_phantom_is_a_conflict_of_a_serializable_transaction() {
             db.flush().unwrap();
         }
         assert!(is_refused(counts));
-        assert!(!is_refused(beside), "a change outside of its range is none of its business");
+        assert!(!is_refused(beside), "a write outside the scanned range must not conflict");
     }
 }
 
@@ -196,7 +197,7 @@ fn bad_input_changes_nothing_and_an_empty_transaction_commits() {
 
 type Map = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
 
-/// A transaction of the model beside one of the database.
+/// An open transaction and its model.
 struct Running {
     real: Transaction,
     isolation: Isolation,
@@ -206,7 +207,7 @@ struct Running {
     read: Vec<(u8, Vec<u8>, Vec<u8>)>,
 }
 
-/// What the changes since the beginning of a transaction mean for it.
+/// Returns whether a commit made since the transaction began conflicts with it.
 fn conflicts(running: &Running, log: &[Vec<(u8, Vec<u8>)>]) -> bool {
     log[running.begun..].iter().flatten().any(|(keyspace, key)| {
         let reads =
@@ -217,7 +218,8 @@ fn conflicts(running: &Running, log: &[Vec<(u8, Vec<u8>)>]) -> bool {
     })
 }
 
-/// Interleaved transactions and plain writes against a model that keeps a log of what every commit changed.
+/// Runs interleaved transactions and plain writes against a model that logs the keys of each
+/// commit. Returns the number of transactions that committed and the number that conflicted.
 fn play(seed: u64, steps: usize) -> (usize, usize) {
     let mut random = Random::new(seed);
     let db = open(&SimDisk::new(seed), &tiny_options()).unwrap();
@@ -373,12 +375,12 @@ fn interleaved_transactions_do_what_a_model_does() {
         committed += more;
         refused += fewer;
     }
-    assert!(committed > 500 && refused > 300, "{committed} committed, {refused} refused");
+    assert!(committed > 500 && refused > 300, "{committed} committed, {refused} conflicted");
 }
 
 #[test]
 fn threads_that_count_together_lose_no_count() {
-    // Guards: between the look for conflicts and the write nobody else can commit.
+    // No other commit may run between a transaction's conflict check and its write.
     const EACH: u32 = 300;
     let directory = tempfile::tempdir().unwrap();
     let db = Db::open(directory.path(), tiny_options()).unwrap();
@@ -405,7 +407,7 @@ fn threads_that_count_together_lose_no_count() {
 
 #[test]
 fn a_transaction_is_there_whole_or_not_at_all_after_a_crash() {
-    // Guards: what a commit acknowledged survives as its class promises, and never a part of it.
+    // A transaction survives a crash as its durability mode specifies, and never partially.
     let mut whole = 0;
     for seed in 0..60 {
         let disk = SimDisk::new(seed);
@@ -442,7 +444,7 @@ fn a_transaction_is_there_whole_or_not_at_all_after_a_crash() {
             };
             let survived = number(other.get(b"number").unwrap());
             assert_eq!(survived, number(db.get(b"number").unwrap()), "seed {seed}");
-            assert!(survived >= synced, "seed {seed}: {survived} of {synced}");
+            assert!(survived >= synced, "seed {seed}: {survived} transactions survived, but {synced} were synced");
             for entry in 1..=20u32 {
                 let found = other.get(format!("entry{entry}").as_bytes()).unwrap();
                 assert_eq!(found.is_some(), entry <= survived, "seed {seed}");

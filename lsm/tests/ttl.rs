@@ -1,5 +1,10 @@
-//! Time to live: nothing goes too early, everything goes in time, tables go whole, and no crash changes that.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests time to live (TTL). Entries expire neither early nor much too late, expired tables are
+//! dropped whole, and both hold across crashes.
+//!
+//! The engine periodically records a *time mark*, which maps the current time to the last sequence
+//! number. It expires entries by writing an *expiry tombstone*: a range tombstone over all keys at
+//! the sequence number of a mark that is older than the TTL.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod common;
 
@@ -13,7 +18,7 @@ use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 use treering_lsm::{Counter, Db, Environment, Keyspace, KeyspaceOptions, Options, ReadOptions};
 
 const TTL: Duration = Duration::from_secs(64);
-/// Within so much after its time an entry is gone.
+/// The longest that an entry may remain visible after its TTL ends.
 const LATE: Duration = Duration::from_secs(8);
 
 fn keyspace_options() -> KeyspaceOptions {
@@ -42,7 +47,7 @@ fn contents(db: &Db) -> BTreeMap<Vec<u8>, Vec<u8>> {
     range.map(|entry| entry.unwrap()).map(|(key, value)| (key, value.to_vec())).collect()
 }
 
-/// Time passes, and the background work of it is done.
+/// Advances the clock by `time` in steps of up to 1 second, running all background work after each.
 fn pass(db: &Db, clock: &ManualClock, time: Duration) {
     let step = Duration::from_secs(1);
     let mut left = time;
@@ -60,7 +65,7 @@ fn entries_live_as_long_as_they_may_and_not_much_longer() {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let clock = Arc::new(ManualClock::default());
         let mut db = open(&disk, &clock);
-        // When each key was last written, and what.
+        // The time and value of each key's last write.
         let mut model: BTreeMap<Vec<u8>, (Duration, Vec<u8>)> = BTreeMap::new();
         for step in 0..400 {
             let place = format!("seed {seed} step {step}");
@@ -88,7 +93,7 @@ fn entries_live_as_long_as_they_may_and_not_much_longer() {
                     }
                     db = open(&disk, &clock);
                 }
-                // The machine was off for a while.
+                // Simulate downtime.
                 4 if random.one_in(3) => {
                     db.close().unwrap();
                     clock.sleep(Duration::from_secs(random.below(100)));
@@ -103,12 +108,12 @@ fn entries_live_as_long_as_they_may_and_not_much_longer() {
                 match found.get(key) {
                     Some(there) => {
                         assert_eq!(there, value, "{place}");
-                        assert!(now < *written + TTL + LATE, "{place}: too late");
+                        assert!(now < *written + TTL + LATE, "{place}: an entry outlived its TTL");
                     }
                     None => {
                         assert!(
                             now >= *written + TTL,
-                            "{place}: {:?} too early",
+                            "{place}: an entry expired {:?} too early",
                             *written + TTL - now
                         );
                         expired += 1;
@@ -123,7 +128,7 @@ fn entries_live_as_long_as_they_may_and_not_much_longer() {
         assert!(contents(&db).is_empty(), "seed {seed}");
         while db.step().unwrap() {}
         let tables: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
-        assert_eq!(tables, 0, "seed {seed}: expired tables are dropped");
+        assert_eq!(tables, 0, "seed {seed}: expired tables were not dropped");
         db.verify().unwrap();
     }
     assert!(expired > 500, "{expired}");
@@ -131,7 +136,7 @@ fn entries_live_as_long_as_they_may_and_not_much_longer() {
 
 #[test]
 fn a_power_cut_makes_nothing_expire_that_is_written_after_it() {
-    // Guards: numbers up to a time mark are not given out again, though the log that held them is lost.
+    // Sequence numbers up to a time mark must not be reused, even if their WAL records are lost.
     for seed in 0..40 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let clock = Arc::new(ManualClock::default());
@@ -167,7 +172,7 @@ fn operands_expire_and_other_keyspaces_keep_everything() {
     counting.merge_operator = Some(Counter::NAME.to_owned());
     let recent = db.create_keyspace("recent", counting).unwrap();
     let kept = db.create_keyspace("kept", tiny_options().default_keyspace).unwrap();
-    // One event a second. Folded ones expire with the newest of them.
+    // Count one event per second. Combined operands expire with the newest of them.
     for _ in 0..300 {
         recent.merge(b"events", &Counter::add(1)).unwrap();
         kept.put(b"k", b"v").unwrap();
@@ -185,11 +190,12 @@ fn operands_expire_and_other_keyspaces_keep_everything() {
 
 #[test]
 fn what_was_there_before_its_first_time_to_live_counts_as_written_then() {
-    // Guards: entries that have lost their sequence numbers do not expire by time marks from before, and do expire where nothing is written any more.
+    // Entries with zeroed sequence numbers must not expire because of time marks from before the
+    // TTL was added. They must still expire if the database receives no more writes.
     for is_killed in [false, true] {
         let disk = SimDisk::new(1);
         let clock = Arc::new(ManualClock::default());
-        // Its default keyspace expires, so there are time marks.
+        // The default keyspace has a TTL, so the database records time marks from the start.
         let db = open(&disk, &clock);
         let kept = db.create_keyspace("kept", tiny_options().default_keyspace).unwrap();
         for number in 0..200u32 {
@@ -198,7 +204,7 @@ fn what_was_there_before_its_first_time_to_live_counts_as_written_then() {
             pass(&db, &clock, Duration::from_secs(1));
         }
         db.compact().unwrap();
-        // One in a table of L0, one in memory.
+        // Leave one entry in an L0 table and one in the memtable.
         kept.put(b"flushed", b"1").unwrap();
         db.flush().unwrap();
         kept.put(b"fresh", b"1").unwrap();
@@ -226,7 +232,7 @@ fn what_was_there_before_its_first_time_to_live_counts_as_written_then() {
 
 #[test]
 fn a_time_to_live_that_changes_takes_nothing_too_early_and_leaves_nothing() {
-    /// When a key was written, and whether it may be gone.
+    /// The time at which a key was written, and whether it may have expired.
     type Written = (Duration, bool);
     let (mut expired, mut outlived) = (0, 0);
     for seed in 0..12 {
@@ -235,7 +241,7 @@ fn a_time_to_live_that_changes_takes_nothing_too_early_and_leaves_nothing() {
         let mut db = open(&disk, &clock);
         let mut model: BTreeMap<Vec<u8>, Written> = BTreeMap::new();
         let mut ttl = Some(TTL);
-        // When it was last set, and when there was last none.
+        // The time of the last TTL change, and the last time that the keyspace had no TTL.
         let (mut set_at, mut begun_at) = (Duration::ZERO, Duration::ZERO);
         for step in 0..500 {
             let place = format!("seed {seed} step {step}");
@@ -258,14 +264,14 @@ fn a_time_to_live_that_changes_takes_nothing_too_early_and_leaves_nothing() {
             for (key, (written, may_go)) in &mut model {
                 *may_go |= ttl.is_some_and(|ttl| now >= begun_at.max(*written) + ttl);
                 let is_there = found.contains_key(key);
-                assert!(is_there || *may_go, "{place}: {} is gone", key.escape_ascii());
+                assert!(is_there || *may_go, "{place}: {} expired too early", key.escape_ascii());
                 let until = ttl.map(|ttl| set_at.max(*written) + ttl + ttl / 8);
                 let is_late = until.is_some_and(|until| now >= until);
-                assert!(!is_there || !is_late, "{place}: {} is still there", key.escape_ascii());
+                assert!(!is_there || !is_late, "{place}: {} outlived its TTL", key.escape_ascii());
                 expired += u32::from(!is_there);
                 outlived += u32::from(is_there && now > *written + 4 * TTL);
             }
-            assert!(found.keys().all(|key| model.contains_key(key)), "{place}: one came back");
+            assert!(found.keys().all(|key| model.contains_key(key)), "{place}: an expired key reappeared");
             model.retain(|key, _| found.contains_key(key));
             if random.one_in(25) {
                 let next = [None, Some(TTL / 2), Some(TTL), Some(3 * TTL)];
@@ -281,12 +287,13 @@ fn a_time_to_live_that_changes_takes_nothing_too_early_and_leaves_nothing() {
         }
         db.verify().unwrap();
     }
-    assert!(expired > 500 && outlived > 100, "{expired} expired, {outlived} outlived");
+    assert!(expired > 500 && outlived > 100, "{expired} expired, {outlived} lived longer than 4 times the initial TTL");
 }
 
 #[test]
 fn what_a_range_deleted_does_not_come_back_when_the_rest_expires() {
-    // Guards: the range of an expiry takes no range delete away from readers who do not see it.
+    // An expiry tombstone must not replace a range delete for readers that cannot see the
+    // tombstone.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -297,13 +304,13 @@ fn what_a_range_deleted_does_not_come_back_when_the_rest_expires() {
     db.put(b"z", b"1").unwrap();
     for second in 0..90 {
         pass(&db, &clock, Duration::from_secs(1));
-        assert!(db.get(b"x").unwrap().is_none(), "back after {second} s");
+        assert!(db.get(b"x").unwrap().is_none(), "the deleted key reappeared after {second} s");
     }
 }
 
 #[test]
 fn a_held_snapshot_does_not_keep_an_idle_keyspace_from_expiring() {
-    // Guards: the time to live of entries that are the last ones written, also after a crash.
+    // The most recently written entries must expire too, and must stay expired after a crash.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -316,12 +323,12 @@ fn a_held_snapshot_does_not_keep_an_idle_keyspace_from_expiring() {
     let db = open(&image, &clock);
     assert!(db.get(b"x").unwrap().is_none());
     db.put(b"x", b"2").unwrap();
-    assert!(db.get(b"x").unwrap().is_some(), "the number of the expiry is not given out again");
+    assert!(db.get(b"x").unwrap().is_some(), "the expiry tombstone's sequence number was reused");
 }
 
 #[test]
 fn a_snapshot_keeps_not_seeing_what_was_deleted_when_an_expiry_comes_before_a_flush() {
-    // Guards: no table says that a range delete was applied to it that was still in a memtable.
+    // A table must not record a range delete as applied while that delete is still in a memtable.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -333,7 +340,7 @@ fn a_snapshot_keeps_not_seeing_what_was_deleted_when_an_expiry_comes_before_a_fl
     db.default_keyspace().delete_range(&b"x"[..]..&b"y"[..]).unwrap();
     let then = ReadOptions { snapshot: Some(db.snapshot()), ..ReadOptions::default() };
     db.put(b"zz", b"1").unwrap();
-    // The compaction that is due comes only after the expiry.
+    // Fail the pending compaction once, to delay it until after the expiry.
     let is_table = |path: &std::path::Path| path.extension().is_some_and(|e| e == "sst");
     let at_table = move |call, path: &std::path::Path| call == Call::Write && is_table(path);
     disk.fail_matching(at_table, libc::EIO, true);
@@ -348,7 +355,7 @@ fn a_snapshot_keeps_not_seeing_what_was_deleted_when_an_expiry_comes_before_a_fl
     }
 }
 
-/// A wall clock that can be set.
+/// A clock whose wall time can be set ahead of its monotonic time.
 #[derive(Debug, Default)]
 struct Settable {
     inner: ManualClock,
@@ -371,7 +378,8 @@ impl Clock for Settable {
 
 #[test]
 fn a_clock_that_was_ahead_for_a_moment_does_not_end_expiry() {
-    // Guards: entries go in time although the wall clock is years behind the last time mark, also of an earlier opening.
+    // Entries must expire on time even if the wall clock is years behind the last time mark,
+    // including a mark from before a reopen.
     let disk = SimDisk::new(1);
     let clock = Arc::new(Settable::default());
     let db = open_by(&disk, clock.clone());
@@ -384,7 +392,7 @@ fn a_clock_that_was_ahead_for_a_moment_does_not_end_expiry() {
         for second in 0..72u64 {
             pass(db, &clock.inner, Duration::from_secs(1));
             db.put(b"tick", b"1").unwrap();
-            assert!(second > 62 || db.get(b"x").unwrap().is_some(), "{second} s");
+            assert!(second > 62 || db.get(b"x").unwrap().is_some(), "expired after only {second} s");
         }
         pass(db, &clock.inner, Duration::from_secs(2));
         assert!(db.get(b"x").unwrap().is_none());
@@ -394,7 +402,8 @@ fn a_clock_that_was_ahead_for_a_moment_does_not_end_expiry() {
     check(&open_by(&disk, clock.clone()));
 }
 
-/// A clock that somebody looks at the database by: each time that the engine asks it.
+/// A clock that runs a callback whenever it is read, so that a test can observe the database in the
+/// middle of background work.
 #[derive(Default)]
 struct Watched {
     inner: ManualClock,
@@ -403,13 +412,13 @@ struct Watched {
 
 impl std::fmt::Debug for Watched {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Watched")
+        f.write_str("HookedClock")
     }
 }
 
 impl Clock for Watched {
     fn now(&self) -> Duration {
-        // Not while it looks.
+        // Remove the callback while it runs, so that it is not called recursively.
         let look = self.look.lock().unwrap().take();
         if let Some(mut look) = look {
             look();
@@ -425,7 +434,8 @@ impl Clock for Watched {
 
 #[test]
 fn what_has_expired_in_memory_does_not_come_back_when_expired_tables_are_dropped() {
-    // Guards: a range delete that is forgotten with the last table under it was all that hid what waits for its flush.
+    // An expiry tombstone is discarded with the last table that it covers. It must therefore never
+    // be all that hides an unflushed entry.
     let disk = SimDisk::new(1);
     let clock = Arc::new(Watched::default());
     let db = open_by(&disk, clock.clone());
@@ -447,7 +457,8 @@ fn what_has_expired_in_memory_does_not_come_back_when_expired_tables_are_dropped
     assert_eq!(*seen.lock().unwrap(), [true, false]);
 }
 
-/// Does one step of the background work after the other until `time` has passed; what is gone once must not come back.
+/// Runs background work one step at a time until `time` has passed. Checks after each step that
+/// none of `keys` has reappeared.
 fn watch(db: &Db, keyspace: &Keyspace, clock: &ManualClock, time: Duration, keys: &[&[u8]]) {
     let mut gone = vec![false; keys.len()];
     let until = clock.wall() + time;
@@ -457,7 +468,7 @@ fn watch(db: &Db, keyspace: &Keyspace, clock: &ManualClock, time: Duration, keys
             let worked = db.step().unwrap();
             for (key, gone) in keys.iter().zip(&mut gone) {
                 let is_there = keyspace.get(key).unwrap().is_some();
-                assert!(!(*gone && is_there), "{} is back", key.escape_ascii());
+                assert!(!(*gone && is_there), "{} reappeared", key.escape_ascii());
                 *gone = !is_there;
             }
             if !worked {
@@ -469,7 +480,8 @@ fn watch(db: &Db, keyspace: &Keyspace, clock: &ManualClock, time: Duration, keys
 
 #[test]
 fn a_range_delete_makes_nothing_outlive_its_time() {
-    // Guards: that a table has had a newer range delete applied to it says nothing about an expiry, which comes under an older number.
+    // An expiry tombstone has an old sequence number. It must still apply to a table that has
+    // already had a newer range delete applied.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -478,16 +490,17 @@ fn a_range_delete_makes_nothing_outlive_its_time() {
     db.default_keyspace().delete_range(&b"a"[..]..&b"b"[..]).unwrap();
     db.flush().unwrap();
     pass(&db, &clock, TTL + LATE - Duration::from_secs(50));
-    assert!(db.get(b"x").unwrap().is_none(), "it lives on after its time");
+    assert!(db.get(b"x").unwrap().is_none(), "the entry outlived its TTL");
 }
 
 #[test]
 fn what_has_expired_does_not_come_back_with_the_last_table_that_needed_its_range() {
-    // Guards: the range of an expiry stays while any table holds something older, whatever was applied to that table.
+    // An expiry tombstone must be kept while any table holds an older entry, regardless of which
+    // range deletes were applied to that table.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
-    // Its tables are let alone.
+    // Prevent L0 compactions in this keyspace.
     let mut alone = keyspace_options();
     alone.level0_tables = 64;
     let keyspace = db.create_keyspace("alone", alone).unwrap();
@@ -509,7 +522,7 @@ fn what_has_expired_does_not_come_back_with_the_last_table_that_needed_its_range
 
 #[test]
 fn nothing_expires_early_in_the_first_moments_of_1970() {
-    // Guards: a machine without a clock of its own, which begins there; no time is before it.
+    // A machine without a real-time clock boots at the Unix epoch, so no earlier time exists.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -525,7 +538,7 @@ fn nothing_expires_early_in_the_first_moments_of_1970() {
 
 #[test]
 fn what_was_written_just_before_a_close_is_not_young_again_afterwards() {
-    // Guards: the time of a close is noted, also where the last mark is of the same millisecond.
+    // Closing must record a time mark, even within the same millisecond as the previous mark.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -542,7 +555,8 @@ fn what_was_written_just_before_a_close_is_not_young_again_afterwards() {
 
 #[test]
 fn what_has_expired_stays_gone_when_its_time_to_live_is_taken_away() {
-    // Guards: the range of an expiry that came after newer range deletes is told from others by the next opening, too.
+    // An expiry tombstone can be written after range deletes with higher sequence numbers. Recovery
+    // must still distinguish it from an ordinary range delete.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -564,7 +578,7 @@ fn what_has_expired_stays_gone_when_its_time_to_live_is_taken_away() {
         db.put(b"a", b"1").unwrap();
         db.flush().unwrap();
         while db.step().unwrap() {}
-        assert!(db.get(b"old").unwrap().is_none(), "round {round}, after work");
+        assert!(db.get(b"old").unwrap().is_none(), "round {round}, after compaction");
         db.close().unwrap();
         db = open(&disk, &clock);
     }
@@ -573,7 +587,8 @@ fn what_has_expired_stays_gone_when_its_time_to_live_is_taken_away() {
 
 #[test]
 fn what_is_written_after_a_time_to_live_was_taken_away_is_not_hidden_by_its_last_expiry() {
-    // Guards: entries lose their numbers then, and a range that was forgotten before must not come back with the next manifest.
+    // Without a TTL, compaction zeroes sequence numbers. A discarded expiry tombstone would hide
+    // such entries, so it must not reappear in the next manifest.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let mut db = open(&disk, &clock);
@@ -586,7 +601,7 @@ fn what_is_written_after_a_time_to_live_was_taken_away_is_not_hidden_by_its_last
     db.put(b"a", b"1").unwrap();
     db.put(b"x", b"1").unwrap();
     db.compact().unwrap();
-    // One that cuts into a table, so that there are ranges.
+    // Partially cover a table, so that the manifest retains a range delete.
     db.default_keyspace().delete_range("x".."y").unwrap();
     db.flush().unwrap();
     for round in 0..4 {

@@ -1,4 +1,4 @@
-//! What the worlds share: a clock without time, tiny options, and writers whose promises can be checked.
+//! Helpers for the scenarios: a virtual clock, tiny options, and tracking of acknowledged writes.
 
 use shuttle::thread::JoinHandle;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use treering_lsm::{
     Result, WriteOptions,
 };
 
-/// Time that passes when it is looked at; a sleep lets the others go on.
+/// A virtual clock that advances whenever it is read. Sleeping yields to the other threads.
 #[derive(Debug, Default)]
 struct StepClock {
     nanos: AtomicU64,
@@ -55,13 +55,13 @@ fn environment(disk: &SimDisk, background: Background) -> Environment {
     environment
 }
 
-/// A database with its threads.
+/// Opens a database with background threads.
 pub fn open(disk: &SimDisk) -> Db {
     Db::open_in(environment(disk, Background::Threads), "/db", options()).unwrap()
 }
 
-/// A database that nobody works on but the caller: for a look at what is there.
-pub fn open_quietly(disk: &SimDisk) -> Db {
+/// Opens a database without background threads, to inspect its contents.
+pub fn open_manual(disk: &SimDisk) -> Db {
     Db::open_in(environment(disk, Background::Manual), "/db", options()).unwrap()
 }
 
@@ -73,18 +73,18 @@ pub fn join(threads: Vec<JoinHandle<()>>) {
     threads.into_iter().for_each(|thread| thread.join().unwrap());
 }
 
-pub fn with(durability: Durability) -> WriteOptions {
+pub fn write_options(durability: Durability) -> WriteOptions {
     WriteOptions { durability: Some(durability) }
 }
 
-/// A value that says its round and takes `length` bytes.
+/// Returns a value that starts with `round` and is padded to `length` bytes.
 pub fn value(round: u64, length: usize) -> Vec<u8> {
     let mut bytes = round.to_be_bytes().to_vec();
     bytes.resize(length.max(8), b'x');
     bytes
 }
 
-/// The round that a key is at; 0 if it is not there.
+/// Returns the round stored under `key`, or 0 if the key is absent.
 pub fn round(keyspace: &Keyspace, key: &[u8]) -> Result<u64> {
     Ok(keyspace.get(key)?.map_or(0, |value| round_of(&value)))
 }
@@ -93,18 +93,18 @@ pub fn round_of(value: &[u8]) -> u64 {
     u64::from_be_bytes(value[..8].try_into().unwrap())
 }
 
-/// What the one writer of a key has tried and what was acknowledged.
+/// Tracks the last attempted and the last acknowledged round of a key that has a single writer.
 #[derive(Clone, Default)]
-pub struct Ledger {
+pub struct WriteTracker {
     rounds: Arc<(AtomicU64, AtomicU64)>,
 }
 
-impl Ledger {
+impl WriteTracker {
     pub fn acknowledged(&self) -> u64 {
         self.rounds.1.load(Ordering::Relaxed)
     }
 
-    /// Notes a write of `round` with its result.
+    /// Runs `write`, recording `round` as attempted and, on success, as acknowledged.
     pub fn write(&self, round: u64, write: impl FnOnce() -> Result<()>) -> Result<()> {
         self.rounds.0.store(round, Ordering::Relaxed);
         write()?;
@@ -112,10 +112,11 @@ impl Ledger {
         Ok(())
     }
 
-    /// Panics unless `found` is between what was acknowledged when the look began and what was tried.
+    /// Panics unless `found` is between `acknowledged` and the last attempted round. The caller
+    /// must sample `acknowledged` before it starts the read.
     pub fn check(&self, acknowledged: u64, found: u64) {
         let tried = self.rounds.0.load(Ordering::Relaxed);
-        assert!(found >= acknowledged, "round {found} is there, {acknowledged} was acknowledged");
-        assert!(found <= tried, "round {found} is there, {tried} was the last one tried");
+        assert!(found >= acknowledged, "read round {found}, but {acknowledged} was acknowledged");
+        assert!(found <= tried, "read round {found}, but the last attempt was {tried}");
     }
 }

@@ -1,31 +1,38 @@
-//! Whole databases under schedules that nobody would wait for: the threads of a tiny world, the background threads included, run
-//! one at a time, and shuttle decides at each lock, atomic and disk call who goes on.
+//! Concurrency tests of whole databases under the shuttle scheduler. All threads of a small
+//! scenario, including the background threads, run one at a time. At each lock, atomic operation
+//! and disk call, shuttle chooses the next thread, which reaches interleavings that are rare in
+//! real runs.
 //!
 //! ```text
-//! RUSTFLAGS="--cfg shuttle" cargo test -p treering-lsm --profile hunt --test shuttle --target-dir target/shuttle
+//! RUSTFLAGS="--cfg shuttle" cargo test -p treering-lsm --profile hunt --test shuttle \
+//!     --target-dir target/shuttle
 //! ```
 //!
-//! - `TREERING_SCHEDULES`: schedules over all worlds; 4000 by default, some twenty seconds.
-//! - `TREERING_SEED`: which ones; 1 by default. The same seed meets the same schedules.
-//! - `TREERING_WORLD`: one world only.
-//! - `TREERING_SCHEDULE`: with `TREERING_WORLD`, replays the schedule that a failure has printed.
+//! Environment variables:
+//! - `TREERING_SCHEDULES`: the total number of schedules across all scenarios. The default of 4000
+//!   takes about 20 seconds.
+//! - `TREERING_SEED`: the seed, 1 by default. The same seed produces the same schedules.
+//! - `TREERING_WORLD`: runs only the scenario with this name.
+//! - `TREERING_SCHEDULE`: replays a schedule that a failure printed. Requires `TREERING_WORLD`.
 //!
-//! Half of the schedules are random, half are those of PCT (Burckhardt et al., 2010): a thread runs until it blocks, but for a few
-//! surprises, which finds the bugs that need one thread to be left behind for long.
+//! Half of the schedules are random. The other half use probabilistic concurrency testing (PCT;
+//! Burckhardt et al., 2010), in which a thread runs until it blocks, except at a few random
+//! preemption points. PCT finds bugs that require one thread to be delayed for a long time.
 //!
-//! The last line says `schedules=N bad=M`. Without `--cfg shuttle` there is nothing here.
-#![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "a test")]
+//! The last line of output is `schedules=N bad=M`, which the stress test runner parses. Without
+//! `--cfg shuttle`, this program does nothing.
+#![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
 
 #[cfg(shuttle)]
 mod common;
 #[cfg(shuttle)]
 mod runner;
 #[cfg(shuttle)]
-mod worlds;
+mod scenarios;
 
 fn main() {
     #[cfg(planted)]
     treering_lsm::base::planted::wake(std::env::var("TREERING_PLANTED").ok().as_deref());
     #[cfg(shuttle)]
-    runner::run(worlds::WORLDS);
+    runner::run(scenarios::SCENARIOS);
 }

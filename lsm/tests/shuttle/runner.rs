@@ -1,4 +1,4 @@
-//! Runs worlds under many schedules, and counts those that broke a promise.
+//! Runs each scenario under many schedules and counts the failures.
 
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, FailurePersistence, MaxSteps, Runner};
@@ -6,19 +6,19 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A world that keeps its promises under every schedule.
+/// A concurrent test whose assertions must hold under every schedule.
 #[derive(Clone, Copy)]
-pub struct World {
+pub struct Scenario {
     pub name: &'static str,
     pub run: fn(),
 }
 
 const SCHEDULES: u64 = 4000;
-/// Surprises of a PCT schedule and one.
+/// The PCT bug depth: the number of priority change points in a schedule, plus 1.
 const PCT_DEPTH: usize = 4;
-/// The engine keeps sorting arrays and block builders on the stack.
+/// The stack size per thread. The engine keeps sort arrays and block builders on the stack.
 const STACK_BYTES: usize = 512 << 10;
-/// Steps of the longest schedule that is no livelock.
+/// A schedule with more steps than this is treated as a livelock.
 const STEPS_MAX: usize = 300_000;
 
 fn config() -> Config {
@@ -29,46 +29,46 @@ fn config() -> Config {
     config
 }
 
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().expect("a number"))
+fn env_number(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().expect("the variable must be a number"))
 }
 
-/// Runs all schedules; the process fails if one was bad.
-pub fn run(worlds: &[World]) {
+/// Runs the scenarios that the environment selects. Exits with status 1 if any schedule fails.
+pub fn run(scenarios: &[Scenario]) {
     let only = std::env::var("TREERING_WORLD").ok();
-    let chosen: Vec<World> = worlds
+    let chosen: Vec<Scenario> = scenarios
         .iter()
-        .filter(|world| only.as_ref().is_none_or(|name| name == world.name))
+        .filter(|scenario| only.as_ref().is_none_or(|name| name == scenario.name))
         .copied()
         .collect();
     assert!(
         !chosen.is_empty(),
-        "TREERING_WORLD is one of {:?}",
-        worlds.iter().map(|world| world.name).collect::<Vec<_>>()
+        "TREERING_WORLD must be one of {:?}",
+        scenarios.iter().map(|scenario| scenario.name).collect::<Vec<_>>()
     );
     if let Ok(schedule) = std::env::var("TREERING_SCHEDULE") {
-        assert!(only.is_some(), "a schedule belongs to a world: set TREERING_WORLD");
+        assert!(only.is_some(), "set TREERING_WORLD to the scenario to replay");
         let run = chosen[0].run;
         let scheduler = shuttle::scheduler::ReplayScheduler::new_from_encoded(schedule.trim());
         Runner::new(scheduler, config()).run(run);
         println!("schedules=1 bad=0");
         return;
     }
-    let total = number("TREERING_SCHEDULES").unwrap_or(SCHEDULES);
-    let seed = number("TREERING_SEED").unwrap_or(1);
+    let total = env_number("TREERING_SCHEDULES").unwrap_or(SCHEDULES);
+    let seed = env_number("TREERING_SEED").unwrap_or(1);
     let (mut done, mut bad) = (0, 0);
-    for (index, world) in chosen.iter().enumerate() {
-        // What does not divide goes to the last world.
-        let upto = total * (index as u64 + 1) / chosen.len() as u64;
-        let share = upto - total * index as u64 / chosen.len() as u64;
+    for (index, scenario) in chosen.iter().enumerate() {
+        // Divide the schedules evenly, so that the shares add up to exactly `total`.
+        let end = total * (index as u64 + 1) / chosen.len() as u64;
+        let share = end - total * index as u64 / chosen.len() as u64;
         let half = share / 2;
         let started = std::time::Instant::now();
         for (kind, count) in [("random", share - half), ("pct", half)] {
-            let (ran, failed) = batch(world, kind, seed, count);
+            let (ran, failed) = run_schedules(scenario, kind, seed, count);
             done += ran;
             bad += u64::from(failed);
         }
-        eprintln!("{}: {share} schedules, {:.1} s", world.name, started.elapsed().as_secs_f64());
+        eprintln!("{}: {share} schedules, {:.1} s", scenario.name, started.elapsed().as_secs_f64());
     }
     println!("schedules={done} bad={bad}");
     if bad > 0 {
@@ -76,14 +76,15 @@ pub fn run(worlds: &[World]) {
     }
 }
 
-/// Runs `count` schedules of one kind, or those up to the first bad one.
-fn batch(world: &World, kind: &str, seed: u64, count: u64) -> (u64, bool) {
+/// Runs `count` schedules of one kind, stopping at the first failure. Returns the number of
+/// schedules run and whether one failed.
+fn run_schedules(scenario: &Scenario, kind: &str, seed: u64, count: u64) -> (u64, bool) {
     if count == 0 {
         return (0, false);
     }
     let ran = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&ran);
-    let run = world.run;
+    let run = scenario.run;
     let body = move || {
         counter.fetch_add(1, Ordering::Relaxed);
         run();
@@ -98,11 +99,10 @@ fn batch(world: &World, kind: &str, seed: u64, count: u64) -> (u64, bool) {
     let failed = result.is_err();
     if failed {
         eprintln!(
-            "world {} failed at {kind} schedule {} of seed {seed}; replay it with TREERING_WORLD={} TREERING_SCHEDULE=... and the \
-             schedule printed above",
-            world.name,
+            "scenario {} failed at {kind} schedule {} of seed {seed}; to replay it, set TREERING_WORLD={} and set TREERING_SCHEDULE to the schedule printed above",
+            scenario.name,
             ran.load(Ordering::Relaxed),
-            world.name
+            scenario.name
         );
     }
     (ran.load(Ordering::Relaxed), failed)

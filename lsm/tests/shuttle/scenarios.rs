@@ -1,36 +1,31 @@
-//! The worlds. Each is as small as the promise lets it be: two or three callers, a handful of writes.
+//! The test scenarios. Each is as small as its guarantee allows, typically 2 or 3 client threads
+//! and a few writes. Writers store increasing round numbers, so a read shows which write it saw.
 
 use crate::common::*;
-use crate::runner::World;
+use crate::runner::Scenario;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 use treering_lsm::{Db, Durability, Error, Keyspace, PinnedSlice, ReadOptions, Result, WriteBatch};
 
-pub const WORLDS: &[World] = &[
-    World { name: "commits", run: a_batch_is_never_seen_in_part_and_what_was_acknowledged_is_seen },
-    World { name: "snapshots", run: no_flush_or_compaction_takes_away_what_a_snapshot_sees },
-    World { name: "memtables", run: writers_that_wait_for_a_memtable_get_one },
-    World {
-        name: "keyspaces",
-        run: a_keyspace_that_two_threads_make_is_made_once_and_takes_writes,
-    },
-    World { name: "full", run: a_full_disk_is_left_again_and_nothing_acknowledged_is_lost },
-    World { name: "full-stall", run: a_writer_that_waits_for_a_memtable_hears_of_a_full_disk },
-    World { name: "poison", run: nobody_is_told_ok_by_a_sync_that_failed },
-    World { name: "everything", run: writers_readers_and_compactions_at_once_keep_every_promise },
-    World {
-        name: "close",
-        run: after_close_nothing_is_written_and_everything_acknowledged_is_there,
-    },
-    World { name: "close-poisoned", run: a_poisoned_database_writes_nothing_after_close },
-    World { name: "close-full", run: a_full_disk_is_not_touched_after_close },
-    World { name: "reopen", run: who_was_told_that_it_is_closed_may_open_it },
-    World { name: "drop", run: the_last_handle_closes_whoever_holds_it },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario { name: "commits", run: batches_are_atomic_and_acknowledged_writes_are_visible },
+    Scenario { name: "snapshots", run: snapshot_is_stable_across_flush_and_compaction },
+    Scenario { name: "memtables", run: stalled_writers_resume_after_flush },
+    Scenario { name: "keyspaces", run: concurrent_create_keyspace_succeeds_once },
+    Scenario { name: "full", run: full_disk_recovery_keeps_acknowledged_writes },
+    Scenario { name: "full-stall", run: stalled_writer_is_notified_of_full_disk },
+    Scenario { name: "poison", run: failed_sync_is_never_acknowledged },
+    Scenario { name: "everything", run: mixed_workload_keeps_all_guarantees },
+    Scenario { name: "close", run: close_stops_io_and_keeps_acknowledged_writes },
+    Scenario { name: "close-poisoned", run: poisoned_database_writes_nothing_after_close },
+    Scenario { name: "close-full", run: full_disk_is_not_modified_after_close },
+    Scenario { name: "reopen", run: reopen_succeeds_once_any_close_returns },
+    Scenario { name: "drop", run: dropping_last_handle_closes_on_any_thread },
 ];
 
-/// A device that fails.
+/// The errno for an I/O error.
 const EIO: i32 = 5;
 
 fn disk() -> SimDisk {
@@ -44,10 +39,10 @@ fn put(
     length: usize,
     durability: Durability,
 ) -> Result<()> {
-    keyspace.put_with(key, &value(round, length), &with(durability))
+    keyspace.put_with(key, &value(round, length), &write_options(durability))
 }
 
-/// Writes `round` under one key of each keyspace, or under none.
+/// Atomically writes `round` under `key` in both keyspaces.
 fn put_both(
     db: &Db,
     keyspaces: [&Keyspace; 2],
@@ -59,14 +54,14 @@ fn put_both(
     for keyspace in keyspaces {
         batch.put(keyspace, key, &value(round, 16))?;
     }
-    db.write(&batch, &with(durability))
+    db.write(&batch, &write_options(durability))
 }
 
-fn a_batch_is_never_seen_in_part_and_what_was_acknowledged_is_seen() {
+fn batches_are_atomic_and_acknowledged_writes_are_visible() {
     let disk = disk();
     let db = open(&disk);
     let other = db.create_keyspace("other", keyspace_options()).unwrap();
-    let (batches, puts) = (Ledger::default(), Ledger::default());
+    let (batches, puts) = (WriteTracker::default(), WriteTracker::default());
     let mut threads = Vec::new();
     {
         let (db, other, batches) = (db.clone(), other.clone(), batches.clone());
@@ -92,25 +87,25 @@ fn a_batch_is_never_seen_in_part_and_what_was_acknowledged_is_seen() {
         let (db, other, batches, puts) = (db.clone(), other.clone(), batches.clone(), puts.clone());
         threads.push(spawn(move || {
             for _ in 0..2 {
-                let floor = (batches.acknowledged(), puts.acknowledged());
-                batches.check(floor.0, round(db.default_keyspace(), b"both").unwrap());
-                puts.check(floor.1, round(db.default_keyspace(), b"one").unwrap());
-                let floor = (batches.acknowledged(), puts.acknowledged());
+                let minimum = (batches.acknowledged(), puts.acknowledged());
+                batches.check(minimum.0, round(db.default_keyspace(), b"both").unwrap());
+                puts.check(minimum.1, round(db.default_keyspace(), b"one").unwrap());
+                let minimum = (batches.acknowledged(), puts.acknowledged());
                 let options = ReadOptions { snapshot: Some(db.snapshot()), ..Default::default() };
-                let of = |keyspace: &Keyspace, key: &[u8]| {
+                let read_round = |keyspace: &Keyspace, key: &[u8]| {
                     let found = keyspace.get_with(key, &options).unwrap();
                     found.map_or(0, |value| round_of(&value))
                 };
-                let both = of(db.default_keyspace(), b"both");
-                assert_eq!(both, of(&other, b"both"), "half of a batch");
-                batches.check(floor.0, both);
-                let one = of(db.default_keyspace(), b"one");
-                puts.check(floor.1, one);
+                let both = read_round(db.default_keyspace(), b"both");
+                assert_eq!(both, read_round(&other, b"both"), "a batch is partially visible");
+                batches.check(minimum.0, both);
+                let one = read_round(db.default_keyspace(), b"one");
+                puts.check(minimum.1, one);
                 let range = db.default_keyspace().range(.., &options).unwrap();
                 let seen: Vec<u64> = range.map(|entry| round_of(&entry.unwrap().1)).collect();
                 let expected: Vec<u64> =
                     [both, one].into_iter().filter(|round| *round > 0).collect();
-                assert_eq!(seen, expected, "a snapshot that changes");
+                assert_eq!(seen, expected, "the snapshot changed");
             }
         }));
     }
@@ -120,7 +115,7 @@ fn a_batch_is_never_seen_in_part_and_what_was_acknowledged_is_seen() {
     check_both(&db, &other, 3);
     drop(other);
     db.close().unwrap();
-    let db = open_quietly(&disk);
+    let db = open_manual(&disk);
     let other = db.keyspace("other").unwrap();
     check_both(&db, &other, 3);
     assert_eq!(round(db.default_keyspace(), b"one").unwrap(), 2);
@@ -131,7 +126,7 @@ fn check_both(db: &Db, other: &Keyspace, expected: u64) {
     assert_eq!(round(other, b"both").unwrap(), expected);
 }
 
-fn no_flush_or_compaction_takes_away_what_a_snapshot_sees() {
+fn snapshot_is_stable_across_flush_and_compaction() {
     let disk = disk();
     let db = open(&disk);
     let keyspace = db.default_keyspace().clone();
@@ -142,12 +137,12 @@ fn no_flush_or_compaction_takes_away_what_a_snapshot_sees() {
         threads.push(spawn(move || {
             let snapshot = db.snapshot();
             let options = ReadOptions { snapshot: Some(snapshot), ..Default::default() };
-            let look = || db.default_keyspace().get_with(b"key", &options).unwrap();
-            let first = look().map(|value| round_of(&value));
-            // A cursor keeps the tables of its moment, whatever is compacted away meanwhile.
+            let read = || db.default_keyspace().get_with(b"key", &options).unwrap();
+            let first = read().map(|value| round_of(&value));
+            // A cursor pins its tables, even if a compaction makes them obsolete.
             let mut cursor = db.default_keyspace().cursor(&options).unwrap();
             for _ in 0..2 {
-                assert_eq!(look().map(|value| round_of(&value)), first);
+                assert_eq!(read().map(|value| round_of(&value)), first);
             }
             assert_eq!(cursor.seek_to_first().unwrap(), first.is_some());
             assert_eq!(cursor.valid().then(|| round_of(cursor.value())), first);
@@ -172,56 +167,57 @@ fn no_flush_or_compaction_takes_away_what_a_snapshot_sees() {
     db.verify().unwrap();
     drop(keyspace);
     db.close().unwrap();
-    assert_eq!(round(open_quietly(&disk).default_keyspace(), b"key").unwrap(), 3);
+    assert_eq!(round(open_manual(&disk).default_keyspace(), b"key").unwrap(), 3);
 }
 
-fn writers_that_wait_for_a_memtable_get_one() {
+fn stalled_writers_resume_after_flush() {
     const ROUNDS: u64 = 4;
     let disk = disk();
     let db = open(&disk);
-    let ledgers = [Ledger::default(), Ledger::default()];
+    let trackers = [WriteTracker::default(), WriteTracker::default()];
     let mut threads = Vec::new();
-    for (index, ledger) in ledgers.iter().cloned().enumerate() {
+    for (index, tracker) in trackers.iter().cloned().enumerate() {
         let db = db.clone();
         threads.push(spawn(move || {
             for round in 1..=ROUNDS {
-                // Two of these fill a memtable, and some of them the share of the ring at which it is drained.
+                // Two of these values fill a memtable. A few of them reach the threshold at which
+                // the WAL ring buffer is drained.
                 let write = || {
                     put(db.default_keyspace(), &[index as u8], round, 7000, Durability::Buffered)
                 };
-                ledger.write(round, write).unwrap();
+                tracker.write(round, write).unwrap();
             }
         }));
     }
-    for (index, ledger) in ledgers.iter().enumerate() {
-        let floor = ledger.acknowledged();
-        ledger.check(floor, round(db.default_keyspace(), &[index as u8]).unwrap());
+    for (index, tracker) in trackers.iter().enumerate() {
+        let minimum = tracker.acknowledged();
+        tracker.check(minimum, round(db.default_keyspace(), &[index as u8]).unwrap());
     }
     join(threads);
     db.wait_for_compactions().unwrap();
     db.close().unwrap();
-    let db = open_quietly(&disk);
+    let db = open_manual(&disk);
     for index in 0..2 {
         assert_eq!(round(db.default_keyspace(), &[index]).unwrap(), ROUNDS);
     }
 }
 
-fn a_keyspace_that_two_threads_make_is_made_once_and_takes_writes() {
+fn concurrent_create_keyspace_succeeds_once() {
     let disk = disk();
     let db = open(&disk);
-    let made = Arc::new(AtomicU64::new(0));
+    let created = Arc::new(AtomicU64::new(0));
     let mut threads = Vec::new();
     for index in 0..2u8 {
-        let (db, made) = (db.clone(), Arc::clone(&made));
+        let (db, created) = (db.clone(), Arc::clone(&created));
         threads.push(spawn(move || {
             match db.create_keyspace("new", keyspace_options()) {
                 Ok(_) => {
-                    made.fetch_add(1, Ordering::Relaxed);
+                    created.fetch_add(1, Ordering::Relaxed);
                 }
                 Err(Error::KeyspaceExists { .. }) => {}
                 Err(error) => panic!("{error}"),
             }
-            // There it is, whoever made it.
+            // The keyspace now exists, regardless of which thread created it.
             let new = db.keyspace("new").unwrap();
             put_both(&db, [db.default_keyspace(), &new], &[index], 1, Durability::Buffered)
                 .unwrap();
@@ -231,10 +227,10 @@ fn a_keyspace_that_two_threads_make_is_made_once_and_takes_writes() {
     put(db.default_keyspace(), b"key", 1, 16, Durability::Buffered).unwrap();
     db.flush().unwrap();
     join(threads);
-    assert_eq!(made.load(Ordering::Relaxed), 1);
+    assert_eq!(created.load(Ordering::Relaxed), 1);
     db.flush().unwrap();
     db.close().unwrap();
-    let db = open_quietly(&disk);
+    let db = open_manual(&disk);
     let new = db.keyspace("new").unwrap();
     for index in 0..2 {
         assert_eq!(round(&new, &[index]).unwrap(), 1);
@@ -242,15 +238,16 @@ fn a_keyspace_that_two_threads_make_is_made_once_and_takes_writes() {
     }
 }
 
-fn a_full_disk_is_left_again_and_nothing_acknowledged_is_lost() {
+fn full_disk_recovery_keeps_acknowledged_writes() {
     write_through_a_full_disk(3, 3000, 6 << 10);
 }
 
-fn a_writer_that_waits_for_a_memtable_hears_of_a_full_disk() {
+fn stalled_writer_is_notified_of_full_disk() {
     write_through_a_full_disk(5, 7000, 12 << 10);
 }
 
-/// Two writers try until they are let, on a disk with `free` bytes that gets more after a while.
+/// Runs two writers that retry on `NoSpace`. The disk starts with `free` bytes, and the limit is
+/// lifted after a while.
 fn write_through_a_full_disk(rounds: u64, length: usize, free: u64) {
     let disk = disk();
     let db = open(&disk);
@@ -282,35 +279,35 @@ fn write_through_a_full_disk(rounds: u64, length: usize, free: u64) {
     disk.set_free_bytes(None);
     join(threads);
     db.close().unwrap();
-    let db = open_quietly(&disk);
+    let db = open_manual(&disk);
     for index in 0..2 {
         assert_eq!(round(db.default_keyspace(), &[index]).unwrap(), rounds);
     }
 }
 
-fn nobody_is_told_ok_by_a_sync_that_failed() {
+fn failed_sync_is_never_acknowledged() {
     let disk = disk();
     let db = open(&disk);
     put(db.default_keyspace(), b"before", 1, 16, Durability::Sync).unwrap();
-    // The second write to the device after this one fails, and all that comes after it.
+    // Let one more WAL sync succeed and fail all later ones.
     let calls = AtomicU64::new(0);
-    let strikes = move |call: Call, path: &Path| {
+    let should_fail = move |call: Call, path: &Path| {
         let syncs = matches!(call, Call::Sync | Call::WriteDurable);
         syncs
             && path.extension().is_some_and(|kind| kind == "wal")
             && calls.fetch_add(1, Ordering::Relaxed) >= 1
     };
-    disk.fail_matching(strikes, EIO, false);
-    let ledgers = [Ledger::default(), Ledger::default(), Ledger::default()];
+    disk.fail_matching(should_fail, EIO, false);
+    let trackers = [WriteTracker::default(), WriteTracker::default(), WriteTracker::default()];
     let mut threads = Vec::new();
-    for (index, ledger) in ledgers.iter().cloned().enumerate() {
+    for (index, tracker) in trackers.iter().cloned().enumerate() {
         let db = db.clone();
         threads.push(spawn(move || {
             for round in 1..=2 {
                 let write =
                     || put(db.default_keyspace(), &[index as u8], round, 16, Durability::Sync);
-                if ledger.write(round, write).is_err() {
-                    // What is poisoned stays poisoned.
+                if tracker.write(round, write).is_err() {
+                    // A poisoned database keeps rejecting writes.
                     assert!(
                         put(db.default_keyspace(), b"after", 1, 16, Durability::Buffered).is_err()
                     );
@@ -320,28 +317,29 @@ fn nobody_is_told_ok_by_a_sync_that_failed() {
         }));
     }
     join(threads);
-    assert!(disk.fired() > 0, "six syncs in a row went through two");
-    // Reads go on.
+    assert!(disk.fired() > 0, "the writers finished without reaching the failing sync");
+    // Reads still work.
     assert_eq!(round(db.default_keyspace(), b"before").unwrap(), 1);
     let after = disk.after_power_cut(11, LossModel::DropAll);
     let _poisoned = db.close();
-    let db = open_quietly(&after);
+    let db = open_manual(&after);
     assert_eq!(round(db.default_keyspace(), b"before").unwrap(), 1);
-    for (index, ledger) in ledgers.iter().enumerate() {
-        ledger.check(ledger.acknowledged(), round(db.default_keyspace(), &[index as u8]).unwrap());
+    for (index, tracker) in trackers.iter().enumerate() {
+        tracker
+            .check(tracker.acknowledged(), round(db.default_keyspace(), &[index as u8]).unwrap());
     }
     assert_eq!(round(db.default_keyspace(), b"after").unwrap(), 0);
 }
 
-fn writers_readers_and_compactions_at_once_keep_every_promise() {
+fn mixed_workload_keeps_all_guarantees() {
     const ROUNDS: u64 = 4;
     let disk = disk();
     let db = open(&disk);
     let other = db.create_keyspace("other", keyspace_options()).unwrap();
     let keys: [&[u8]; 2] = [b"left", b"right"];
-    let ledgers = [Ledger::default(), Ledger::default()];
+    let trackers = [WriteTracker::default(), WriteTracker::default()];
     let mut threads = Vec::new();
-    for (key, ledger) in keys.into_iter().zip(ledgers.clone()) {
+    for (key, tracker) in keys.into_iter().zip(trackers.clone()) {
         let (db, other) = (db.clone(), other.clone());
         threads.push(spawn(move || {
             for round in 1..=ROUNDS {
@@ -350,22 +348,22 @@ fn writers_readers_and_compactions_at_once_keep_every_promise() {
                 batch.put(db.default_keyspace(), key, &value(round, 3500)).unwrap();
                 batch.put(&other, key, &value(round, 3500)).unwrap();
                 let durability = [Durability::Sync, Durability::Buffered, Durability::None];
-                let durability = with(durability[round as usize % 3]);
-                ledger.write(round, || db.write(&batch, &durability)).unwrap();
+                let durability = write_options(durability[round as usize % 3]);
+                tracker.write(round, || db.write(&batch, &durability)).unwrap();
             }
         }));
     }
     {
-        let (db, other, ledgers) = (db.clone(), other.clone(), ledgers.clone());
+        let (db, other, trackers) = (db.clone(), other.clone(), trackers.clone());
         threads.push(spawn(move || {
             for _ in 0..2 {
-                let floors = [ledgers[0].acknowledged(), ledgers[1].acknowledged()];
+                let minimums = [trackers[0].acknowledged(), trackers[1].acknowledged()];
                 let found = db.default_keyspace().multi_get(&keys, &ReadOptions::default());
-                for ((ledger, floor), found) in ledgers.iter().zip(floors).zip(found) {
-                    ledger.check(floor, found.unwrap().map_or(0, |value| round_of(&value)));
+                for ((tracker, minimum), found) in trackers.iter().zip(minimums).zip(found) {
+                    tracker.check(minimum, found.unwrap().map_or(0, |value| round_of(&value)));
                 }
                 let options = ReadOptions { snapshot: Some(db.snapshot()), ..Default::default() };
-                let all = |keyspace: &Keyspace, backward: bool| {
+                let scan = |keyspace: &Keyspace, backward: bool| {
                     let range = keyspace.range(.., &options).unwrap();
                     let mut entries: Vec<_> =
                         if backward { range.rev().collect() } else { range.collect() };
@@ -377,13 +375,13 @@ fn writers_readers_and_compactions_at_once_keep_every_promise() {
                     };
                     entries.into_iter().map(|entry| round(entry).unwrap()).collect::<Vec<_>>()
                 };
-                let seen = all(db.default_keyspace(), false);
-                assert_eq!(seen, all(&other, true), "half of a batch");
-                assert_eq!(seen, all(&other, false), "a snapshot that changes");
-                for ((key, ledger), floor) in keys.iter().zip(&ledgers).zip(floors) {
+                let seen = scan(db.default_keyspace(), false);
+                assert_eq!(seen, scan(&other, true), "a batch is partially visible");
+                assert_eq!(seen, scan(&other, false), "the snapshot changed");
+                for ((key, tracker), minimum) in keys.iter().zip(&trackers).zip(minimums) {
                     let round =
                         seen.iter().find(|(other, _)| other == key).map_or(0, |(_, round)| *round);
-                    ledger.check(floor, round);
+                    tracker.check(minimum, round);
                 }
             }
         }));
@@ -397,7 +395,7 @@ fn writers_readers_and_compactions_at_once_keep_every_promise() {
     db.verify().unwrap();
     drop(other);
     db.close().unwrap();
-    let db = open_quietly(&disk);
+    let db = open_manual(&disk);
     let other = db.keyspace("other").unwrap();
     for key in keys {
         assert_eq!(round(db.default_keyspace(), key).unwrap(), ROUNDS);
@@ -405,51 +403,53 @@ fn writers_readers_and_compactions_at_once_keep_every_promise() {
     }
 }
 
-/// Counts calls that change what is on the disk after the database was closed.
+/// Counts the calls that modify the disk after the database was closed.
 #[derive(Clone, Default)]
-struct Watch {
+struct CloseMonitor {
     closed: Arc<AtomicBool>,
-    late: Arc<AtomicU64>,
+    late_calls: Arc<AtomicU64>,
 }
 
-impl Watch {
-    /// To be made before all faults: it sees the calls that nothing before it has picked.
-    fn over(disk: &SimDisk) -> Watch {
-        let watch = Watch::default();
-        let Watch { closed, late } = watch.clone();
-        let note = move |call: Call, _: &Path| {
+impl CloseMonitor {
+    /// Starts monitoring `disk`. Call this before injecting faults, because the monitor sees only
+    /// the calls that no earlier fault rule matched.
+    fn install(disk: &SimDisk) -> CloseMonitor {
+        let monitor = CloseMonitor::default();
+        let CloseMonitor { closed, late_calls } = monitor.clone();
+        let record = move |call: Call, _: &Path| {
             let changes = !matches!(call, Call::List | Call::Read | Call::Size | Call::FreeBytes);
-            late.fetch_add(u64::from(changes && closed.load(Ordering::Relaxed)), Ordering::Relaxed);
+            late_calls
+                .fetch_add(u64::from(changes && closed.load(Ordering::Relaxed)), Ordering::Relaxed);
             false
         };
-        disk.fail_matching(note, EIO, false);
-        watch
+        disk.fail_matching(record, EIO, false);
+        monitor
     }
 
-    /// Somebody was told that it is closed.
-    fn closed(&self) {
+    /// Records that a call to `close` has returned.
+    fn mark_closed(&self) {
         self.closed.store(true, Ordering::Relaxed);
     }
 
     fn check(&self) {
-        assert_eq!(self.late.load(Ordering::Relaxed), 0, "calls after close");
+        assert_eq!(self.late_calls.load(Ordering::Relaxed), 0, "the disk was modified after close");
     }
 }
 
-fn after_close_nothing_is_written_and_everything_acknowledged_is_there() {
+fn close_stops_io_and_keeps_acknowledged_writes() {
     let disk = disk();
     let db = open(&disk);
     put(db.default_keyspace(), b"old", 1, 16, Durability::Buffered).unwrap();
-    let watch = Watch::over(&disk);
-    let ledgers = [Ledger::default(), Ledger::default()];
+    let monitor = CloseMonitor::install(&disk);
+    let trackers = [WriteTracker::default(), WriteTracker::default()];
     let mut threads = Vec::new();
-    for (index, ledger) in ledgers.iter().cloned().enumerate() {
+    for (index, tracker) in trackers.iter().cloned().enumerate() {
         let db = db.clone();
         threads.push(spawn(move || {
             let durability = if index == 0 { Durability::Sync } else { Durability::Buffered };
             for round in 1..=3 {
                 let write = || put(db.default_keyspace(), &[index as u8], round, 16, durability);
-                match ledger.write(round, write) {
+                match tracker.write(round, write) {
                     Ok(()) => {}
                     Err(Error::Closed) => return,
                     Err(error) => panic!("{error}"),
@@ -458,51 +458,53 @@ fn after_close_nothing_is_written_and_everything_acknowledged_is_there() {
         }));
     }
     {
-        // Two close at once, and one of them has work in the air.
+        // Two threads close concurrently, and one of them has a flush or compaction in flight.
         let db = db.clone();
-        let watch = watch.clone();
+        let monitor = monitor.clone();
         threads.push(spawn(move || {
             match db.flush().and_then(|()| db.compact()) {
                 Ok(()) | Err(Error::Closed) => {}
                 Err(error) => panic!("{error}"),
             }
             db.close().unwrap();
-            watch.closed();
+            monitor.mark_closed();
         }));
     }
     let keyspace = db.default_keyspace().clone();
     db.close().unwrap();
-    watch.closed();
+    monitor.mark_closed();
     assert!(matches!(put(&keyspace, b"late", 1, 16, Durability::Sync), Err(Error::Closed)));
     assert!(matches!(keyspace.get(b"old"), Err(Error::Closed)));
     join(threads);
-    watch.check();
+    monitor.check();
     drop(keyspace);
-    let db = open_quietly(&disk);
+    let db = open_manual(&disk);
     assert_eq!(round(db.default_keyspace(), b"old").unwrap(), 1);
-    for (index, ledger) in ledgers.iter().enumerate() {
-        ledger.check(ledger.acknowledged(), round(db.default_keyspace(), &[index as u8]).unwrap());
+    for (index, tracker) in trackers.iter().enumerate() {
+        tracker
+            .check(tracker.acknowledged(), round(db.default_keyspace(), &[index as u8]).unwrap());
     }
     assert!(db.default_keyspace().get(b"late").unwrap().is_none());
 }
 
-fn a_poisoned_database_writes_nothing_after_close() {
+fn poisoned_database_writes_nothing_after_close() {
     let disk = disk();
     let db = open(&disk);
-    let watch = Watch::over(&disk);
+    let monitor = CloseMonitor::install(&disk);
     let syncs = |call: Call, path: &Path| {
         matches!(call, Call::Sync | Call::WriteDurable)
             && path.extension().is_some_and(|kind| kind == "wal")
     };
     disk.fail_matching(syncs, EIO, false);
-    let ledger = Ledger::default();
+    let tracker = WriteTracker::default();
     let mut threads = Vec::new();
     {
-        let (db, ledger) = (db.clone(), ledger.clone());
+        let (db, tracker) = (db.clone(), tracker.clone());
         threads.push(spawn(move || {
-            // Made durable by a table, if a new keyspace has frozen its memtable and the flush was first.
+            // The write can succeed although WAL syncs fail. Creating the keyspace may freeze its
+            // memtable, and the flush may make it durable first.
             let write = || put(db.default_keyspace(), b"key", 1, 16, Durability::Sync);
-            let _poisoned = ledger.write(1, write);
+            let _poisoned = tracker.write(1, write);
         }));
     }
     {
@@ -510,26 +512,26 @@ fn a_poisoned_database_writes_nothing_after_close() {
         threads.push(spawn(move || drop(db.create_keyspace("new", keyspace_options()))));
     }
     let _poisoned = db.close();
-    watch.closed();
+    monitor.mark_closed();
     join(threads);
-    watch.check();
-    let db = open_quietly(&disk.after_power_cut(11, LossModel::DropAll));
-    ledger.check(ledger.acknowledged(), round(db.default_keyspace(), b"key").unwrap());
+    monitor.check();
+    let db = open_manual(&disk.after_power_cut(11, LossModel::DropAll));
+    tracker.check(tracker.acknowledged(), round(db.default_keyspace(), b"key").unwrap());
 }
 
-fn a_full_disk_is_not_touched_after_close() {
+fn full_disk_is_not_modified_after_close() {
     let disk = disk();
     let db = open(&disk);
-    let watch = Watch::over(&disk);
+    let monitor = CloseMonitor::install(&disk);
     disk.set_free_bytes(Some(0));
-    let ledger = Ledger::default();
+    let tracker = WriteTracker::default();
     let mut threads = Vec::new();
     {
-        let (db, ledger) = (db.clone(), ledger.clone());
+        let (db, tracker) = (db.clone(), tracker.clone());
         threads.push(spawn(move || {
             for round in 1..=3 {
                 let write = || put(db.default_keyspace(), b"key", round, 6000, Durability::Sync);
-                match ledger.write(round, write) {
+                match tracker.write(round, write) {
                     Ok(()) | Err(Error::NoSpace { .. }) => {}
                     Err(Error::Closed) => return,
                     Err(error) => panic!("{error}"),
@@ -542,26 +544,26 @@ fn a_full_disk_is_not_touched_after_close() {
         threads.push(spawn(move || drop(db.flush().and_then(|()| db.compact()))));
     }
     let _full = db.close();
-    watch.closed();
+    monitor.mark_closed();
     join(threads);
-    watch.check();
+    monitor.check();
     disk.set_free_bytes(None);
-    let db = open_quietly(&disk);
-    ledger.check(ledger.acknowledged(), round(db.default_keyspace(), b"key").unwrap());
+    let db = open_manual(&disk);
+    tracker.check(tracker.acknowledged(), round(db.default_keyspace(), b"key").unwrap());
 }
 
-fn who_was_told_that_it_is_closed_may_open_it() {
+fn reopen_succeeds_once_any_close_returns() {
     let disk = disk();
     let db = open(&disk);
     put(db.default_keyspace(), b"old", 1, 9000, Durability::Buffered).unwrap();
-    let ledger = Ledger::default();
+    let tracker = WriteTracker::default();
     let mut threads = Vec::new();
     {
-        let (db, ledger) = (db.clone(), ledger.clone());
+        let (db, tracker) = (db.clone(), tracker.clone());
         threads.push(spawn(move || {
             for round in 1..=2 {
                 let write = || put(db.default_keyspace(), b"key", round, 6000, Durability::Sync);
-                match ledger.write(round, write) {
+                match tracker.write(round, write) {
                     Ok(()) => {}
                     Err(Error::Closed) => return,
                     Err(error) => panic!("{error}"),
@@ -572,7 +574,7 @@ fn who_was_told_that_it_is_closed_may_open_it() {
     {
         let db = db.clone();
         threads.push(spawn(move || {
-            let _may_come_too_late = db.flush();
+            let _maybe_closed = db.flush();
             db.close().unwrap();
         }));
     }
@@ -582,18 +584,18 @@ fn who_was_told_that_it_is_closed_may_open_it() {
     put(next.default_keyspace(), b"new", 1, 16, Durability::Sync).unwrap();
     next.flush().unwrap();
     join(threads);
-    // A write that met the close may be in or not, but it does not come in later.
+    // A write that raced with the close may be present or absent, but must not appear later.
     assert_eq!(round(next.default_keyspace(), b"key").unwrap(), found);
-    ledger.check(ledger.acknowledged(), found);
+    tracker.check(tracker.acknowledged(), found);
     next.close().unwrap();
-    let db = open_quietly(&disk);
+    let db = open_manual(&disk);
     assert_eq!(round(db.default_keyspace(), b"key").unwrap(), found);
     assert_eq!(round(db.default_keyspace(), b"old").unwrap(), 1);
     assert_eq!(round(db.default_keyspace(), b"new").unwrap(), 1);
     db.verify().unwrap();
 }
 
-fn the_last_handle_closes_whoever_holds_it() {
+fn dropping_last_handle_closes_on_any_thread() {
     let disk = disk();
     let db = open(&disk);
     let mut threads = Vec::new();
@@ -608,7 +610,7 @@ fn the_last_handle_closes_whoever_holds_it() {
     }
     drop(db);
     join(threads);
-    let db = open_quietly(&disk);
+    let db = open_manual(&disk);
     for index in 0..3 {
         assert_eq!(round(db.default_keyspace(), &[index]).unwrap(), 1);
     }
