@@ -1,7 +1,12 @@
-//! The reliability scoreboard as one program: each row is a promise of the engine and a way to break it.
+//! The library behind `hunt`, the stress test runner. Each suite states a guarantee of the storage
+//! engine or the cluster, and tries to violate it. See `docs/internals/testing.md`.
 //!
-//! Floors, from the bottom: `drive` (cases, budgets, lines, kept seeds), `world` (small databases and what is known about
-//! them), `rows` (one file a row), `results` and `report` (what was run, kept and told), and the program.
+//! The modules, from the bottom layer up:
+//!
+//! - `runner`: runs cases within a budget, and stores regression seeds.
+//! - `workload`: test databases, workloads, fault injection, and models of the expected contents.
+//! - `suites`: one module per suite.
+//! - `results` and `report`: the recorded results, and the page generated from them.
 
 pub mod drive;
 pub mod report;

@@ -1,4 +1,4 @@
-//! `hunt`: runs rows of the reliability scoreboard. See the README beside it.
+//! `hunt`, the stress test runner. See `docs/internals/testing.md`.
 
 mod program;
 

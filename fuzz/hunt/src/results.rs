@@ -1,10 +1,11 @@
-//! Recorded lines: `fuzz/results.txt` holds the newest line of every row, fuzz target and planted bug.
+//! Reads and updates `fuzz/results.txt`, which holds the latest result line for each suite, fuzz
+//! target and planted bug.
 //!
-//! A recorded line says, beside what the run printed, on which machine and at which commit it was run.
+//! A recorded line is the run's result line, followed by `commit=` and `machine=` fields.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "a program beside the engine: its own files are plain files"
+    reason = "the test runner's own files do not go through the engine's `Disk`"
 )]
 
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A line as its fields.
+/// The `key=value` pairs of a result line.
 pub type Fields = BTreeMap<String, String>;
 
 fn path() -> PathBuf {
@@ -26,7 +27,8 @@ pub fn fields(line: &str) -> Fields {
     pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
-/// What a line is about: a line with the same key replaces it.
+/// Returns the subject of a line: a suite, fuzz target or planted bug. The file is sorted by this
+/// key and holds one line per key.
 fn key(line: &str) -> (String, u32, String) {
     let fields = fields(line);
     let get = |name: &str| fields.get(name).cloned().unwrap_or_default();
@@ -36,10 +38,10 @@ fn key(line: &str) -> (String, u32, String) {
     }
 }
 
-/// All recorded lines, by row.
+/// Returns all recorded lines, or none if the file does not exist.
 ///
 /// # Errors
-/// The system's.
+/// Returns an I/O error if the file cannot be read.
 pub fn lines() -> io::Result<Vec<String>> {
     match fs::read_to_string(path()) {
         Ok(text) => Ok(text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()),
@@ -48,10 +50,10 @@ pub fn lines() -> io::Result<Vec<String>> {
     }
 }
 
-/// Records a line in the place of an older one about the same.
+/// Records `line` with the current commit and machine, replacing any line with the same subject.
 ///
 /// # Errors
-/// The system's.
+/// Returns an I/O error if the file cannot be read or written.
 pub fn record(line: &str) -> io::Result<()> {
     let line = format!("{line} commit={} machine={}", commit(), machine());
     let mut all = lines()?;
@@ -61,7 +63,8 @@ pub fn record(line: &str) -> io::Result<()> {
     fs::write(path(), all.join("\n") + "\n")
 }
 
-/// The commit of the sources, with a mark if they differ from it.
+/// Returns the current commit's short hash, followed by `+` if the working tree has changes other
+/// than to the files that `hunt` writes.
 fn commit() -> String {
     let git = |arguments: &[&str]| {
         let output = Command::new("git")
@@ -73,13 +76,14 @@ fn commit() -> String {
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let Some(commit) = git(&["rev-parse", "--short", "HEAD"]) else { return "unknown".to_owned() };
-    let recorded = [":/", ":!/fuzz/results.txt", ":!/RELIABILITY.md", ":!/fuzz/hunt/seeds"];
+    let recorded =
+        [":/", ":!/fuzz/results.txt", ":!/docs/internals/test-results.md", ":!/fuzz/hunt/seeds"];
     let changes = git(&[&["status", "--porcelain", "--"], &recorded[..]].concat());
     let same = changes.is_some_and(|changes| changes.is_empty());
     if same { commit } else { commit + "+" }
 }
 
-/// Processor, cores, memory and kernel, as one word.
+/// Describes the CPU, core count, memory and kernel, with underscores instead of spaces.
 fn machine() -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {

@@ -1,4 +1,4 @@
-//! Small budgets of the rows, for every change: the same code as the long hunts.
+//! Runs each suite with a small budget as part of `cargo test`. Long runs use the same code.
 
 use treering_hunt::drive::{Budget, Verdict, kept, run};
 use treering_hunt::rows::{CANARY, ROWS, find};
@@ -6,26 +6,26 @@ use treering_hunt::world::set_program;
 
 fn small(name: &str) {
     set_program(env!("CARGO_BIN_EXE_hunt"));
-    let row = find(name).expect("a row of this name");
+    let row = find(name).expect("the suite exists");
     let budget = Budget { seed: 1, cases: Some(row.ci_cases), ..Budget::default() };
     let line = run(row, &budget, &());
     println!("{line}");
     if line.verdict == Verdict::Impossible {
-        println!("row {} was not run: this machine cannot", row.number);
+        println!("skipped: this machine cannot run suite {}", row.number);
         return;
     }
     assert!(line.failures.is_empty(), "{:#?}", line.failures);
-    assert_eq!(line.verdict, Verdict::Good, "a run in which nothing broke has proved nothing");
+    assert_eq!(line.verdict, Verdict::Good, "no fault fired, so the run tested nothing");
 }
 
 #[test]
 fn row_01_small_worlds() {
-    small("small-worlds");
+    small("crash-exhaustive");
 }
 
 #[test]
 fn row_02_long_worlds() {
-    small("long-worlds");
+    small("crash-random");
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn row_05_io_error() {
 
 #[test]
 fn row_06_lying_sync() {
-    small("lying-sync");
+    small("fsync-failure");
 }
 
 #[test]
@@ -60,12 +60,12 @@ fn row_17_soak() {
 
 #[test]
 fn row_07_every_bit() {
-    small("every-bit");
+    small("bit-flip");
 }
 
 #[test]
 fn row_08_wrong_place() {
-    small("wrong-place");
+    small("misplaced-data");
 }
 
 #[test]
@@ -80,14 +80,14 @@ fn row_10_metamorphic() {
 
 #[test]
 fn row_12_ring_contract() {
-    small("ring-contract");
+    small("io-uring-contract");
 }
 
 #[test]
 fn every_row_is_run_here() {
     let text = include_str!("budget.rs");
     for row in ROWS.iter().filter(|row| row.ci_cases > 0) {
-        assert!(text.contains(&format!("small(\"{}\")", row.name)), "row {}", row.name);
+        assert!(text.contains(&format!("small(\"{}\")", row.name)), "suite {} has no test here", row.name);
     }
 }
 
@@ -100,8 +100,8 @@ fn the_canary_is_red() {
 #[test]
 fn a_seed_that_failed_once_never_fails_again() {
     set_program(env!("CARGO_BIN_EXE_hunt"));
-    for kept in kept().expect("the directory of kept seeds is readable") {
-        let row = find(&kept.row.to_string()).expect("a kept seed names a row");
+    for kept in kept().expect("the seeds directory is readable") {
+        let row = find(&kept.row.to_string()).expect("the seed's suite exists");
         let budget = Budget { seed: kept.seed, cases: Some(1), jobs: 1, ..Budget::default() };
         let line = run(row, &budget, &());
         assert!(line.failures.is_empty(), "{:#?}", line.failures);

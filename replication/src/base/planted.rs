@@ -1,54 +1,78 @@
-//! Bugs of distributed databases that can be planted, to see whether the simulator sees them.
+//! Planted replication bugs, for mutation testing: they check that the cluster simulator can detect
+//! real bugs.
 //!
-//! As in the engine (`treering_lsm::base::planted`): built with `--cfg planted`, the protocols carry the bugs below, one line each, of which at most one is awake; `hunt planted` looks after how many
-//! clusters row 14 catches it. Without that cfg `planted` is the constant `false`.
+//! This works like `treering_lsm::base::planted`. A build with `--cfg planted` contains the bugs
+//! below, and at most one is enabled at a time. `hunt planted` reports how many simulated clusters
+//! it takes to catch each one. In other builds `planted` is always `false`.
 
 #[cfg(all(planted, not(debug_assertions)))]
-compile_error!("--cfg planted is for builds with debug assertions, never for a release");
+compile_error!("--cfg planted requires debug assertions; never use it for a release build");
 
 macro_rules! bugs {
     ($($bug:ident = $name:literal: $what:literal;)*) => {
-        /// What is wrong while the bug is awake.
+        /// A planted bug.
         #[derive(Clone, Copy, Debug, Eq, PartialEq)]
         pub(crate) enum Bug {
             $(#[doc = $what] $bug,)*
         }
 
-        /// All bugs: name, and what is wrong.
+        /// The name and description of every planted bug.
         pub const BUGS: &[(&str, &str)] = &[$(($name, $what),)*];
     };
 }
 
 bugs! {
-    QuorumOneShort = "quorum-one-short": "a write is acknowledged with one replica less than its level says";
-    HintCounts = "hint-counts": "a replica that cannot be reached counts as if it had the write, for it will get a hint";
-    ReadRepairSkipped = "read-repair-skipped": "what a read has joined is not written back";
-    BirthReused = "birth-reused": "a node that comes back goes on with the life it had";
-    LifeGoesOn = "life-goes-on": "a replica that has dropped a tablet names writes as if it had not, and before it has it again";
-    NewMembersNotWritten = "new-members-not-written": "while a tablet moves only the old members are written to";
-    CopiedFromOne = "copied-from-one": "a new member is done when it has what one old member had";
-    TombstoneByClock = "tombstone-by-clock": "deletions are forgotten after a while, whoever has seen them";
-    DamageIsAbsence = "damage-is-absence": "a record that cannot be read counts as if it had never been there";
-    RetryIsNew = "retry-is-new": "a write that is tried again is another write";
-    ContextIgnored = "context-ignored": "a write replaces also what its client has not seen";
-    LatestWinsAlways = "latest-wins-always": "of concurrent writes only the latest is kept, by the clocks of their coordinators";
-    NothingLearnt = "nothing-learnt": "a linearizable write does not ask first what there is";
-    OneIsQuorum = "one-is-quorum": "a quorum read believes the first replica that answers";
-    ExchangeOneWay = "exchange-one-way": "anti-entropy fetches what is missing here and sends nothing of what is missing there";
-    ReadRepairNotAwaited = "read-repair-not-awaited": "a read answers before what it has joined is written back";
-    SwitchNotFenced = "switch-not-fenced": "a move ends before the old members refuse to be read";
-    ReplayCoordinated = "replay-coordinated": "a message that comes twice is coordinated twice";
-    RecoveringAnswers = "recovering-answers": "a replica that has lost its records answers reads before it has them again";
-    ReadHeldByOneSet = "read-held-by-one-set": "while a tablet moves, what a read shows is held by the old members or by the new ones, not by both";
-    BesideStays = "beside-stays": "a write that is to replace whatever is there replaces only what its coordinator holds";
-    SumForgotten = "sum-forgotten": "the Merkle tree does not hear of records that other replicas send";
+    QuorumOneShort = "write-quorum-of-one":
+        "a write is acknowledged as soon as one replica has it, at any consistency level";
+    HintCounts = "hint-counts-as-ack":
+        "an unreachable replica counts as an acknowledgement, because it will receive a hint";
+    ReadRepairSkipped = "read-repair-skipped":
+        "a read does not write the merged record back to stale replicas";
+    BirthReused = "incarnation-reused":
+        "a restarted node reuses its previous incarnation number";
+    LifeGoesOn = "incarnation-not-renewed":
+        "a replica that dropped a tablet keeps its incarnation, and assigns dots too early";
+    NewMembersNotWritten = "new-replicas-not-written":
+        "writes go only to the old replicas while a tablet moves";
+    CopiedFromOne = "copied-from-one-replica":
+        "a new replica stops copying after it has synchronized with one old replica";
+    TombstoneByClock = "tombstone-purged-early":
+        "tombstones are purged by age, even if some replicas have not seen them";
+    DamageIsAbsence = "corruption-read-as-missing":
+        "a corrupt record is treated as missing";
+    RetryIsNew = "retry-not-deduplicated":
+        "a retried write is applied again as a new write";
+    ContextIgnored = "context-ignored":
+        "a write also replaces siblings that are not in its causal context";
+    LatestWinsAlways = "siblings-discarded":
+        "concurrent writes are always resolved by last-writer-wins";
+    NothingLearnt = "read-phase-skipped":
+        "a linearizable write skips its initial read";
+    OneIsQuorum = "read-quorum-of-one":
+        "a quorum read returns the first replica's response";
+    ExchangeOneWay = "anti-entropy-one-way":
+        "anti-entropy pulls missing records but never pushes any";
+    ReadRepairNotAwaited = "read-repair-not-awaited":
+        "a read responds before its read repair has completed";
+    SwitchNotFenced = "switch-not-fenced":
+        "a tablet move finishes before the old replicas have stopped serving reads";
+    ReplayCoordinated = "duplicate-coordinated":
+        "a forwarded write that is delivered twice is coordinated twice";
+    RecoveringAnswers = "read-during-rebuild":
+        "a replica that lost its records serves reads before it has been rebuilt";
+    ReadHeldByOneSet = "read-repair-one-replica-set":
+        "while a tablet moves, read repair waits for only one of the two replica sets";
+    BesideStays = "blind-write-keeps-siblings":
+        "a blind write replaces only the siblings that its coordinator has";
+    SumForgotten = "merkle-update-skipped":
+        "the Merkle tree is not updated for records received from other replicas";
 }
 
-/// The bug that is awake, from 1 on; 0 for none.
+/// The enabled bug's index in `BUGS` plus 1, or 0 if no bug is enabled.
 #[cfg(planted)]
 static AWAKE: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
 
-/// Wakes the bug with this name, or none; false if there is no such bug.
+/// Enables the named bug, or disables all bugs for `None`. Returns false if the name is unknown.
 #[cfg(planted)]
 pub fn wake(name: Option<&str>) -> bool {
     let place = |name| BUGS.iter().position(|(bug, _)| *bug == name);
@@ -57,7 +81,7 @@ pub fn wake(name: Option<&str>) -> bool {
     true
 }
 
-/// True while `bug` is awake; the constant `false` without `--cfg planted`.
+/// Returns true if `bug` is enabled. Always `false` without `--cfg planted`.
 #[inline(always)]
 pub(crate) fn planted(bug: Bug) -> bool {
     #[cfg(planted)]

@@ -1,21 +1,22 @@
-//! The largest allocation of a thread: a damaged length must not be believed before it is checked.
+//! Tracks each thread's largest allocation. The corruption suites use it to detect that the storage
+//! engine allocated memory for a corrupt length before validating it.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
 thread_local! {
-    // Without a destructor, so that an allocator may use it at any time.
+    // Const-initialized and without a destructor, so the allocator can access it at any time.
     static LARGEST: Cell<usize> = const { Cell::new(0) };
 }
 
-/// The system's allocator, and a note of the largest request of each thread.
+/// Wraps the system allocator and records each thread's largest request.
 #[derive(Debug)]
 struct Noting;
 
 #[global_allocator]
 static ALLOCATOR: Noting = Noting;
 
-/// Bytes of the largest allocation of this thread since the last call.
+/// Returns the size in bytes of this thread's largest allocation since the previous call.
 pub fn take_largest_allocation() -> u64 {
     LARGEST.with(|largest| largest.take()) as u64
 }
@@ -29,11 +30,11 @@ fn note(bytes: usize) {
     });
 }
 
-// SAFETY: every call goes to the system's allocator as it came.
+// SAFETY: every call is forwarded unchanged to the system allocator.
 unsafe impl GlobalAlloc for Noting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         note(layout.size());
-        // SAFETY: the caller's contract is the system's.
+        // SAFETY: the caller upholds the same contract that `System` requires.
         unsafe { System.alloc(layout) }
     }
 

@@ -1,13 +1,14 @@
-//! Seeds that once failed: each is a file, and each is run again by every run of the tests, for ever.
+//! Regression seeds. Each seed that has ever failed is stored as a file in `seeds/`, and every test
+//! run replays all of them. Only the file name is parsed; the contents are for people.
 //!
 //! ```text
 //! seeds/02-31337.txt      hunt 2 --seed 31337 --n 1
-//!                         what was found, and what mended it
+//!                         the failure, and how it was fixed
 //! ```
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "a program beside the engine: its own files are plain files"
+    reason = "the test runner's own files do not go through the engine's `Disk`"
 )]
 
 use super::row::{Failure, Row};
@@ -15,12 +16,12 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A seed that failed once.
+/// A seed that has failed in the past.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Kept {
-    /// Number of the row.
+    /// The number of the suite that failed.
     pub row: u8,
-    /// The seed.
+    /// The seed of the failed case.
     pub seed: u64,
 }
 
@@ -28,10 +29,10 @@ fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds")
 }
 
-/// Keeps a seed that failed; returns the file. One that is there already stays as it is.
+/// Saves a failing seed and returns the path of its file. An existing file is left unchanged.
 ///
 /// # Errors
-/// The system's, if the file cannot be written.
+/// Returns an I/O error if the file cannot be written.
 pub fn keep(row: &Row, seed: u64, failure: &Failure) -> io::Result<PathBuf> {
     fs::create_dir_all(directory())?;
     let path = directory().join(format!("{:02}-{seed}.txt", row.number));
@@ -42,10 +43,11 @@ pub fn keep(row: &Row, seed: u64, failure: &Failure) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// All kept seeds, by row.
+/// Returns all regression seeds, sorted by suite and seed.
 ///
 /// # Errors
-/// The system's; a file whose name is not `ROW-SEED.txt` is `InvalidData`.
+/// Returns an I/O error if the directory cannot be read, or `InvalidData` if a file name does not
+/// have the form `SUITE-SEED.txt`.
 pub fn kept() -> io::Result<Vec<Kept>> {
     let entries = match fs::read_dir(directory()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -64,10 +66,10 @@ pub fn kept() -> io::Result<Vec<Kept>> {
         all.push(parsed.ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("seeds/{name}: expected ROW-SEED.txt"),
+                format!("seeds/{name}: expected a name of the form SUITE-SEED.txt"),
             )
         })?);
     }
-    all.sort_by_key(|kept| (kept.row, kept.seed));
+    all.sort_by_key(|entry| (entry.row, entry.seed));
     Ok(all)
 }

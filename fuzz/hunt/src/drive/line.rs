@@ -1,56 +1,59 @@
-//! The line that a row prints: for people, for `RELIABILITY.md`, and for programs.
+//! The result of running a suite, and its one-line text form. People, scripts and `hunt report` all
+//! read this line.
 //!
 //! ```text
-//! row=2 name=long-worlds n=5000 unit=images bad=0 fired=9120 cases=70 secs=61.3 seed=1 commit=c9f34e3 fired_cut=9120 ...
+//! row=2 name=crash-random n=5000 unit=images bad=0 fired=9120 cases=70 secs=61.3 seed=1 ...
 //! ```
-//! Keys are words, values have no spaces. `complete=yes` says that the row is finite and was run to its end.
+//! The line consists of `key=value` pairs without spaces. `row` is the suite number, `n` the number
+//! of units checked, `bad` the number of failed cases and `fired` the number of faults that
+//! occurred. `complete=yes` means that the suite is finite and all of its cases ran.
 
 use super::row::Failure;
 use super::tally::Tally;
 use std::fmt;
 
-/// What a run says.
+/// The overall outcome of a run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Verdict {
-    /// Nothing was found, and faults did happen.
+    /// No case failed, and at least one fault fired.
     Good,
-    /// Something was found.
+    /// At least one case failed.
     Bad,
-    /// Nothing went wrong on the way, so nothing is proved.
+    /// No case failed, but no fault fired either, so the run tested nothing.
     Void,
-    /// The machine cannot run it.
+    /// This machine cannot run the suite.
     Impossible,
 }
 
-/// The result of a run of a row.
+/// The result of running a suite. `Display` formats it as the result line.
 #[derive(Clone, Debug)]
 pub struct Line {
-    /// Number of the row.
+    /// The suite's number.
     pub row: u8,
-    /// Its name.
+    /// The suite's name.
     pub name: String,
-    /// What `n` counts.
+    /// The unit that `n` counts.
     pub unit: String,
-    /// What it says.
+    /// The overall outcome.
     pub verdict: Verdict,
-    /// Cases run.
+    /// The number of cases that ran.
     pub cases: u64,
-    /// Cases that failed.
+    /// The number of cases that failed.
     pub bad: u64,
-    /// True if the row is finite and all of it was run.
+    /// True if the suite is finite and all of its cases ran.
     pub complete: bool,
-    /// Time that it took.
+    /// The elapsed wall-clock time.
     pub seconds: f64,
     /// The first seed.
     pub seed: u64,
-    /// Counts.
+    /// The counters, summed over all cases.
     pub tally: Tally,
-    /// Seeds that failed, and why.
+    /// The first few failing seeds, each with its failure message.
     pub failures: Vec<(u64, Failure)>,
 }
 
 impl Line {
-    /// All fields as words.
+    /// Returns the `key=value` pairs of the result line, in order.
     pub fn fields(&self) -> Vec<(String, String)> {
         let mut fields: Vec<(String, String)> = [
             ("row", self.row.to_string()),
@@ -76,7 +79,7 @@ impl Line {
         fields
     }
 
-    /// The same as one JSON object.
+    /// Formats the fields as one JSON object.
     pub fn json(&self) -> String {
         let quoted = |text: &str| format!("\"{}\"", text.escape_default());
         let value = |text: &str| match text.parse::<f64>() {

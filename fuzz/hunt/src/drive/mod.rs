@@ -1,4 +1,4 @@
-//! Floor 0 of the program: what a row is, and how its cases are run, counted, stopped and reported.
+//! The suite runner: defines a suite, runs its cases within a budget, and collects the results.
 
 mod allocations;
 mod kept;

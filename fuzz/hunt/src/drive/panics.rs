@@ -1,4 +1,5 @@
-//! Panics as findings: caught where a case runs, counted wherever they happen.
+//! Turns panics into test failures. A panic on a case's own thread is caught, and panics on all
+//! threads are counted.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -13,7 +14,7 @@ thread_local! {
     static PLACE: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// Runs `body`; a panic in it becomes an error that says where.
+/// Runs `body` and converts a panic into an error with the panic's location and message.
 pub fn caught<T>(body: impl FnOnce() -> T) -> Result<T, String> {
     HOOK.call_once(|| {
         std::panic::set_hook(Box::new(|info| {
@@ -28,7 +29,7 @@ pub fn caught<T>(body: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-/// Panics of all threads since the first [`caught`].
+/// Returns the number of panics on all threads since the first call to [`catch_panic`].
 pub fn count() -> u64 {
     COUNT.load(Ordering::SeqCst)
 }

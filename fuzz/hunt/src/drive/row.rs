@@ -1,39 +1,40 @@
-//! A row of the scoreboard: one promise, and a function that tries to break it.
+//! The definition of a stress suite: a guarantee, and a function that tries to violate it.
 
 use super::tally::Tally;
 
-/// Why a case failed, for a person.
+/// A human-readable description of why a case failed.
 pub type Failure = String;
 
-/// How a case ended, if it did not fail.
+/// The status of a case that did not fail.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Case {
-    /// It was checked.
+    /// The case ran and passed.
     Done,
-    /// There is no case of this number: the row is finite, and all of it below has been run.
+    /// The suite is finite, and this seed is past its last case.
     Exhausted,
-    /// The machine cannot run this row (not root, no loop devices); the text of the row says what it takes.
+    /// This machine cannot run the suite, for example because it lacks root or loop devices. The
+    /// suite's module documents its requirements.
     Impossible,
 }
 
-/// One row.
+/// A stress suite: a family of test cases, one per seed, that checks one guarantee.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
-    /// Its number on the scoreboard.
+    /// The suite's number, which identifies it in result lines and regression seed files.
     pub number: u8,
-    /// Its name, which the command line takes as well.
+    /// The suite's name. The command line accepts either the name or the number.
     pub name: &'static str,
-    /// What must hold.
+    /// The guarantee that the suite checks.
     pub promise: &'static str,
-    /// What `n` counts.
+    /// The unit that `n` counts.
     pub unit: &'static str,
-    /// Cases that continuous integration runs.
+    /// The number of cases that `cargo test` runs.
     pub ci_cases: u64,
-    /// Units of a nightly run.
+    /// The number of units to check when the command line gives no limit.
     pub nightly: u64,
-    /// Cases run side by side; false where a case needs the machine for itself.
+    /// Whether cases may run in parallel. False if a case needs the whole machine.
     pub parallel: bool,
-    /// Runs the case with this seed. Everything that it does follows from the seed; what it finds is its failure, and so is a
-    /// panic anywhere in it.
+    /// Runs the case for `seed`, which determines all of its random choices. The case fails if it
+    /// returns an error or panics.
     pub run: fn(seed: u64, tally: &mut Tally) -> Result<Case, Failure>,
 }

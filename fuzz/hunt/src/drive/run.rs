@@ -1,4 +1,4 @@
-//! Runs the cases of a row, one seed after the other, until the budget is used up or the row is finished.
+//! Runs the cases of a suite with consecutive seeds, until the budget or the suite is exhausted.
 
 use super::line::{Line, Verdict};
 use super::panics::{caught, count as panic_count};
@@ -9,36 +9,36 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use treering_lsm::base::clock::{Clock, SystemClock};
 
-/// Where the seeds of a finite row begin.
+/// The seed of a finite suite's first case.
 const FIRST_SEED: u64 = 1;
 
-/// Failing cases that are kept word for word; more are only counted.
+/// The maximum number of failure messages to keep. Further failures are only counted.
 const FAILURES_KEPT_MAX: usize = 20;
 
-/// How much of a row to run: until whichever limit is met first.
+/// Limits for a run. The run stops at the first limit that it reaches.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Budget {
-    /// The first seed; the following ones are run in order.
+    /// The first seed. Later cases use consecutive seeds.
     pub seed: u64,
-    /// Cases.
+    /// The maximum number of cases.
     pub cases: Option<u64>,
-    /// Units of the row.
+    /// The number of checked units ([`Tally::n`]) after which no new case starts.
     pub units: Option<u64>,
-    /// Time; a case that has begun is finished.
+    /// The time after which no new case starts. Running cases are not interrupted.
     pub time: Option<Duration>,
-    /// Failing cases.
+    /// The number of failed cases after which no new case starts.
     pub failures: Option<u64>,
-    /// Threads that run cases side by side; 0 takes all cores.
+    /// The number of threads that run cases. 0 means one per core.
     pub jobs: usize,
 }
 
-/// Somebody who wants to know how far it is.
+/// Receives progress updates during a run.
 pub trait Watch: Sync {
-    /// Units so far, findings so far, time so far.
+    /// Called after each case, with the totals of checked units, failed cases and elapsed time.
     fn progress(&self, n: u64, bad: u64, elapsed: Duration);
 }
 
-/// Nobody.
+/// Ignores all updates.
 impl Watch for () {
     fn progress(&self, _: u64, _: u64, _: Duration) {}
 }
@@ -50,11 +50,11 @@ struct Sum {
     failures: Vec<(u64, Failure)>,
 }
 
-/// Runs a row.
+/// Runs `suite` within `budget` and returns the result.
 pub fn run(row: &Row, budget: &Budget, watch: &dyn Watch) -> Line {
     let clock = SystemClock::new();
     let next = AtomicU64::new(0);
-    // The first case that there was not.
+    // The lowest index for which the suite had no case.
     let exhausted = AtomicU64::new(u64::MAX);
     let impossible = AtomicBool::new(false);
     let sum = Mutex::new(Sum { tally: Tally::default(), cases: 0, bad: 0, failures: Vec::new() });
@@ -68,7 +68,7 @@ pub fn run(row: &Row, budget: &Budget, watch: &dyn Watch) -> Line {
             if stop {
                 return;
             }
-            // Whoever has taken a number runs it.
+            // Check the other limits before claiming an index, so that no seed is skipped.
             let index = next.fetch_add(1, Ordering::Relaxed);
             if budget.cases.is_some_and(|cases| index >= cases) {
                 return;
@@ -132,11 +132,12 @@ pub fn run(row: &Row, budget: &Budget, watch: &dyn Watch) -> Line {
     }
 }
 
-/// Runs one case. A panic of this thread, or of a thread that the case started, is a finding.
+/// Runs one case. A panic on this thread fails the case. In a sequential suite, so does a panic on
+/// any other thread.
 pub(super) fn run_case(row: &Row, seed: u64, tally: &mut Tally) -> Result<Case, Failure> {
     let before = panic_count();
     let result = caught(|| (row.run)(seed, tally)).and_then(|result| result);
-    // Side by side, a panic of another case would be blamed on this one.
+    // When cases run in parallel, a panic on another thread may belong to a different case.
     let elsewhere = !row.parallel && result.is_ok() && panic_count() > before;
     if elsewhere { Err("a background thread panicked".to_owned()) } else { result }
 }
@@ -176,7 +177,7 @@ mod tests {
         assert_eq!((line.tally.n, line.cases, line.tally.fired_total()), (200, 100, 100));
         assert!(line.complete && line.verdict == Verdict::Good);
         let rest = run(&row, &Budget { seed: 50, jobs: 4, ..Budget::default() }, &());
-        assert!(!rest.complete, "the first half was not run");
+        assert!(!rest.complete, "a run that starts at seed 50 skips half of the cases");
     }
 
     #[test]

@@ -1,63 +1,65 @@
-//! What a row has counted.
+//! The counters that a suite reports.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How much of the run was left when a case began, for a case that is as long as it may be; `None` where there is no limit.
+/// The budget that remained when a case started. Open-ended cases, such as the soak test, use it to
+/// decide how long to run. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Left {
-    /// Time.
+    /// The remaining time.
     pub time: Option<Duration>,
-    /// Units of the row.
+    /// The remaining number of units.
     pub units: Option<u64>,
 }
 
-/// Counts of one case, or of all cases of a run.
+/// The counters of one case, or their sum over a run.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Tally {
-    /// What was left when the case began.
+    /// The budget that remained when the case started.
     pub left: Left,
-    /// Units checked: images, cuts, kills, runs, flips, operations, as the row says.
+    /// The number of units checked. The suite defines the unit: disk images, kills, bit flips, etc.
     pub n: u64,
-    /// Faults that really happened, by kind.
+    /// The number of injected faults that occurred, by kind.
     pub fired: BTreeMap<String, u64>,
-    /// Whatever else is worth a number.
+    /// Other suite-specific counters, by name.
     pub notes: BTreeMap<String, u64>,
 }
 
 impl Tally {
-    /// Counts `count` units.
+    /// Adds `count` checked units.
     pub fn checked(&mut self, count: u64) {
         self.n += count;
     }
 
-    /// Counts `count` faults of a kind.
+    /// Adds `count` faults of the given kind.
     pub fn fired(&mut self, kind: &str, count: u64) {
         if count > 0 {
             *self.fired.entry(kind.to_owned()).or_default() += count;
         }
     }
 
-    /// Counts something else.
+    /// Adds `count` to the named counter.
     pub fn note(&mut self, name: &str, count: u64) {
         if count > 0 {
             *self.notes.entry(name.to_owned()).or_default() += count;
         }
     }
 
-    /// Keeps the largest value that was noted under a name beginning with `max_`.
+    /// Raises the named counter to at least `value`. The name must start with `max_`.
     pub fn note_max(&mut self, name: &str, value: u64) {
-        debug_assert!(name.starts_with("max_"), "merging takes the maximum of these only");
+        debug_assert!(name.starts_with("max_"), "the name must start with max_, or merging would sum it");
         let entry = self.notes.entry(name.to_owned()).or_default();
         *entry = (*entry).max(value);
     }
 
-    /// All faults.
+    /// Returns the number of faults of all kinds.
     pub fn fired_total(&self) -> u64 {
         self.fired.values().sum()
     }
 
-    /// Adds another tally.
+    /// Merges `other` into this tally. Counters named `max_*` take the maximum; all others are
+    /// summed.
     pub fn add(&mut self, other: &Tally) {
         self.n += other.n;
         for (kind, count) in &other.fired {

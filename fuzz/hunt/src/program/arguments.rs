@@ -1,17 +1,17 @@
-//! Arguments of the program.
+//! The command-line arguments of `hunt`.
 
 use clap::{Args, Parser, Subcommand};
 
-/// Hunts for lost, invented and silently damaged data.
+/// Stress tests that look for lost, spurious and silently corrupted data.
 ///
-/// Each row of the scoreboard is a promise and a way to break it: `hunt list` shows them, `hunt ROW` runs one.
+/// Each suite checks one guarantee. `hunt list` shows the suites, and `hunt SUITE` runs one.
 #[derive(Debug, Parser)]
 #[command(
     name = "hunt",
     version,
-    after_help = "hunt 2 --secs 60          row 2 for a minute\n\
-hunt power-cut --n 2000   the row of that name until 2,000 cuts were made\n\
-hunt 2 --seed 7 --n 1     the case with seed 7 alone: how a failure is replayed"
+    after_help = "hunt 2 --secs 60          run suite 2 for a minute\n\
+hunt power-cut --n 2000   run the power-cut suite for 2,000 power cuts\n\
+hunt 2 --seed 7 --n 1     run only seed 7, to replay a failure"
 )]
 pub(crate) struct Arguments {
     #[command(subcommand)]
@@ -20,41 +20,42 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Shows the rows.
+    /// List the suites and their guarantees.
     List,
-    /// Runs every seed that once failed.
+    /// Replay every seed that has failed in the past.
+    #[command(name = "regressions", alias = "kept")]
     Kept,
-    /// Runs the row that must fail; succeeds if it does.
+    /// Check that failures are detected, by running a suite that always fails.
     Canary,
-    /// Wakes one planted bug after the other and says which row catches it.
+    /// Enable each planted bug in turn and report which suite catches it.
     Planted(PlantedArguments),
-    /// Keeps lines that are given on standard input, of `fuzz/run` for example, in fuzz/results.txt.
+    /// Add result lines from standard input, such as those of `fuzz/run`, to fuzz/results.txt.
     Record,
-    /// Writes RELIABILITY.md from the recorded lines.
+    /// Generate docs/internals/test-results.md from fuzz/results.txt.
     Report(ReportArguments),
-    /// ROW [--seed S] [--secs N | --n N]: runs a row, by number or name; `hunt 2 --help` shows more.
+    /// SUITE [--seed S] [--secs N | --n N]: run a suite by number or name. See `hunt 2 --help`.
     #[command(external_subcommand)]
     Row(Vec<String>),
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct PlantedArguments {
-    /// This bug alone.
+    /// Test only this bug.
     #[arg(long, value_name = "NAME")]
     pub(crate) only: Option<String>,
-    /// Leave out the few that take a minute or more each (those that need a build of their own, and those that one cluster in a hundred shows), and the control run without a bug, which the tests stand for.
+    /// Skip the slowest bugs and the control run without a bug. A hang or crash counts as a miss.
     #[arg(long)]
     pub(crate) quick: bool,
-    /// Seconds for each row that is tried.
+    /// Time limit for each suite, in seconds.
     #[arg(long, default_value_t = 30)]
     pub(crate) secs: u64,
-    /// Keep the lines in fuzz/results.txt.
+    /// Save the results in fuzz/results.txt.
     #[arg(long)]
     pub(crate) record: bool,
 }
 
 impl PlantedArguments {
-    /// The same as words, for the program that carries the bugs.
+    /// Returns the arguments to pass on to the `--cfg planted` build.
     #[cfg(not(planted))]
     pub(crate) fn words(&self) -> Vec<String> {
         let mut words = vec!["--secs".to_owned(), self.secs.to_string()];
@@ -73,12 +74,12 @@ impl PlantedArguments {
 
 #[derive(Args, Debug)]
 pub(crate) struct ReportArguments {
-    /// Only say whether RELIABILITY.md is what the lines give.
+    /// Check that the page is up to date, without writing it.
     #[arg(long)]
     pub(crate) check: bool,
 }
 
-/// Runs one row and prints its line. Without --n and --secs it runs to its nightly figure.
+/// Run one suite and print its result line. Without --n or --secs, use its nightly budget.
 #[derive(Debug, Parser)]
 #[command(name = "hunt")]
 struct RowLine {
@@ -88,28 +89,28 @@ struct RowLine {
 
 #[derive(Args, Debug)]
 pub(crate) struct RowArguments {
-    /// Number or name of the row.
-    #[arg(value_name = "ROW")]
+    /// Number or name of the suite.
+    #[arg(value_name = "SUITE")]
     pub(crate) row: String,
-    /// The first seed; the following ones are run in order.
+    /// First seed. Later cases use consecutive seeds.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Stop once so many units (images, cuts, kills, ...) were checked; 1 runs one case.
+    /// Stop after checking this many units (disk images, kills, etc.). 1 runs exactly one case.
     #[arg(long)]
     pub(crate) n: Option<u64>,
-    /// Stop after so many seconds; a case that has begun is finished.
+    /// Start no new case after this many seconds.
     #[arg(long)]
     pub(crate) secs: Option<u64>,
-    /// Cases run side by side; default all cores.
+    /// Number of cases to run in parallel. 0 means one per core.
     #[arg(long, default_value_t = 0)]
     pub(crate) jobs: usize,
-    /// Keep the line in fuzz/results.txt, from which RELIABILITY.md is made.
+    /// Save the result in fuzz/results.txt, which `hunt report` reads.
     #[arg(long)]
     pub(crate) record: bool,
-    /// The line as JSON.
+    /// Print the result as JSON.
     #[arg(long)]
     pub(crate) json: bool,
-    /// No progress.
+    /// Hide the progress bar.
     #[arg(long)]
     pub(crate) quiet: bool,
 }

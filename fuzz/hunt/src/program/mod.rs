@@ -1,4 +1,4 @@
-//! The program: arguments in, lines out.
+//! The `hunt` command line: parses the arguments, runs the command and prints the results.
 
 mod arguments;
 mod planted;
@@ -11,9 +11,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 use treering_hunt::drive::{Budget, Line, Row, Verdict, keep, kept, run};
 use treering_hunt::rows::{CANARY, ROWS, find};
-use treering_hunt::{report, results};
+use treering_hunt::report::{self, PAGE};
+use treering_hunt::results;
 
-/// Exit code of a run that proves nothing: no fault fired, or the machine cannot run it.
+/// The exit code of an inconclusive run: no fault fired, or this machine cannot run the suite.
 const VOID: u8 = 2;
 
 pub(crate) fn main() -> ExitCode {
@@ -41,19 +42,19 @@ pub(crate) fn main() -> ExitCode {
 
 fn list() -> Result<ExitCode, String> {
     for row in ROWS {
-        println!("{:>3}  {:<16} {}", row.number, row.name, row.promise);
+        println!("{:>3}  {:<17} {}", row.number, row.name, row.promise);
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn run_row(arguments: &RowArguments) -> Result<ExitCode, String> {
     let row = find(&arguments.row).ok_or_else(|| {
-        format!("there is no row {:?}; `hunt list` shows them all", arguments.row)
+        format!("unknown suite {:?}; run `hunt list` to see all suites", arguments.row)
     })?;
     let limited = arguments.n.is_some() || arguments.secs.is_some();
     let budget = Budget {
         seed: arguments.seed,
-        // One case, as the command says that replays a failure.
+        // `--n 1` replays a failure, so it runs exactly one case, even on several threads.
         cases: (arguments.n == Some(1)).then_some(1),
         units: arguments.n.or((!limited).then_some(row.nightly)),
         time: arguments.secs.map(Duration::from_secs),
@@ -69,7 +70,8 @@ fn run_row(arguments: &RowArguments) -> Result<ExitCode, String> {
     print(row, &line, arguments.json)
 }
 
-/// Prints the line, then each failure with the command that replays it; failing seeds are kept.
+/// Prints the result line, then each failure with the command that replays it. Saves failing seeds
+/// as regression seeds. Returns the exit code for the verdict.
 fn print(row: &Row, line: &Line, json: bool) -> Result<ExitCode, String> {
     if json {
         println!("{}", line.json())
@@ -81,19 +83,19 @@ fn print(row: &Row, line: &Line, json: bool) -> Result<ExitCode, String> {
         eprintln!("  replay: hunt {} --seed {seed} --n 1", row.number);
         if row.number != CANARY.number {
             let path = keep(row, *seed, failure)
-                .map_err(|error| format!("the seed {seed} cannot be kept: {error}"))?;
-            eprintln!("  kept:   {}", path.display());
+                .map_err(|error| format!("cannot save seed {seed}: {error}"))?;
+            eprintln!("  saved:  {}", path.display());
         }
     }
     Ok(match line.verdict {
         Verdict::Good => ExitCode::SUCCESS,
         Verdict::Bad => ExitCode::FAILURE,
         Verdict::Void => {
-            eprintln!("void: no fault fired, so this run proves nothing");
+            eprintln!("inconclusive: no fault fired, so this run tested nothing");
             ExitCode::from(VOID)
         }
         Verdict::Impossible => {
-            eprintln!("not run: this machine cannot run row {} ({})", row.number, row.name);
+            eprintln!("not run: this machine cannot run suite {} ({})", row.number, row.name);
             ExitCode::from(VOID)
         }
     })
@@ -103,7 +105,7 @@ fn replay_kept() -> Result<ExitCode, String> {
     let seeds = kept().map_err(|error| error.to_string())?;
     let mut bad = 0;
     for kept in &seeds {
-        let row = find(&kept.row.to_string()).ok_or(format!("there is no row {}", kept.row))?;
+        let row = find(&kept.row.to_string()).ok_or(format!("a seed file refers to unknown suite {}", kept.row))?;
         let budget = Budget { seed: kept.seed, cases: Some(1), jobs: 1, ..Budget::default() };
         let line = run(row, &budget, &());
         println!("{line}");
@@ -116,7 +118,8 @@ fn replay_kept() -> Result<ExitCode, String> {
     Ok(if bad == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Lines of other programs, and those of a run that was not told to keep its own.
+/// Records the result lines on standard input. They come from `fuzz/run`, or from a run without
+/// `--record`.
 fn record() -> Result<ExitCode, String> {
     for line in std::io::stdin().lines() {
         let line = line.map_err(|error| format!("standard input: {error}"))?;
@@ -130,24 +133,24 @@ fn record() -> Result<ExitCode, String> {
 fn write_report(check: bool) -> Result<ExitCode, String> {
     let text = report::text().map_err(|error| format!("fuzz/results.txt: {error}"))?;
     if check {
-        let same = report::stands(&text).map_err(|error| format!("RELIABILITY.md: {error}"))?;
+        let same = report::is_current(&text).map_err(|error| format!("{PAGE}: {error}"))?;
         return if same {
             Ok(ExitCode::SUCCESS)
         } else {
-            Err("RELIABILITY.md is not what fuzz/results.txt gives; run `hunt report`".to_owned())
+            Err(format!("{PAGE} is out of date; run `hunt report`"))
         };
     }
-    let path = report::write(&text).map_err(|error| format!("RELIABILITY.md: {error}"))?;
+    let path = report::write(&text).map_err(|error| format!("{PAGE}: {error}"))?;
     println!("{}", path.display());
     Ok(ExitCode::SUCCESS)
 }
 
-/// Succeeds if the row that must fail does.
+/// Runs the suite that always fails, and succeeds only if the failure is detected.
 fn canary() -> Result<ExitCode, String> {
     let line = run(&CANARY, &Budget { cases: Some(1), ..Budget::default() }, &());
     println!("{line}");
     match line.verdict {
         Verdict::Bad => Ok(ExitCode::SUCCESS),
-        _ => Err("the canary is not red: no green row means anything".to_owned()),
+        _ => Err("the canary did not fail, so passing results cannot be trusted".to_owned()),
     }
 }

@@ -1,8 +1,10 @@
-//! `hunt planted`: wakes one planted bug after the other and looks which row catches it.
+//! `hunt planted`: mutation testing. Enables each planted bug in turn and reports which suite
+//! catches it.
 //!
-//! The bugs are in the engine only where it was built with `--cfg planted`; a plain `hunt` builds such a one beside itself
-//! and hands over to it. Every bug is tried in a process of its own, so that nothing of one is left for the next, and so
-//! that one that hangs or dies counts as caught by the row that was running.
+//! The bugs exist only in builds with `--cfg planted`. A normal `hunt` binary uses cargo to make
+//! such a build in `target/planted` and runs that instead. Each bug is tested in a separate
+//! process, so that no state carries over. If the process hangs or dies, the bug counts as caught
+//! by the suite that was running.
 
 use super::arguments::PlantedArguments;
 #[cfg(not(planted))]
@@ -13,7 +15,7 @@ pub(crate) fn run(arguments: &PlantedArguments) -> Result<ExitCode, String> {
     use std::path::Path;
     use std::process::Command;
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    eprintln!("building the engine with planted bugs (--cfg planted, target/planted) ...");
+    eprintln!("building with planted bugs (--cfg planted) in target/planted ...");
     let status = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()))
         .current_dir(&root)
         .env("RUSTFLAGS", "--cfg planted")
@@ -21,7 +23,7 @@ pub(crate) fn run(arguments: &PlantedArguments) -> Result<ExitCode, String> {
         .args(["--target-dir", "target/planted", "--", "planted"])
         .args(arguments.words())
         .status()
-        .map_err(|error| format!("cargo cannot be started: {error}"))?;
+        .map_err(|error| format!("cannot start cargo: {error}"))?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -42,31 +44,33 @@ mod awake {
     use treering_lsm::base::planted as engine;
     use treering_replication::base::planted as clusters;
 
-    /// A row that says nothing for so long beyond its budget hangs.
+    /// A suite that produces no output for this long past its time budget is considered hung.
     const SILENCE_MAX: Duration = Duration::from_secs(45);
-    /// The same for a row that may take longer: it builds the engine before it begins, or has a number of cases to run.
+    /// The same limit for suites that the time budget does not bound: `threads` first compiles the
+    /// storage engine, and `clusters` runs a fixed number of cases.
     const SILENCE_OF_A_BUILD_MAX: Duration = Duration::from_secs(900);
-    /// The row that builds, and its first case that is not about orderings alone.
+    /// The `threads` suite, and its first shuttle seed. Seed 1 runs the loom models.
     const BUILDS: u8 = 11;
     const BUILDS_SEED: u64 = 2;
-    /// The row that sees the bugs of the replication protocols.
+    /// The suite that catches the replication bugs.
     const CLUSTERS: u8 = 14;
-    /// Clusters in which each of them must be seen: the rarest need some hundred.
+    /// The number of clusters to simulate per replication bug. The rarest bugs need several
+    /// hundred.
     const CLUSTERS_MAX: u64 = 2000;
-    /// No bug: every row must be green in the same build, or its red would prove nothing. The tests show the same, but for hangs and deaths, which prove
-    /// nothing without this.
+    /// The name of the control run, in which every suite must pass. Without it, a failure, hang or
+    /// crash could not be attributed to the planted bug.
     const NO_BUG: &str = "none";
 
-    /// What `--quick` leaves out.
+    /// The bugs that `--quick` skips. They need a separate build, or take many cases to trigger.
     const SLOW: [&str; 8] = [
         "batch-published-early",
         "drained-before-written",
-        "life-goes-on",
-        "copied-from-one",
-        "nothing-learnt",
+        "incarnation-not-renewed",
+        "copied-from-one-replica",
+        "read-phase-skipped",
         "switch-not-fenced",
-        "replay-coordinated",
-        "recovering-answers",
+        "duplicate-coordinated",
+        "read-during-rebuild",
     ];
 
     pub(crate) fn run(arguments: &PlantedArguments) -> Result<ExitCode, String> {
@@ -81,13 +85,13 @@ mod awake {
         let bugs: Vec<&(&str, &str)> = all.clone().filter(chosen).collect();
         if bugs.is_empty() {
             let names: Vec<&str> = all.map(|(name, _)| *name).collect();
-            return Err(format!("there is no such bug; there are: {}", names.join(", ")));
+            return Err(format!("no bug was selected; the planted bugs are: {}", names.join(", ")));
         }
         if !arguments.quick {
             let control = observe(NO_BUG, arguments)?;
             println!("{control}");
             if !control.contains("caught=no") {
-                return Err("a row is red without any bug: nothing that it catches means anything"
+                return Err("a suite fails with no bug enabled; fix that failure first"
                     .to_owned());
             }
         }
@@ -107,7 +111,7 @@ mod awake {
         Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    /// Runs a bug in a process of its own; returns its line.
+    /// Tests a bug in a child process and returns its result line.
     fn observe(name: &str, arguments: &PlantedArguments) -> Result<String, String> {
         let program = std::env::current_exe().map_err(|error| error.to_string())?;
         let mut child = Command::new(program)
@@ -121,7 +125,7 @@ mod awake {
         let (builds, clusters) = (format!("row={BUILDS} "), format!("row={CLUSTERS} "));
         let mut running = "nothing".to_owned();
         loop {
-            // Clusters are counted, not timed.
+            // These two suites can run well past the time budget.
             let is_long = running.starts_with(&builds) || running.starts_with(&clusters);
             let silence = match is_long {
                 true => SILENCE_OF_A_BUILD_MAX,
@@ -142,7 +146,7 @@ mod awake {
                 Err(RecvTimeoutError::Disconnected) => {
                     let status = child.wait().map_err(|error| error.to_string())?;
                     if running == "nothing" {
-                        return Err(format!("the process for {name} ended early: {status}"));
+                        return Err(format!("the process for {name} exited before running a suite: {status}"));
                     }
                     return Ok(format!("planted={name} caught=yes {running} how=died"));
                 }
@@ -160,13 +164,14 @@ mod awake {
                     }
                 }
             };
-            // It ends when the child closes its output; without it the receiver sees the end at once.
+            // The thread exits when the child closes its output. If the thread cannot be spawned,
+            // the sender is dropped and the receiver disconnects immediately.
             let _reader = std::thread::Builder::new().spawn(read);
         }
         receiver
     }
 
-    /// Wakes the bug in this process and runs row after row until one is red.
+    /// Enables the bug in this process and runs the suites until one fails.
     fn alone(name: &str, arguments: &PlantedArguments) -> Result<ExitCode, String> {
         let bug = (name != NO_BUG).then_some(name);
         let is_of_clusters = clusters::BUGS.iter().any(|(bug, _)| *bug == name);
@@ -175,14 +180,14 @@ mod awake {
             false => engine::wake(bug),
         };
         if !is_awake {
-            return Err(format!("there is no bug {name:?}, which {PLANTED} names"));
+            return Err(format!("{PLANTED} is set to unknown bug {name:?}"));
         }
         let expected = expected_row(name);
         let mut order: Vec<&Row> = ROWS.iter().collect();
         order.sort_by_key(|row| Some(row.number) != expected);
-        // Schedules are for the bugs that need them; the others would only wait for a build.
+        // The `threads` suite needs a slow build, so run it only for the bugs that need it.
         order.retain(|row| row.number != BUILDS || expected == Some(BUILDS));
-        // Nor does one engine alone see what clusters do wrong.
+        // Single-node suites cannot catch replication bugs.
         order.retain(|row| !is_of_clusters || Some(row.number) == expected);
         let mut tried = 0;
         for row in order {
@@ -202,7 +207,7 @@ mod awake {
             tried += line.cases;
             if line.verdict == Verdict::Bad {
                 let why = line.failures.first().map_or("", |(_, why)| why.as_str());
-                eprintln!("{name}: row {} ({}): {why}", row.number, row.name);
+                eprintln!("{name}: suite {} ({}): {why}", row.number, row.name);
                 println!(
                     "planted={name} caught=yes row={} name={} cases={} tried={tried} secs={:.1}",
                     row.number, row.name, line.cases, line.seconds
@@ -214,38 +219,41 @@ mod awake {
         Ok(ExitCode::FAILURE)
     }
 
-    /// How much longer than others the row that should catch it may look for it.
+    /// Returns the factor by which the expected suite's time budget is extended for this bug.
     fn patience(name: &str) -> u32 {
         match name {
-            // Few writes of the row's workloads drain the log's ring with more to come, and only a disk that is full at one of them shows
-            // the bug: about one case in 700.
+            // Only about 1 case in 700 triggers this bug. It needs a full disk during a write that
+            // drains the WAL ring buffer while more data is pending.
             "drained-before-written" => 12,
-            // The fifty-third case, which a slow machine does not reach in the time of the others.
+            // First triggered near case 53, which a slow machine does not reach in the normal
+            // budget.
             "short-read-ignored" => 5,
             _ => 1,
         }
     }
 
-    /// The row that should catch it, to be tried first. It saves time; a wrong guess costs some.
+    /// Returns the suite that should catch the bug, which is tried first. For most bugs, a wrong
+    /// guess only costs time.
     fn expected_row(name: &str) -> Option<u8> {
         Some(match name {
             _ if clusters::BUGS.iter().any(|(bug, _)| *bug == name) => CLUSTERS,
             "failed-sync-retried" => 6,
-            "wal-error-forgotten" | "manifest-error-forgotten" | "no-space-poisons" => 5,
+            "wal-error-ignored" | "manifest-error-ignored" | "no-space-poisons" => 5,
             "short-read-ignored" | "short-write-ignored" | "table-write-error-swallowed" => 5,
-            "drained-before-written" | "poison-closes-well" => 5,
-            "promise-ignored" | "fragment-checksum-skipped" => 7,
+            "drained-before-written" | "poisoned-close-succeeds" => 5,
+            "durable-lsn-ignored" | "fragment-checksum-skipped" => 7,
             "manifest-checksum-skipped" | "block-checksum-skipped" => 7,
-            "tombstone-dropped-early" | "snapshots-ignored" | "filter-forgets-key" => 9,
-            "upper-bound-ignored" | "filter-forgets-prefix" => 9,
-            "range-forgotten-early" | "range-crosses-snapshot" | "number-lost-under-range" => 9,
-            "operands-reversed" | "ingest-under-memtable" | "ingest-too-deep" => 9,
-            "drop-takes-writes" | "checkpoint-unflushed" | "lost-under-large-batch" => 9,
-            "phantoms-ignored" | "expiry-too-far" | "filter-ignores-snapshots" => 9,
-            "cancelled-is-done" => 12,
+            "tombstone-dropped-early" | "snapshots-ignored" | "filter-omits-key" => 9,
+            "upper-bound-ignored" | "filter-omits-prefix" => 9,
+            "range-tombstone-dropped-early" | "range-delete-ignores-snapshot" => 9,
+            "sequence-zeroed-early" | "large-batch-keeps-first-write" => 9,
+            "operands-reversed" | "ingest-skips-flush" | "ingest-too-deep" => 9,
+            "dropped-keyspace-writable" | "checkpoint-unflushed" => 9,
+            "phantoms-ignored" | "ttl-expires-early" | "filter-ignores-snapshots" => 9,
+            "cancelled-io-succeeds" => 12,
             "batch-published-early" => 11,
-            "epoch-not-raised" | "wal-write-not-durable" | "log-starts-too-late" => 2,
-            "place-ignored" => 8,
+            "wal-epoch-reused" | "wal-write-not-durable" | "wal-starts-too-late" => 2,
+            "checksum-ignores-location" => 8,
             "sequence-reused" => 4,
             _ => 1,
         })

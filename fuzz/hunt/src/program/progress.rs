@@ -1,4 +1,4 @@
-//! How far a hunt is, for a person at a terminal; nothing where nobody watches.
+//! The progress bar for a run. It is hidden when standard error is not a terminal.
 
 use indicatif::{ProgressBar, ProgressStyle};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use treering_hunt::drive::{Budget, Row, Watch};
 pub(crate) struct Progress {
     bar: ProgressBar,
     unit: &'static str,
-    /// Length of the bar is a time, not a count.
+    /// True if the bar measures seconds, false if it measures checked units.
     by_time: bool,
 }
 
@@ -22,7 +22,7 @@ impl Progress {
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style);
         }
-        bar.set_prefix(format!("row {} {}", row.number, row.name));
+        bar.set_prefix(format!("suite {} {}", row.number, row.name));
         Progress { bar, unit: row.unit, by_time: budget.time.is_some() }
     }
 
@@ -34,6 +34,6 @@ impl Progress {
 impl Watch for Progress {
     fn progress(&self, n: u64, bad: u64, elapsed: Duration) {
         self.bar.set_position(if self.by_time { elapsed.as_secs() } else { n });
-        self.bar.set_message(format!("{n} {}, {bad} bad, {} s", self.unit, elapsed.as_secs()));
+        self.bar.set_message(format!("{n} {}, {bad} failed, {} s", self.unit, elapsed.as_secs()));
     }
 }

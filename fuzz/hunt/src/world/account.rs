@@ -1,8 +1,10 @@
-//! What was tried and promised where a commit may fail and the work goes on.
+//! Tracks the expected database contents for workloads that continue after a failed commit.
 //!
-//! A [`History`](super::History) ends with its first error. Here errors stand in the middle, and a commit that was refused may be
-//! there or not. So every commit also writes a mark of its own, which nothing removes: the marks of a state say which commits it
-//! holds, and it is right only if it equals what exactly these make of the state before.
+//! A [`History`](super::History) ends at its first error. Here errors can occur anywhere, and a
+//! failed commit may or may not have been applied. Each commit therefore also writes a unique
+//! marker key that is never deleted. The markers in a database identify the commits that it
+//! contains. The database is correct only if it equals the result of applying exactly those commits
+//! to the base state.
 
 use super::change::{What, shown};
 use super::history::{Commit, Map};
@@ -10,25 +12,26 @@ use crate::drive::Failure;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What a commit was answered.
+/// The durability that a commit is known to have.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Outcome {
-    /// It survives a power cut.
+    /// The commit must survive a power cut.
     Durable,
-    /// It survives a kill.
+    /// The commit must survive a process kill.
     Acknowledged,
-    /// Acknowledged, but the power went since: it may be there, in its place in the order.
+    /// The commit was acknowledged, but not synced before a power cut. It may have been lost, but
+    /// only together with all later commits.
     Unsure,
-    /// An error: nothing was promised, but it may be there.
+    /// The commit returned an error. It may or may not have been applied.
     Refused,
 }
 
-/// What a state must still hold.
+/// The kind of crash, which determines the commits that must survive.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Promise {
-    /// The process died: everything acknowledged.
+    /// A process kill: every acknowledged commit must survive.
     Kill,
-    /// The power went: everything durable.
+    /// A power cut: every durable commit must survive.
     Cut,
 }
 
@@ -37,42 +40,44 @@ struct Entry {
     commit: Arc<Commit>,
     mark: Vec<u8>,
     outcome: Outcome,
-    /// Whether the database showed it while it was open, once somebody has looked.
+    /// Whether the commit was visible in the open database, or `None` if that was not checked.
     shown: Option<bool>,
 }
 
 impl Entry {
-    /// It stands in the order that readers saw.
+    /// Returns true if the commit is part of the commit order that readers observed.
     fn in_order(&self) -> bool {
         self.outcome != Outcome::Refused || self.shown == Some(true)
     }
 }
 
-/// What each key may show now; a key that is not here shows nothing.
+/// The values that a read may return for each keyspace number and key. `None` means not found. Keys
+/// that are not in the map must not be found.
 pub type Possible = BTreeMap<(u8, Vec<u8>), Vec<Option<Vec<u8>>>>;
 
-/// See the head of the file.
+/// A model of a database in which commits can fail. It records each commit's outcome and checks
+/// database contents against them.
 #[derive(Clone, Debug, Default)]
 pub struct Account {
-    /// Durable since the last settling, whatever happens.
+    /// The contents found by the last recovery. They must survive any crash.
     base: Arc<Map>,
     entries: Vec<Entry>,
     possible: Possible,
-    /// Keyspaces that are there for certain, and those whose making failed.
+    /// Keyspaces that must exist. Those in `keyspaces_tried` may exist: their creation failed.
     keyspaces: Vec<String>,
     keyspaces_tried: Vec<String>,
 }
 
-/// All marks stand behind this key; everything else stands before it.
+/// The prefix of all marker keys. It sorts after all other keys of a workload.
 pub const MARKS: &[u8] = b"~";
 
-/// The key under which a commit writes its mark, in the default keyspace.
+/// Returns the marker key that commit `number` writes in the default keyspace.
 pub fn mark(number: usize) -> Vec<u8> {
     format!("~mark{number:06}").into_bytes()
 }
 
 impl Account {
-    /// Notes a commit; `number` is that of its mark.
+    /// Records a commit and its outcome. `number` identifies the commit's marker key.
     pub fn note(&mut self, number: usize, commit: &Arc<Commit>, outcome: Outcome) {
         let note = |choices: &mut Vec<Option<Vec<u8>>>, value: Option<&Vec<u8>>| {
             if outcome != Outcome::Refused {
@@ -114,7 +119,7 @@ impl Account {
         }
     }
 
-    /// Everything acknowledged so far has become durable.
+    /// Marks all acknowledged commits as durable.
     pub fn note_durable(&mut self) {
         for entry in self.entries.iter_mut().rev() {
             match entry.outcome {
@@ -124,24 +129,24 @@ impl Account {
         }
     }
 
-    /// Notes that a keyspace was made, or that making it failed.
+    /// Records an attempt to create a keyspace, and whether it succeeded.
     pub fn note_keyspace(&mut self, name: &str, made: bool) {
         let list = if made { &mut self.keyspaces } else { &mut self.keyspaces_tried };
         list.push(name.to_owned());
     }
 
-    /// What reads may show.
+    /// Returns the values that reads may currently return.
     pub fn possible(&self) -> &Possible {
         &self.possible
     }
 
-    /// Checks the names of the keyspaces of a database that was just opened.
+    /// Checks the keyspace names of a newly opened database.
     ///
     /// # Errors
-    /// One that is missing or was invented.
+    /// Fails if a keyspace is missing or was never created.
     pub fn check_keyspaces(&self, names: &[String]) -> Result<(), Failure> {
         if let Some(lost) = self.keyspaces.iter().find(|name| !names.contains(name)) {
-            return Err(format!("the keyspace {lost:?} is lost"));
+            return Err(format!("keyspace {lost:?} is missing"));
         }
         let known = |name: &String| {
             name == "default"
@@ -149,15 +154,16 @@ impl Account {
                 || self.keyspaces_tried.contains(name)
         };
         match names.iter().find(|name| !known(name)) {
-            Some(invented) => Err(format!("the keyspace {invented:?} was invented")),
+            Some(invented) => Err(format!("keyspace {invented:?} exists but was never created")),
             None => Ok(()),
         }
     }
 
-    /// Checks what a scan found, and returns the number of commits in it.
+    /// Checks the result of a full scan, and returns the number of tracked commits in it.
     ///
     /// # Errors
-    /// A promised commit lost, one torn, one out of order, or something invented.
+    /// Fails if a required commit is lost, a commit is partially applied or out of order, or the
+    /// scan returned data that was never written.
     pub fn check(&self, found: &Map, promise: Promise) -> Result<usize, Failure> {
         let included: Vec<bool> =
             self.entries.iter().map(|entry| found.contains_key(&(0, entry.mark.clone()))).collect();
@@ -170,16 +176,17 @@ impl Account {
             Promise::Cut => entry.outcome == Outcome::Durable,
         };
         if let Some((lost, _)) = all().find(|(_, (entry, there))| promised(entry) && !**there) {
-            return Err(format!("commit {} was promised and is lost", name(lost)));
+            return Err(format!("commit {} had to survive but is lost", name(lost)));
         }
         let gap = all().find(|(_, (entry, there))| entry.in_order() && !**there);
         let last = all().rfind(|(_, (entry, there))| entry.in_order() && **there);
         if let (Some((gap, _)), Some((last, _))) = (gap, last)
             && gap < last
         {
-            return Err(format!("commit {} is there, {} before it is not", name(last), name(gap)));
+            return Err(format!("commit {} is present, but the earlier commit {} is missing", name(last), name(gap)));
         }
-        // Readers have seen later ones without it.
+        // A failed, invisible commit must not reappear once readers have seen later commits without
+        // it.
         let overtaken = |index: usize| {
             self.entries[index + 1..].iter().any(|entry| entry.outcome != Outcome::Refused)
         };
@@ -187,13 +194,13 @@ impl Account {
             **there && entry.shown == Some(false) && overtaken(*index)
         });
         if let Some((risen, _)) = risen {
-            return Err(format!("commit {} was refused and not shown, and came back", name(risen)));
+            return Err(format!("commit {} failed and was not visible, but has reappeared", name(risen)));
         }
         self.compare(found, &included)?;
         Ok(included.iter().filter(|there| **there).count())
     }
 
-    /// Compares with what the included commits make of the base.
+    /// Compares `found` with the result of applying the included commits to the base state.
     fn compare(&self, found: &Map, included: &[bool]) -> Result<(), Failure> {
         let mut expected = shown(&self.base);
         let there = self.entries.iter().zip(included).filter(|(_, there)| **there);
@@ -207,20 +214,20 @@ impl Account {
         let wrong = expected.iter().find(|(key, value)| found.get(*key) != Some(*value));
         let extra = found.iter().find(|(key, _)| !expected.contains_key(*key));
         Err(format!(
-            "not what its commits make; first wrong or missing {:?}, first extra {:?}",
+            "contents do not match the surviving commits: first wrong or missing key {:?}, first extra key {:?}",
             wrong.map(|(key, _)| show(key)),
             extra.map(|(key, _)| show(key)),
         ))
     }
 
-    /// Notes which commits an open database shows.
+    /// Records which commits are visible in `found`, a scan of the open database.
     pub fn note_shown(&mut self, found: &Map) {
         for entry in &mut self.entries {
             entry.shown = Some(found.contains_key(&(0, entry.mark.clone())));
         }
     }
 
-    /// The same after a power cut: what was not durable is no longer promised.
+    /// Returns a copy for use after a power cut: commits that were not durable may be lost.
     pub fn after_cut(&self) -> Account {
         let mut account = self.clone();
         for entry in &mut account.entries {
@@ -231,8 +238,11 @@ impl Account {
         account
     }
 
-    /// The same after an opening that read a wrong bit wherever it looked: what the log holds of its last sync, and all that says how
-    /// far it reached, may be gone (DURABILITY.md, "What this does not cover"). What is there is still a prefix.
+    /// Returns a copy for use after an open in which every read returned a flipped bit.
+    ///
+    /// Recovery then cannot read the WAL or its durable LSN, so even synced commits may be lost.
+    /// This is a documented limit (see `docs/durability.md`). The surviving commits must still form
+    /// a prefix.
     pub fn after_unreadable_log(&self) -> Account {
         let mut account = self.after_cut();
         for entry in &mut account.entries {
@@ -243,7 +253,9 @@ impl Account {
         account
     }
 
-    /// The same where nobody could look what is there before more was written behind it.
+    /// Returns a copy for use when writing continues after an open whose contents could not be
+    /// read. Uncertain commits are treated as failed, so they may be missing while later commits
+    /// are present.
     pub fn unseen(&self) -> Account {
         let mut account = self.clone();
         for entry in &mut account.entries {
@@ -254,14 +266,15 @@ impl Account {
         account
     }
 
-    /// Takes over what another copy of this account knows to have been shown.
+    /// Copies the observed visibility of each commit from another copy of this tracker.
     pub fn adopt_shown(&mut self, other: &Account) {
         for (entry, other) in self.entries.iter_mut().zip(&other.entries) {
             entry.shown = other.shown;
         }
     }
 
-    /// After a recovery that found this: it wrote it to tables, so it is durable, and nothing else is there.
+    /// Makes `found`, the contents after a recovery, the new base state. Recovery flushes to
+    /// tables, so these contents are durable, and all other commits are permanently lost.
     pub fn settle(&mut self, found: Map, keyspaces: Vec<String>) {
         let one = |value: &Vec<u8>| vec![Some(value.clone())];
         self.possible = found.iter().map(|(key, value)| (key.clone(), one(value))).collect();

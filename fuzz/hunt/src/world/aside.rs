@@ -1,4 +1,4 @@
-//! A place beside the database: for files that it takes in, and for copies of it.
+//! A scratch directory outside the database, for SST ingestion, export and checkpoints.
 
 use super::change::{Change, What};
 use std::collections::BTreeMap;
@@ -11,14 +11,15 @@ use treering_lsm::{
     ReadOptions, SortedFileWriter,
 };
 
-/// A directory that is empty between two calls, unless a death came in between.
+/// A scratch directory. Each operation clears it before use and after success, so leftovers from a
+/// crash are harmless.
 #[derive(Clone, Debug)]
 pub struct Aside {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
 }
 
-/// What can be ingested of some changes: puts and deletes, of each key the last one, in the order of the keys.
+/// Returns the changes that can be ingested: the last put or delete of each key, sorted by key.
 pub fn sorted(changes: impl IntoIterator<Item = Change>) -> Vec<Change> {
     let fits = |change: &Change| matches!(change.what, What::Put(_) | What::Delete);
     let changes = changes.into_iter().filter(fits);
@@ -28,20 +29,21 @@ pub fn sorted(changes: impl IntoIterator<Item = Change>) -> Vec<Change> {
 }
 
 impl Aside {
-    /// This directory of a disk.
+    /// Uses `directory` on `disk` as the scratch directory.
     pub fn new(disk: Arc<dyn Disk>, directory: impl Into<PathBuf>) -> Aside {
         Aside { disk, directory: directory.into() }
     }
 
-    /// One of a simulated disk.
+    /// Uses a fixed directory on a simulated disk.
     pub fn on(disk: &SimDisk) -> Aside {
         Aside::new(Arc::new(disk.clone()), "/aside")
     }
 
-    /// Takes [`sorted`] changes into a keyspace: a commit, in so many files at most, each written as a keyspace like this one would.
+    /// Ingests `changes`, which come from [`ingestible_changes`], as one commit. They are split
+    /// over at most `files` SST files, each written with `keyspace_options`.
     ///
     /// # Errors
-    /// The engine's.
+    /// Returns any storage engine error.
     pub fn ingest(
         &self,
         keyspace: &Keyspace,
@@ -67,10 +69,11 @@ impl Aside {
         self.clear()
     }
 
-    /// Exports a range, as `options` show it, and takes it into a keyspace. Returns the number of its entries.
+    /// Exports a range of `from`, read with `options`, and ingests it into `to`. Returns the number
+    /// of entries.
     ///
     /// # Errors
-    /// The engine's.
+    /// Returns any storage engine error.
     pub fn carry(
         &self,
         from: &Keyspace,
@@ -86,10 +89,10 @@ impl Aside {
         Ok(files.iter().map(|file| file.entries).sum())
     }
 
-    /// Makes a checkpoint, lets `look` look at it, which changes nothing, and removes it.
+    /// Creates a checkpoint, opens it read-only, passes it to `inspect`, and deletes it.
     ///
     /// # Errors
-    /// The engine's.
+    /// Returns any storage engine error.
     pub fn checkpoint<T>(
         &self,
         db: &Db,
@@ -106,7 +109,7 @@ impl Aside {
         Ok(seen)
     }
 
-    /// Removes what is there.
+    /// Creates the directory if necessary, and deletes all files in it.
     fn clear(&self) -> Result<(), Error> {
         let failed = |error| Error::io("clear", &self.directory, error);
         self.disk.create_directory(&self.directory).map_err(failed)?;

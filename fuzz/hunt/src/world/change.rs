@@ -1,4 +1,4 @@
-//! One write of a commit: what it makes of a map, and how a batch says it.
+//! A single write operation, which can be applied to a model map or added to a real batch.
 
 use super::history::Map;
 use crate::drive::Random;
@@ -7,67 +7,68 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use treering_lsm::{Error, IndexedBatch, Keyspace, Transaction, WriteBatch};
 
-/// One range in so many has no end, and one no start.
+/// Of this many range deletes, one has no upper bound and one has no lower bound, on average.
 const UNBOUNDED_ONE_IN: u64 = 40;
-/// Keys of a usual range, at most.
+/// The maximum number of keys in a bounded range delete.
 const RANGE_KEYS_MAX: u64 = 12;
 
-/// What is written.
+/// The operation that a [`Change`] performs.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum What {
-    /// The key has this value.
+    /// Sets the key to this value.
     Put(Vec<u8>),
-    /// This is added to the value, which makes it longer where the operator is "append".
+    /// Merges this operand into the value. The `Append` operator concatenates it.
     Merge(Vec<u8>),
-    /// The key is gone.
+    /// Deletes the key.
     Delete,
-    /// All keys from this one to before the given one are gone; all from it on, if that is empty.
+    /// Deletes all keys from the change's key up to this exclusive end. An empty end is unbounded.
     DeleteTo(Vec<u8>),
 }
 
 /// A write to one keyspace.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Change {
-    /// Number of the keyspace.
+    /// The keyspace's number.
     pub keyspace: u8,
-    /// The key, or the first one of a range.
+    /// The key, or the start of the range for a range delete.
     pub key: Vec<u8>,
-    /// What becomes of it.
+    /// The operation.
     pub what: What,
 }
 
-/// Contents of all keyspaces, borrowed from the commits that make them where one alone made the value.
+/// The contents of all keyspaces. Keys and values are borrowed from the commits that wrote them,
+/// except for merged values.
 pub type Shown<'a> = BTreeMap<(u8, &'a [u8]), Cow<'a, [u8]>>;
 
-/// A map as [`Shown`].
+/// Borrows a map as a [`MapView`].
 pub fn shown(map: &Map) -> Shown<'_> {
     let entries = map.iter();
     entries.map(|((keyspace, key), value)| ((*keyspace, &key[..]), value.into())).collect()
 }
 
-/// The bounds of a range; an empty end is none.
+/// Returns the bounds of `start..end`. An empty `end` is unbounded.
 pub fn bounds<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
     let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
     (Bound::Included(start), end)
 }
 
 impl Change {
-    /// A put.
+    /// Creates a put.
     pub fn put(keyspace: u8, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Change {
         Change { keyspace, key: key.into(), what: What::Put(value.into()) }
     }
 
-    /// A merge.
+    /// Creates a merge.
     pub fn merge(keyspace: u8, key: impl Into<Vec<u8>>, operand: impl Into<Vec<u8>>) -> Change {
         Change { keyspace, key: key.into(), what: What::Merge(operand.into()) }
     }
 
-    /// A delete.
+    /// Creates a delete.
     pub fn delete(keyspace: u8, key: impl Into<Vec<u8>>) -> Change {
         Change { keyspace, key: key.into(), what: What::Delete }
     }
 
-    /// A range delete; without end if that is empty.
+    /// Creates a range delete. An empty `end` is unbounded.
     pub fn delete_range(
         keyspace: u8,
         start: impl Into<Vec<u8>>,
@@ -76,8 +77,11 @@ impl Change {
         Change { keyspace, key: start.into(), what: What::DeleteTo(end.into()) }
     }
 
-    /// Draws a range delete over the keys that `name` gives to numbers below `count`: mostly a few of them. `last` stands behind
-    /// all of them, and is the end of a range that has none; empty where nothing else is in the keyspace.
+    /// Generates a random range delete, usually of a few keys. `name` maps the numbers below
+    /// `count` to keys.
+    ///
+    /// A range that should have no upper bound ends at `last`, which must sort after all those
+    /// keys. Pass an empty `last` if the keyspace has no later keys to protect.
     pub fn draw_range(
         random: &mut Random,
         keyspace: u8,
@@ -94,7 +98,7 @@ impl Change {
         }
     }
 
-    /// Carries it out; a merge appends.
+    /// Applies the change to a model map. Merges append to the value.
     pub fn apply<'a>(&'a self, map: &mut Shown<'a>) {
         let place = (self.keyspace, &self.key[..]);
         match &self.what {
@@ -117,7 +121,7 @@ impl Change {
         }
     }
 
-    /// True if it says what becomes of this key.
+    /// Returns true if the change writes or deletes this key.
     pub fn holds(&self, keyspace: u8, key: &[u8]) -> bool {
         keyspace == self.keyspace
             && match &self.what {
@@ -126,21 +130,21 @@ impl Change {
             }
     }
 
-    /// Adds it to a batch of any kind.
+    /// Adds the change to a write batch, indexed batch or transaction.
     ///
     /// # Errors
-    /// The engine's.
+    /// Returns any storage engine error.
     pub fn add_to(&self, batch: &mut impl Batch, keyspace: &Keyspace) -> Result<(), Error> {
         batch.add(self, keyspace)
     }
 }
 
-/// What takes changes, and writes all of them later or none.
+/// A container that collects changes and later commits them atomically.
 pub trait Batch {
-    /// Takes a change to a keyspace.
+    /// Adds `change`, directed at `keyspace`.
     ///
     /// # Errors
-    /// The engine's.
+    /// Returns any storage engine error.
     fn add(&mut self, change: &Change, keyspace: &Keyspace) -> Result<(), Error>;
 }
 

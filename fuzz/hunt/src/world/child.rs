@@ -1,7 +1,8 @@
-//! Processes that may be killed: this program again, with a hidden first argument.
+//! Child processes that a suite can kill. A child is the `hunt` binary, started with a hidden first
+//! argument.
 //!
-//! A child says what it found by its exit code and its last words; a panic in any of its threads aborts it, so that
-//! none goes unseen.
+//! A child reports a failure through its exit code and standard error. A panic on any of its
+//! threads aborts the process, so no panic goes unnoticed.
 
 use crate::drive::Failure;
 use std::ffi::OsStr;
@@ -15,32 +16,33 @@ use treering_lsm::Error;
 /// The hidden first argument.
 pub const CHILD: &str = "child";
 
-/// Exit code of a child whose database failed it with an error of the device.
+/// The exit code of a child whose database returned a disk error.
 const DEVICE: u8 = 10;
-/// Exit code of a child that found something.
+/// The exit code of a child that detected a test failure.
 const FOUND: u8 = 11;
 
-/// The variable that names the planted bug which is awake, for every process that a row starts.
+/// The environment variable that passes the name of the enabled planted bug to child processes.
 pub const PLANTED: &str = "TREERING_PLANTED";
 
 static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 
-/// Says which file the program is, where it is not the running one: in tests. The first caller wins.
+/// Sets the path of the `hunt` binary. Tests need this because they run in a different executable.
+/// Only the first call has an effect.
 pub fn set_program(path: impl Into<PathBuf>) {
     let _said_before = PROGRAM.set(path.into());
 }
 
-/// Why a child ended before it was killed.
+/// The reason why a child exits before it is killed.
 #[derive(Clone, Debug)]
 pub enum End {
-    /// The device failed it; fine after a power cut.
+    /// The database returned a disk error. This is expected after a power cut.
     Device(String),
-    /// It found something.
+    /// The child detected a test failure.
     Found(Failure),
 }
 
 impl End {
-    /// The end of a child to which `error` happened.
+    /// Classifies a storage engine error. Anything but a disk error is a test failure.
     pub fn of(error: Error) -> End {
         match error {
             Error::Io { .. } | Error::NoSpace { .. } | Error::Poisoned { .. } => {
@@ -50,7 +52,7 @@ impl End {
         }
     }
 
-    /// Says it and gives the exit code.
+    /// Prints the message to standard error and returns the exit code.
     pub fn say(self) -> u8 {
         let (code, words) = match self {
             End::Device(words) => (DEVICE, words),
@@ -61,13 +63,14 @@ impl End {
     }
 }
 
-/// To be called first in a child: it dies with its parent, and a panic in any thread ends it.
+/// Sets up a child process: it dies with its parent, and aborts on a panic in any thread. A child
+/// must call this first.
 pub fn begin() {
     #[cfg(planted)]
     if let Ok(name) = std::env::var(PLANTED) {
-        assert!(treering_lsm::base::planted::wake(Some(&name)), "no planted bug {name:?}");
+        assert!(treering_lsm::base::planted::wake(Some(&name)), "unknown planted bug {name:?}");
     }
-    // SAFETY: a plain system call.
+    // SAFETY: the call takes only integer arguments.
     unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) };
     std::panic::set_hook(Box::new(|info| {
         eprintln!("{info}");
@@ -75,17 +78,17 @@ pub fn begin() {
     }));
 }
 
-/// A running child; killed when dropped.
+/// A running child process. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Child {
     process: std::process::Child,
 }
 
 impl Child {
-    /// Starts the program as a child that does `task`.
+    /// Starts a child that runs `task` with the given arguments.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns an I/O error if the process cannot be started.
     pub fn start<S: AsRef<OsStr>>(
         task: &str,
         words: impl IntoIterator<Item = S>,
@@ -110,32 +113,33 @@ impl Child {
         Ok(Child { process })
     }
 
-    /// True if it has ended.
+    /// Returns true if the process has exited.
     pub fn has_ended(&mut self) -> bool {
         self.process.try_wait().is_ok_and(|status| status.is_some())
     }
 
-    /// kill -9, and waits until it is gone. A child that ended by itself before is a finding, unless the device had failed it
-    /// and may have: `device_failed`.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Errors
-    /// What the child found.
+    /// Fails if the child had already exited. If `device_failed` is true, an exit caused by a disk
+    /// error is accepted.
     pub fn kill(&mut self, device_failed: bool) -> Result<(), Failure> {
         self.process.kill().map_err(|error| format!("kill: {error}"))?;
         let (status, words) = self.end()?;
         let by_signal = match status.signal() {
             Some(libc::SIGKILL) => true,
-            // A store into the mapped ring whose file system has gone.
+            // Raised by a store to the mapped WAL ring buffer after its file system has failed.
             Some(libc::SIGBUS) => device_failed,
             _ => false,
         };
         if by_signal || (device_failed && status.code() == Some(i32::from(DEVICE))) {
             return Ok(());
         }
-        Err(format!("the child ended by itself ({status}): {words}"))
+        Err(format!("the child exited before it was killed ({status}): {words}"))
     }
 
-    /// Waits for its end; returns what it wrote to its output, and what it found or that it was killed.
+    /// Waits for the child to exit. Returns its standard output, and a failure unless it exited
+    /// successfully.
     pub fn finish(&mut self) -> (String, Result<(), Failure>) {
         let mut output = String::new();
         if let Some(mut pipe) = self.process.stdout.take() {
@@ -148,7 +152,7 @@ impl Child {
         (output, result)
     }
 
-    /// Its status and its last words.
+    /// Waits for the child to exit, and returns its status and standard error.
     fn end(&mut self) -> Result<(ExitStatus, String), Failure> {
         let status = self.process.wait().map_err(|error| format!("wait: {error}"))?;
         let mut words = String::new();

@@ -1,46 +1,53 @@
-//! What must follow from a call that failed, and what may.
+//! The rules for how the storage engine must react to a failed disk call: which errors it may hide
+//! from the caller, and which must poison the database. A poisoned database rejects all writes
+//! until it is reopened.
 
 use super::strike::Kind;
 use treering_lsm::file::name::FileKind;
 use treering_lsm::io::sim::Call;
 
-/// A file of the database, or what is no file of it: the directory.
+/// The database file that a disk call accesses, or `None` for any other path, such as the
+/// directory.
 pub type Touched = Option<FileKind>;
 
-/// A call that was made to fail.
+/// A disk call that failed with an injected error.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Hit {
-    /// The call.
+    /// The kind of call.
     pub call: Call,
-    /// Of which file.
+    /// The file that it accessed.
     pub place: Touched,
-    /// Its index.
+    /// The call's index in the probe's trace.
     pub index: usize,
-    /// The call before it.
+    /// The preceding call, if any.
     pub after: Option<(Call, Touched)>,
 }
 
 impl Hit {
-    /// A write of a manifest that follows a sync of it: the mark behind an edit.
+    /// Returns true for a manifest write that directly follows a sync of that manifest. This is the
+    /// mark record, which notes that the preceding edit is durable.
     pub fn is_mark(&self) -> bool {
         let of_manifest = matches!(self.place, Some(FileKind::Manifest(_)));
         of_manifest && self.call == Call::Write && self.after == Some((Call::Sync, self.place))
     }
 }
 
-/// What a failure means for the writes after it.
+/// The effect of an error on later writes, in increasing order of severity.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Consequence {
-    /// They go on.
+    /// Writes must continue to work.
     None,
-    /// They may be refused until the database is opened again.
+    /// Writes may be rejected until the database is reopened.
     MayPoison,
-    /// They must be.
+    /// Writes must be rejected until the database is reopened.
     MustPoison,
 }
 
-/// Why the engine may live with an error that nobody is told of; `None` if it may not. `opening` are the calls of the opening
-/// in which it happened, counted from the hit; otherwise there are none.
+/// Returns the counter name for the reason why the storage engine may hide this error from the
+/// caller, or `None` if it must report the error.
+///
+/// If the error occurred while opening the database, `opening` holds the calls from the failed one
+/// onwards. Otherwise it is empty.
 pub(super) fn lives_with(
     hit: Hit,
     kind: Kind,
@@ -48,31 +55,35 @@ pub(super) fn lives_with(
 ) -> Option<&'static str> {
     let reserve = (Call::Remove, Some(FileKind::Ballast));
     match (hit.call, hit.place) {
-        // An opening that meets a full disk gives up the reserve and begins again.
+        // If the disk is full during an open, the engine deletes the ballast file (reserved space)
+        // and retries.
         _ if kind == Kind::Enospc && opening.contains(&reserve) => Some("opened_anew"),
-        // A file that stays behind is a stray: the next open removes it, or reuses it.
+        // The file is orphaned. The next open deletes or reuses it.
         (Call::Remove, _) => Some("remove"),
-        // The reserve is a comfort.
+        // The ballast file is optional.
         (_, Some(FileKind::Ballast)) => Some("ballast"),
-        // A full disk is looked at again.
+        // The free space check is retried later.
         (Call::FreeBytes, _) => Some("free_bytes"),
-        // Every commit is written to the ring file, or else to its segment, instead.
+        // Without the WAL ring buffer's file, commits are written directly to their segment.
         (
             Call::Map | Call::Open | Call::Size | Call::SetSize | Call::Write,
             Some(FileKind::Ring),
         ) => Some("ring"),
-        // The edit before it is durable; without its mark only less can be said about damage.
+        // The preceding edit is durable. The mark only improves corruption detection.
         (Call::Write, Some(FileKind::Manifest(_))) if hit.is_mark() => Some("mark"),
-        // Space ahead of the log is a matter of speed; who needs it meets the full disk again.
+        // Preallocating WAL space is an optimization. A write that needs the space reports the full
+        // disk itself.
         (Call::Open | Call::Write, Some(FileKind::Wal(_))) if kind == Kind::Enospc => {
             Some("space_ahead")
         }
-        // Its file is open already, for writes in the other way.
+        // A second descriptor for another write mode is optional, because the segment is already
+        // open.
         (Call::Open | Call::Size, Some(FileKind::Wal(_))) => Some("other_way"),
-        // A closed log gives back what it can.
+        // Releasing unused WAL space on close is best effort.
         (Call::SetSize, Some(FileKind::Wal(_))) => Some("space_back"),
-        // An edit that meets a full disk is written again after the reserve was given up; a new manifest can wait, the old one
-        // is in force; and so can what CURRENT says of its length.
+        // After a full disk, an edit is rewritten once the ballast file has been deleted. A
+        // manifest rollover can wait, because the old manifest is still current. So can an update
+        // of the manifest length in `CURRENT`.
         (_, Some(FileKind::Manifest(_) | FileKind::Temporary)) if kind == Kind::Enospc => {
             Some("manifest_full")
         }
@@ -86,7 +97,8 @@ pub(super) fn lives_with(
     }
 }
 
-/// What it means for the writes after it: DURABILITY.md, 5 and 6.
+/// Returns the effect of an error on later writes. This encodes the guarantees on poisoning and
+/// full disks in `docs/durability.md`.
 pub(super) fn consequence(hit: Hit, kind: Kind) -> Consequence {
     let of_log = matches!(hit.place, Some(FileKind::Wal(_) | FileKind::Manifest(_)));
     let full = kind == Kind::Enospc;
@@ -98,10 +110,11 @@ pub(super) fn consequence(hit: Hit, kind: Kind) -> Consequence {
         Call::SyncDirectory | Call::Sync if !matches!(hit.place, Some(FileKind::Table(_))) => {
             Consequence::MayPoison
         }
-        // A full disk is not a failure, wherever it is met.
+        // A full disk is a recoverable condition in all remaining cases.
         _ if full || hit.is_mark() => Consequence::None,
         Call::Write | Call::WriteDurable if of_log => Consequence::MustPoison,
-        // Jobs are tried again; what is read, listed or removed changes nothing; without a map or a reserve it works as well.
+        // Failed reads, listings and removals change no state, and background jobs are retried. The
+        // engine also works without a memory mapping or a ballast file.
         Call::Read | Call::Remove | Call::FreeBytes | Call::Map | Call::List => Consequence::None,
         _ if matches!(hit.place, Some(FileKind::Table(_) | FileKind::Ballast)) => Consequence::None,
         _ => Consequence::MayPoison,

@@ -1,7 +1,8 @@
-//! Opens a database that was damaged, asks it everything, and judges the answers.
+//! Opens a deliberately corrupted database, reads all of it, and checks the results.
 //!
-//! Allowed are two: an error for damage that names a damaged file, and the truth. What was promised must be in it, and an
-//! opening that was refused must have left every file as it was.
+//! Each read must return either correct data or a corruption error that names a corrupted file.
+//! Correct data includes every durable commit. If the open fails, it must leave all existing files
+//! unchanged.
 
 use super::files::{Files, first_changed};
 use super::history::{COUNTER, Map};
@@ -12,57 +13,61 @@ use std::path::Path;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{Db, Error, Keyspace, ReadOptions};
 
-/// I/Os of one examination at most. An engine that needs more goes round in circles: the disk then fails, which no damage explains.
+/// The maximum number of disk calls per examination. Beyond this the engine is assumed to be
+/// looping, and the disk fails with an I/O error, which fails the test.
 const IO_COUNT_MAX: u64 = 100_000;
-/// Of so many keys one is asked for alone; all are asked for together.
+/// One in this many keys is read with `get`. All keys are read with `multi_get`.
 const SAMPLED_ONE_IN: u64 = 5;
 
-/// What is allowed.
+/// The behaviour that [`examine`] accepts.
 #[derive(Clone, Copy)]
 pub struct Allowed<'a> {
-    /// Commits that must be there, unless damage is reported.
+    /// The number of commits that must be present, unless corruption is reported.
     pub commits_min: usize,
-    /// Whether this error is a right report of what was damaged.
+    /// Returns true if an error correctly reports the injected corruption.
     pub report: &'a dyn Fn(&Error) -> bool,
-    /// Keyspaces to ask; the others cannot be touched by the damage.
+    /// The keyspaces to read. The corruption cannot affect the others.
     pub keyspaces: &'a [u8],
-    /// If opening makes these calls, down to the bytes of its writes, the answers are known without asking.
+    /// If the open makes exactly the same disk calls as this baseline, including the bytes written,
+    /// the reads are skipped.
     pub known: Option<Known>,
-    /// Which of the keys are also asked for one by one.
+    /// Selects the sample of keys that is read with `get`.
     pub turn: u64,
 }
 
-/// What an undamaged opening of the same files did. It tells the truth of damage to files that are read by opening alone.
+/// The behaviour of opening the same files without corruption. It is a valid shortcut only if the
+/// corruption is in files that are read during the open alone.
 #[derive(Clone, Copy, Debug)]
 pub struct Known {
-    /// [`SimDisk::trace`] after it.
+    /// The value of [`SimDisk::trace`] after the open.
     pub trace: u64,
-    /// The commits that it found.
+    /// The number of commits recovered.
     pub commits: usize,
 }
 
-/// How it answered.
+/// An acceptable result of examining a corrupted database.
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// Opening was refused, and has changed nothing.
+    /// The open failed with this error and changed no file.
     Refused(Error),
-    /// Damage was reported by reads, or by `verify` alone; whatever else was answered was the truth.
+    /// A read or `verify` reported the corruption. Successful reads returned correct data.
     Reported(Error),
-    /// The truth, after so many commits.
+    /// No error occurred, and the contents match the state after this many commits.
     Right(usize),
 }
 
-/// True if `error` is damage of a file of the database that `names` takes.
+/// Returns true if `error` reports corruption in a database file whose name satisfies `names`.
 pub fn is_corruption_of(error: &Error, names: impl Fn(&str) -> bool) -> bool {
     let Error::Corruption { path, .. } = error else { return false };
     path.parent() == Some(Path::new(DIRECTORY))
         && path.file_name().and_then(|name| name.to_str()).is_some_and(names)
 }
 
-/// Opens what is on `disk` (`files`, as they were damaged) and asks it everything.
+/// Opens the database on `disk` and checks all of its contents. `files` returns the corrupted files
+/// as they were before the open.
 ///
 /// # Errors
-/// What was answered and must not be.
+/// Fails on wrong data, an unexpected error, or a failed open that changed a file.
 pub fn examine(
     specimen: &Specimen,
     disk: &SimDisk,
@@ -74,11 +79,11 @@ pub fn examine(
         Ok(db) => db,
         Err(error) => {
             if !(allowed.report)(&error) {
-                return Err(format!("refused with the wrong words: {error}"));
+                return Err(format!("open failed with an unexpected error: {error}"));
             }
             let changed = first_changed(&files(), disk).map_err(|error| error.to_string())?;
             return match changed {
-                Some(name) => Err(format!("{name} was changed, then: {error}")),
+                Some(name) => Err(format!("open changed {name} before it failed with: {error}")),
                 None => Ok(Answer::Refused(error)),
             };
         }
@@ -89,10 +94,10 @@ pub fn examine(
     }
 }
 
-/// Asks an open database everything.
+/// Checks an open database with point reads, scans in both directions and `verify`.
 ///
 /// # Errors
-/// As [`examine`].
+/// Fails on wrong data or an unexpected error.
 pub fn interrogate(specimen: &Specimen, db: &Db, allowed: &Allowed<'_>) -> Result<Answer, Failure> {
     let mut inquiry = Inquiry { allowed, report: None };
     let keyspaces: Vec<(u8, Keyspace)> = allowed
@@ -100,8 +105,8 @@ pub fn interrogate(specimen: &Specimen, db: &Db, allowed: &Allowed<'_>) -> Resul
         .iter()
         .map(|&number| Ok((number, db.keyspace(NAMES[usize::from(number)])?)))
         .collect::<treering_lsm::Result<_>>()
-        .map_err(|error| format!("a keyspace is gone: {error}"))?;
-    // Nothing of this may find in the cache what the one before it read.
+        .map_err(|error| format!("a keyspace is missing: {error}"))?;
+    // Do not fill the block cache, so that every kind of read goes to the disk.
     let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
     let mut points = Vec::new();
     let mut forward = Map::new();
@@ -127,14 +132,14 @@ pub fn interrogate(specimen: &Specimen, db: &Db, allowed: &Allowed<'_>) -> Resul
     let commits = match (&inquiry.report, allowed.commits_min == all) {
         (None, _) => commits_in(&forward, allowed)?,
         (Some(_), true) => all,
-        // A scan broke off, and the truth is one of several.
+        // A scan was cut short by an error, so the number of surviving commits is unknown.
         (Some(_), false) => return inquiry.finish(db, all),
     };
     if commits < allowed.commits_min || commits > all {
         let promised = allowed.commits_min;
-        return Err(format!("{commits} commits are there, {promised} to {all} are right"));
+        return Err(format!("found {commits} commits, expected {promised} to {all}"));
     }
-    let truth = specimen.state(commits).ok_or("there is no such state")?;
+    let truth = specimen.state(commits).ok_or("the fixture has no state for this number of commits")?;
     let in_part = |map: &Map| map.iter().all(|(key, value)| truth.get(key) == Some(value));
     let whole = |map: &Map| {
         let asked = truth.iter().filter(|((number, _), _)| allowed.keyspaces.contains(number));
@@ -145,11 +150,11 @@ pub fn interrogate(specimen: &Specimen, db: &Db, allowed: &Allowed<'_>) -> Resul
         None => whole(&forward) && whole(&backward),
     };
     if !right {
-        return Err(format!("a scan does not show the state after {commits} commits"));
+        return Err(format!("a scan does not match the state after {commits} commits"));
     }
     for (how, number, key, value) in points {
         if value.as_deref() != truth.get(&(number, key.clone())).map(Vec::as_slice) {
-            return Err(format!("{how} of {} is wrong", key.escape_ascii()));
+            return Err(format!("{how} of {} returned a wrong value", key.escape_ascii()));
         }
     }
     inquiry.finish(db, commits)
@@ -157,12 +162,13 @@ pub fn interrogate(specimen: &Specimen, db: &Db, allowed: &Allowed<'_>) -> Resul
 
 struct Inquiry<'a> {
     allowed: &'a Allowed<'a>,
-    /// The first report of damage.
+    /// The first corruption error.
     report: Option<Error>,
 }
 
 impl Inquiry<'_> {
-    /// Takes a report of damage; other errors are findings.
+    /// Records an expected corruption error and returns `None` for it. Any other error fails the
+    /// test.
     fn note<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Failure> {
         match result {
             Ok(value) => Ok(Some(value)),
@@ -170,26 +176,27 @@ impl Inquiry<'_> {
                 self.report.get_or_insert(error);
                 Ok(None)
             }
-            Err(error) => Err(format!("a read failed with the wrong words: {error}")),
+            Err(error) => Err(format!("a read failed with an unexpected error: {error}")),
         }
     }
 
-    /// Has all tables verified: that must find whatever the reads found, and nothing that is not there.
+    /// Runs `verify`, which must detect corruption if any read did, and must report no unexpected
+    /// error.
     fn finish(mut self, db: &Db, commits: usize) -> Result<Answer, Failure> {
         let reads = self.report.take();
         let verified = db.verify();
         match (self.note(verified)?, reads) {
-            (Some(()), Some(error)) => Err(format!("verify found nothing, a read did: {error}")),
+            (Some(()), Some(error)) => Err(format!("verify succeeded, but a read failed: {error}")),
             (Some(()), None) => Ok(Answer::Right(commits)),
             (None, reads) => {
-                let report = reads.or(self.report).expect("verify or a read reported something");
+                let report = reads.or(self.report).expect("a failed verify records its error");
                 Ok(Answer::Reported(report))
             }
         }
     }
 }
 
-/// Adds what a cursor shows, up to its end or the first error.
+/// Adds a cursor's entries to `map`, until the cursor ends or fails.
 fn scan(
     number: u8,
     keyspace: &Keyspace,
@@ -206,11 +213,11 @@ fn scan(
     Ok(())
 }
 
-/// How many commits a complete scan claims to show.
+/// Returns the number of commits that a complete scan contains, according to its counter key.
 fn commits_in(map: &Map, allowed: &Allowed<'_>) -> Result<usize, Failure> {
     let number = allowed.keyspaces.first().copied().unwrap_or(0);
     let Some(value) = map.get(&(number, COUNTER.to_vec())) else { return Ok(0) };
     let text = String::from_utf8_lossy(value);
-    let count: usize = text.parse().map_err(|_| format!("the counter says {text:?}"))?;
+    let count: usize = text.parse().map_err(|_| format!("the commit counter is not a number: {text:?}"))?;
     Ok(count + 1)
 }

@@ -1,4 +1,5 @@
-//! The files of a database directory as values: taken from a disk, changed, and put on a fresh one.
+//! In-memory copies of a database directory. Suites read the files from a simulated disk, corrupt
+//! them, and write them to a new disk.
 
 use super::sizes::DIRECTORY;
 use std::collections::BTreeMap;
@@ -8,13 +9,13 @@ use std::sync::Arc;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, OpenMode, read_whole, write_full};
 
-/// Name of a file, its bytes. Cheap to clone: what is not changed is shared.
+/// File contents by file name. Cloning is cheap, because unchanged contents are shared.
 pub type Files = BTreeMap<String, Arc<Vec<u8>>>;
 
-/// What a reader of the database directory finds now.
+/// Reads the current contents of all files in the database directory, synced or not.
 ///
 /// # Errors
-/// The disk's.
+/// Returns any disk error.
 pub fn files_of(disk: &SimDisk) -> io::Result<Files> {
     let directory = Path::new(DIRECTORY);
     let names = disk.list(directory)?;
@@ -25,10 +26,10 @@ pub fn files_of(disk: &SimDisk) -> io::Result<Files> {
     names.into_iter().map(read).collect()
 }
 
-/// A disk with these files, all of it durable.
+/// Creates a simulated disk that holds `files`, all synced.
 ///
 /// # Errors
-/// The disk's.
+/// Returns any disk error.
 pub fn disk_of(files: &Files) -> io::Result<SimDisk> {
     let disk = SimDisk::new(1);
     let directory = Path::new(DIRECTORY);
@@ -42,10 +43,11 @@ pub fn disk_of(files: &Files) -> io::Result<SimDisk> {
     Ok(disk.after_kill())
 }
 
-/// The first of `files` that is gone or changed on `disk`. New files do not count: a refused opening may leave half-made ones.
+/// Returns the name of the first of `files` that is missing or different on `disk`. New files are
+/// ignored, because a failed open may leave incomplete ones behind.
 ///
 /// # Errors
-/// The disk's.
+/// Returns any disk error.
 pub fn first_changed(files: &Files, disk: &SimDisk) -> io::Result<Option<String>> {
     let found = files_of(disk)?;
     Ok(files.iter().find(|(name, bytes)| found.get(*name) != Some(bytes)).map(|(n, _)| n.clone()))

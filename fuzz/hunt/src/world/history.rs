@@ -1,7 +1,8 @@
-//! Commits that tell which prefix of them a recovered database is.
+//! A commit history, for checking that a recovered database contains a prefix of its commits.
 //!
-//! Every commit writes its own number under one key in both keyspaces beside its random operations. So a state names the
-//! number of commits that it claims to hold, and is right only if it equals the state after exactly so many of them.
+//! In addition to its random operations, every commit writes its number to a counter key in both
+//! keyspaces. The counter therefore gives the length of the surviving prefix. The database is
+//! correct only if it equals the state after exactly that many commits.
 
 use super::change::{Batch, Change, Shown};
 use super::passing::PASSING;
@@ -10,34 +11,35 @@ use crate::drive::{Random, Failure};
 use std::collections::BTreeMap;
 use treering_lsm::{Db, Error, ReadOptions};
 
-/// Contents of all keyspaces: number of the keyspace and key, value.
+/// The contents of all keyspaces, keyed by keyspace number and key.
 pub type Map = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
 /// The operations of one commit.
 pub type Commit = Vec<Change>;
 
-/// The key under which a commit writes its number.
+/// The key to which each commit writes its number.
 pub const COUNTER: &[u8] = b"~commit";
 
-/// Different keys of each keyspace.
+/// The number of distinct keys per keyspace.
 const KEYS: u64 = 300;
-/// One operation in so many is a range delete.
+/// One in this many operations is a range delete.
 const RANGE_ONE_IN: u64 = 12;
-/// One other in so many is a merge.
+/// One in this many of the remaining operations is a merge.
 const MERGE_ONE_IN: u64 = 8;
 
-/// What was tried and what was promised.
+/// The commits that were attempted, and how many of them must survive a crash.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// Every commit that was tried, in order.
+    /// Every attempted commit, in order.
     pub commits: Vec<Commit>,
-    /// Commits 0..synced survive a power cut.
+    /// Commits `0..synced` must survive a power cut.
     pub synced: usize,
-    /// Commits 0..acknowledged survive a kill.
+    /// Commits `0..acknowledged` must survive a process kill.
     pub acknowledged: usize,
 }
 
 impl History {
-    /// What the database holds after the first `count` commits, but for what goes by itself ([`Passing`](super::Passing)).
+    /// Returns the contents after the first `count` commits, excluding the
+    /// [`ExpiringKeyspace`](super::ExpiringKeyspace).
     pub fn state_after(&self, count: usize) -> Map {
         let mut map = Shown::new();
         let lasting = self.commits[..count].iter().flatten().filter(|it| it.keyspace != PASSING);
@@ -45,17 +47,19 @@ impl History {
         map.into_iter().map(|((at, key), value)| ((at, key.to_vec()), value.into_owned())).collect()
     }
 
-    /// Checks that `found` is the state after some number of commits between `promised` and all; returns that number.
+    /// Checks that `found` is the state after a prefix of at least `required` commits, and returns
+    /// the length of that prefix.
     ///
     /// # Errors
-    /// What is wrong: a promised commit lost, a commit torn, something invented.
+    /// Fails if a required commit is lost, a commit is partially applied, or `found` contains data
+    /// that was never written.
     pub fn check_prefix(&self, found: &Map, promised: usize) -> Result<usize, Failure> {
         let survived = commits_in(found)?;
         if survived < promised {
-            return Err(format!("{survived} commits survived, {promised} were promised"));
+            return Err(format!("only {survived} commits survived, expected at least {promised}"));
         }
         if survived > self.commits.len() {
-            return Err(format!("commit {survived} was invented"));
+            return Err(format!("found {survived} commits, more than were attempted"));
         }
         let expected = self.state_after(survived);
         if *found != expected {
@@ -63,7 +67,7 @@ impl History {
             let wrong = expected.iter().find(|(key, value)| found.get(*key) != Some(*value));
             let extra = found.iter().find(|(key, _)| !expected.contains_key(*key));
             return Err(format!(
-                "not the state after {survived} commits; first wrong or missing {:?}, first extra {:?}",
+                "contents do not match the state after {survived} commits: first wrong or missing key {:?}, first extra key {:?}",
                 wrong.map(|(key, _)| show(key)),
                 extra.map(|(key, _)| show(key)),
             ));
@@ -71,9 +75,10 @@ impl History {
         Ok(survived)
     }
 
-    /// After a recovery that left `survived` commits: recovery wrote them to tables, so all are promised now.
+    /// Truncates the history to the `survived` commits that a recovery found. Recovery flushes them
+    /// to tables, so they are now durable.
     pub fn settle(&mut self, survived: usize) {
-        // What is no longer in doubt is kept as one commit, so that a long history stays quick to replay.
+        // Collapse the surviving state into the last commit, so that long histories replay quickly.
         let state = self.state_after(survived);
         self.commits.truncate(survived);
         self.commits.iter_mut().for_each(|commit| *commit = Commit::new());
@@ -87,15 +92,16 @@ impl History {
     }
 }
 
-/// How many commits a state claims to hold.
+/// Returns the number of commits that `state` contains, according to its counter key.
 fn commits_in(state: &Map) -> Result<usize, Failure> {
     let Some(value) = state.get(&(0, COUNTER.to_vec())) else { return Ok(0) };
     let text = String::from_utf8_lossy(value);
-    let number: usize = text.parse().map_err(|_| format!("the counter says {text:?}"))?;
+    let number: usize = text.parse().map_err(|_| format!("the commit counter is not a number: {text:?}"))?;
     Ok(number + 1)
 }
 
-/// Draws a commit. The counter comes last: a range without end may hold it.
+/// Generates a random commit. The counter is written last, because an unbounded range delete in the
+/// same commit may cover it.
 pub fn make_commit(random: &mut Random, number: usize) -> Commit {
     let mut commit = Commit::new();
     for _ in 0..1 + random.below(4) {
@@ -126,10 +132,10 @@ fn make_change(random: &mut Random, number: usize) -> Change {
     Change::put(keyspace, key, value)
 }
 
-/// A batch of any kind with a commit in it.
+/// Adds the changes of `commit` to `batch` and returns the batch.
 ///
 /// # Errors
-/// The engine's.
+/// Returns any storage engine error.
 pub fn filled<B: Batch>(mut batch: B, db: &Db, commit: &Commit) -> Result<B, Error> {
     let keyspaces = [db.default_keyspace().clone(), db.keyspace(NAMES[1])?];
     for change in commit {
@@ -141,26 +147,27 @@ pub fn filled<B: Batch>(mut batch: B, db: &Db, commit: &Commit) -> Result<B, Err
     Ok(batch)
 }
 
-/// Everything that a scan of all keyspaces finds.
+/// Returns the contents of both test keyspaces.
 ///
 /// # Errors
-/// The engine's.
+/// Returns any storage engine error.
 pub fn contents(db: &Db) -> Result<Map, Error> {
     scan(db, &ReadOptions::default())
 }
 
-/// Everything that a scan of all keyspaces with these options finds.
+/// Returns the contents of both test keyspaces, read with `options`.
 ///
 /// # Errors
-/// The engine's.
+/// Returns any storage engine error.
 pub fn scan(db: &Db, options: &ReadOptions) -> Result<Map, Error> {
     scan_named(db, &NAMES, options)
 }
 
-/// As [`scan`], of these keyspaces, as far as they are there.
+/// Returns the contents of the named keyspaces, skipping those that do not exist. Each is numbered
+/// by its index in `names`.
 ///
 /// # Errors
-/// The engine's.
+/// Returns any storage engine error.
 pub fn scan_named(db: &Db, names: &[&str], options: &ReadOptions) -> Result<Map, Error> {
     let mut map = Map::new();
     for (number, name) in names.iter().enumerate() {

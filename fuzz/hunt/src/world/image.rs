@@ -1,14 +1,17 @@
-//! A real ext4 that can lose its power: a loop device over memory.
+//! A real ext4 file system on a memory-backed loop device, on which power cuts can be simulated.
 //!
-//! Nothing of it outlives the process, however that ends. The bytes are an unnamed file in memory, the loop device goes with
-//! its last descriptor, and the mounts stand in a mount namespace that only the threads and children of one case see.
-//! So there is nothing to sweep up after a kill. It also matters to the tests: were a mount copied into somebody
-//! else's namespace, unmounting would not end the file system that was cut, and the next mount would join it.
+//! Nothing needs cleaning up, even if the process is killed. The backing file is an anonymous
+//! memory file, the loop device is released with its last descriptor, and the mounts are in a mount
+//! namespace private to one test case.
+//!
+//! The private namespace also matters for correctness. If another namespace held a copy of the
+//! mount, unmounting would not shut down the file system, and the next mount would reuse it instead
+//! of recovering it.
 
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "mounts are made with real files"
+    reason = "loop devices and mounts need real files"
 )]
 
 use std::ffi::CString;
@@ -26,25 +29,27 @@ const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4C82;
 const LOOP_CONFIGURE: libc::Ioctl = 0x4C0A;
 const LO_FLAGS_AUTOCLEAR: u32 = 4;
 const FS_IOC_SHUTDOWN: libc::Ioctl = 0x8004_587D;
-/// Tries to get a free loop device, or to unmount while the kernel still cleans up after a dead child.
+/// The maximum number of attempts to claim a free loop device, or to unmount while the kernel is
+/// still cleaning up after a killed child.
 const TRIES_MAX: usize = 200;
 
-/// A block is a page, as on any disk of today's size; mkfs would choose smaller ones for so small a disk, and a request of several of
-/// them could reach over two pages of the memory below.
+/// The ext4 block size: one page, as on full-size disks. For a disk this small mkfs would choose
+/// smaller blocks, and a request for several of them could straddle two pages of the backing
+/// memory.
 const BLOCK_BYTES: &str = "4096";
 
-/// How the plug is pulled.
+/// The way in which a power cut is simulated.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Plug {
-    /// The device takes no more writes, all of a sudden: what it has is what is left. The truest cut.
+    /// The device abruptly rejects all writes. This is the closest to a real power cut.
     DeviceStopped,
-    /// `FS_IOC_SHUTDOWN`; the journal in memory still reaches the device. See [`Image::is_damaged`].
+    /// `FS_IOC_SHUTDOWN`, with the journal flushed to the device. See [`Ext4Image::is_corrupt`].
     JournalFlushed,
-    /// `FS_IOC_SHUTDOWN`; it does not.
+    /// `FS_IOC_SHUTDOWN`, without flushing the journal.
     JournalLost,
 }
 
-/// `struct loop_config` of linux/loop.h.
+/// `struct loop_config` from `linux/loop.h`.
 #[repr(C)]
 struct LoopConfig {
     descriptor: u32,
@@ -63,10 +68,11 @@ struct LoopConfig {
     reserved: [u64; 8],
 }
 
-const _: () = assert!(size_of::<LoopConfig>() == 8 + 232 + 64, "the kernel's layout");
+const _: () = assert!(size_of::<LoopConfig>() == 8 + 232 + 64, "must match the kernel's layout");
 
-/// Runs `body` in a thread with a mount namespace of its own: its mounts are seen by its threads and children only, and end
-/// with them. `None` if the system does not allow it.
+/// Runs `body` on a thread with a private mount namespace. Its mounts are visible only to the
+/// threads and processes that it starts, and disappear with them. Returns `None` if the namespace
+/// cannot be created.
 pub fn in_private_mounts<T: Send>(body: impl FnOnce() -> T + Send) -> Option<T> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| unshare().is_ok().then(body));
@@ -74,10 +80,11 @@ pub fn in_private_mounts<T: Send>(body: impl FnOnce() -> T + Send) -> Option<T> 
     })
 }
 
-/// A directory for what must not be on the file system under test, in memory where there is such a place.
+/// Creates a temporary directory for files that must not be on the file system under test. Uses
+/// `/dev/shm` if possible.
 ///
 /// # Errors
-/// The system's.
+/// Returns an I/O error if the directory cannot be created.
 pub fn outside_directory() -> io::Result<tempfile::TempDir> {
     let mut builder = tempfile::Builder::new();
     builder.prefix("treering-hunt-");
@@ -85,39 +92,41 @@ pub fn outside_directory() -> io::Result<tempfile::TempDir> {
 }
 
 fn unshare() -> io::Result<()> {
-    // SAFETY: a plain system call; this thread alone changes its namespace.
+    // SAFETY: the call takes only flags, and affects only this thread's namespace.
     check(unsafe { libc::unshare(libc::CLONE_NEWNS) })?;
     let flags = libc::MS_REC | libc::MS_PRIVATE;
     let none = std::ptr::null();
-    // SAFETY: NUL-terminated paths, and null where the call wants nothing.
+    // SAFETY: the path is NUL-terminated, and these flags allow null for the other pointers.
     check(unsafe { libc::mount(none, c"/".as_ptr(), none, flags, none.cast()) })
 }
 
-/// The bytes, and where they are mounted.
+/// An ext4 disk image and its mount point.
 #[derive(Debug)]
 pub struct Image {
     memory: File,
-    /// While mounted: keeps the loop device. Every mount gets a new one, for the cache of a device outlives an unmount, and blocks
-    /// of the file system that never reached the device could be seen in it after the cut.
+    /// The loop device and its path, while mounted. Each mount uses a new device. A device's page
+    /// cache outlives an unmount, so a reused device could return blocks that the power cut should
+    /// have lost.
     device: Option<(File, PathBuf)>,
     mount_point: PathBuf,
-    /// The memory takes no writes any more.
+    /// True if `memory` has been sealed against writes.
     stopped: bool,
 }
 
 impl Image {
-    /// Makes an empty ext4 of `bytes` and mounts it at `mount_point`. Call it in [`in_private_mounts`].
+    /// Creates an empty ext4 file system of `bytes` bytes and mounts it at `mount_point`. Call this
+    /// inside [`in_private_mounts`].
     ///
     /// # Errors
-    /// The system's: not root, no loop device, no mkfs.ext4.
+    /// Fails without root, loop devices or `mkfs.ext4`.
     pub fn make(bytes: u64, mount_point: &Path) -> io::Result<Image> {
         Image::make_in(memory(bytes)?, mount_point)
     }
 
-    /// The same in a file that is there.
+    /// Like [`Ext4Image::create`], but uses an existing backing file.
     ///
     /// # Errors
-    /// As [`Image::make`].
+    /// Fails without root, loop devices or `mkfs.ext4`.
     pub fn make_in(memory: File, mount_point: &Path) -> io::Result<Image> {
         let (device, path) = loop_over(&memory)?;
         let made = Command::new("mkfs.ext4")
@@ -126,7 +135,7 @@ impl Image {
             .stdin(Stdio::null())
             .status()?;
         if !made.success() {
-            return Err(io::Error::other(format!("mkfs.ext4 ended with {made}")));
+            return Err(io::Error::other(format!("mkfs.ext4 failed: {made}")));
         }
         drop(device);
         let mut image =
@@ -135,15 +144,15 @@ impl Image {
         Ok(image)
     }
 
-    /// The name of its device under `/sys/block`, while it is mounted.
+    /// Returns the loop device's name under `/sys/block`, or `None` if the image is not mounted.
     pub fn device_name(&self) -> Option<&OsStr> {
         self.device.as_ref().and_then(|(_, path)| path.file_name())
     }
 
-    /// Mounts it again; ext4 replays its journal.
+    /// Mounts the image, which makes ext4 replay its journal.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns the error of any failed system call.
     pub fn mount(&mut self) -> io::Result<()> {
         if self.stopped {
             self.memory = copy_of(&self.memory)?;
@@ -153,7 +162,7 @@ impl Image {
         let options = c"noinit_itable".as_ptr();
         let (device, path) = loop_over(&self.memory)?;
         let source = c_path(&path)?;
-        // SAFETY: NUL-terminated strings.
+        // SAFETY: all pointers are to NUL-terminated strings.
         check(unsafe {
             libc::mount(
                 source.as_ptr(),
@@ -167,14 +176,14 @@ impl Image {
         Ok(())
     }
 
-    /// Unmounts it.
+    /// Unmounts the image.
     ///
     /// # Errors
-    /// The system's, `EBUSY` if somebody keeps a file open.
+    /// Returns the error of the system call, which is `EBUSY` if a file stays open.
     pub fn unmount(&mut self) -> io::Result<()> {
         let target = c_path(&self.mount_point)?;
         for _ in 0..TRIES_MAX {
-            // SAFETY: a NUL-terminated path.
+            // SAFETY: the path is NUL-terminated.
             match check(unsafe { libc::umount2(target.as_ptr(), 0) }) {
                 Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
                     std::thread::sleep(Duration::from_millis(5));
@@ -189,15 +198,15 @@ impl Image {
         Err(io::Error::from_raw_os_error(libc::EBUSY))
     }
 
-    /// Pulls the plug: from now on everything that is not on the device is lost.
+    /// Simulates a power cut. All data that has not reached the device is lost.
     ///
     /// # Errors
-    /// The system's; the power is still on then.
+    /// Returns the error of any failed system call. In that case no power cut took place.
     pub fn pull(&mut self, plug: Plug) -> io::Result<()> {
         let flags: u32 = match plug {
             Plug::DeviceStopped => {
                 let seal = libc::F_SEAL_FUTURE_WRITE;
-                // SAFETY: a plain system call on a descriptor that we own.
+                // SAFETY: the call takes only integers, and `self.memory` owns the descriptor.
                 check(unsafe { libc::fcntl(self.memory.as_raw_fd(), libc::F_ADD_SEALS, seal) })?;
                 self.stopped = true;
                 return Ok(());
@@ -206,20 +215,23 @@ impl Image {
             Plug::JournalLost => 2,
         };
         let root = File::open(&self.mount_point)?;
-        // SAFETY: the call reads one u32.
+        // SAFETY: the ioctl reads one `u32`, which `flags` provides.
         check(unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN, &flags) })
     }
 
-    /// True if ext4 itself is damaged. After `FS_IOC_SHUTDOWN` that happens once in some thousand cuts: operations of the file system
-    /// that are under way fail half-way, and what they did may still be committed. No power cut does that.
+    /// Returns true if the ext4 file system itself is corrupt.
+    ///
+    /// This occasionally happens after `FS_IOC_SHUTDOWN`: file system operations in progress fail
+    /// halfway, and their partial changes can still be committed. A real power cut does not cause
+    /// this.
     ///
     /// # Errors
-    /// The system's: no e2fsck.
+    /// Fails if `e2fsck` cannot be run or a system call fails.
     pub fn is_damaged(&mut self) -> io::Result<bool> {
         if self.device.is_some() {
             self.unmount()?;
         }
-        // The journal is replayed by the kernel, as always.
+        // Mount once so that the kernel replays the journal, as in a normal recovery.
         if self.mount().and_then(|()| self.unmount()).is_err() {
             return Ok(true);
         }
@@ -240,25 +252,26 @@ impl Drop for Image {
         if self.device.is_some()
             && let Ok(target) = c_path(&self.mount_point)
         {
-            // SAFETY: a NUL-terminated path. If it fails, the end of the namespace does it.
+            // SAFETY: the path is NUL-terminated. A failure can be ignored, because the mount
+            // disappears with its namespace.
             unsafe { libc::umount2(target.as_ptr(), libc::MNT_DETACH) };
         }
     }
 }
 
-/// A file of `bytes` in memory that has no name.
+/// Creates an anonymous in-memory file of `bytes` bytes.
 fn memory(bytes: u64) -> io::Result<File> {
     let flags = libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING;
-    // SAFETY: a NUL-terminated name.
+    // SAFETY: the name is NUL-terminated.
     let descriptor = unsafe { libc::memfd_create(c"treering-hunt".as_ptr(), flags) };
     check(descriptor)?;
-    // SAFETY: a descriptor that was just made and belongs to nobody else.
+    // SAFETY: the descriptor was just created and has no other owner.
     let file = unsafe { File::from_raw_fd(descriptor) };
     file.set_len(bytes)?;
     Ok(file)
 }
 
-/// A copy that takes writes, as sparse as the original.
+/// Returns a writable copy of `original`, preserving its holes.
 fn copy_of(original: &File) -> io::Result<File> {
     let length = original.metadata()?.len();
     let copy = memory(length)?;
@@ -277,9 +290,9 @@ fn copy_of(original: &File) -> io::Result<File> {
     Ok(copy)
 }
 
-/// The next data or hole at or behind `offset`, if there is any.
+/// Returns the offset of the next data or hole at or after `offset`, if there is one.
 fn seek(file: &File, offset: u64, whence: libc::c_int) -> io::Result<Option<u64>> {
-    // SAFETY: a plain system call on a descriptor that we own.
+    // SAFETY: the call takes only integers, and `file` owns the descriptor.
     let found = unsafe { libc::lseek(file.as_raw_fd(), offset as i64, whence) };
     match u64::try_from(found) {
         Ok(found) => Ok(Some(found)),
@@ -290,24 +303,25 @@ fn seek(file: &File, offset: u64, whence: libc::c_int) -> io::Result<Option<u64>
     }
 }
 
-/// A loop device over `file`, which goes when the last descriptor and mount of it do.
+/// Attaches a loop device to `file`. The device is released when its last descriptor and mount are
+/// closed.
 fn loop_over(file: &File) -> io::Result<(File, PathBuf)> {
     let open = |path: &str| OpenOptions::new().read(true).write(true).open(path);
     let control = open("/dev/loop-control")?;
-    // SAFETY: all zeros is a valid configuration.
+    // SAFETY: the struct contains only integers, so all zeros is a valid value.
     let mut config: LoopConfig = unsafe { std::mem::zeroed() };
     config.descriptor = file.as_raw_fd() as u32;
     config.flags = LO_FLAGS_AUTOCLEAR;
     for _ in 0..TRIES_MAX {
-        // SAFETY: a plain call without memory.
+        // SAFETY: this ioctl takes no pointer.
         let number = unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) };
         check(number)?;
         let path = format!("/dev/loop{number}");
         let device = open(&path)?;
-        // SAFETY: the structure that the call reads, laid out as the kernel has it.
+        // SAFETY: `config` has the layout that the ioctl reads.
         match check(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE, &config) }) {
             Ok(()) => return Ok((device, PathBuf::from(path))),
-            // Somebody else took it in between.
+            // Another process claimed the device first.
             Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {}
             Err(error) => return Err(error),
         }

@@ -1,30 +1,32 @@
-//! Keys and values: some of every shape that an ordering, a prefix or a length could go wrong with.
+//! Generates random keys and values that exercise edge cases in ordering, prefixes and lengths.
 
 use crate::drive::Random;
 use std::io::Write as _;
 use treering_lsm::limits::KEY_BYTES_MAX;
 
-/// Keys that a quarter of all draws take.
+/// The size of the hot set, from which 25% of all keys are drawn.
 const HOT: u64 = 40;
 
-/// Draws keys and values.
+/// A generator of random keys, ranges and values.
 #[derive(Clone, Debug)]
 pub struct Keys {
-    /// How many different keys there are, about.
+    /// The approximate number of distinct keys.
     count: u64,
-    /// Usual bytes of a value, at most.
+    /// The maximum length of most values.
     value_bytes: u64,
-    /// Values drawn so far: no two are equal but the short ones.
+    /// The number of values generated. Each value starts with it, so values of 8 bytes or more are
+    /// unique.
     serial: u64,
 }
 
 impl Keys {
-    /// `count` keys, about, with values of mostly up to `value_bytes` bytes.
+    /// Creates a generator for about `count` keys, with values that are mostly at most
+    /// `value_bytes` long.
     pub fn new(count: u64, value_bytes: u64) -> Keys {
         Keys { count, value_bytes, serial: 0 }
     }
 
-    /// Puts a key into `key`.
+    /// Replaces the contents of `key` with a random key.
     pub fn draw(&self, random: &mut Random, key: &mut Vec<u8>) {
         key.clear();
         let number = if random.one_in(4) { random.below(HOT) } else { random.below(self.count) };
@@ -44,14 +46,16 @@ impl Keys {
         }
     }
 
-    /// A prefix of some keys, but rarely of all of them.
+    /// Replaces the contents of `prefix` with a random key minus its last 1 to 3 bytes. The result
+    /// is occasionally empty.
     pub fn prefix(&self, random: &mut Random, prefix: &mut Vec<u8>) {
         self.draw(random, prefix);
         let cut = 1 + random.below(3) as usize;
         prefix.truncate(prefix.len().saturating_sub(cut));
     }
 
-    /// A range, from a first key to before an end, which is empty where there is none: mostly over a few neighbours.
+    /// Returns a random range as an inclusive start and an exclusive end. An empty end is
+    /// unbounded. Most ranges cover a few adjacent keys.
     pub fn range(&self, random: &mut Random) -> (Vec<u8>, Vec<u8>) {
         let (mut start, mut end) = (Vec::new(), Vec::new());
         self.draw(random, &mut start);
@@ -67,11 +71,11 @@ impl Keys {
             _ => {
                 end.clone_from(&start);
                 end.truncate(start.len().saturating_sub(random.below(2) as usize).max(1));
-                let last = end.last_mut().expect("a key has a byte");
+                let last = end.last_mut().expect("keys are never empty");
                 *last = last.saturating_add(1 + random.below(6) as u8);
             }
         }
-        // The first key alone: a range must not end before it begins.
+        // If the range is empty or inverted, cover just the start key.
         if end <= start && !end.is_empty() {
             end.clone_from(&start);
             end.push(0);
@@ -79,7 +83,7 @@ impl Keys {
         (start, end)
     }
 
-    /// A value; no two long ones are equal.
+    /// Returns a random value. Values of 8 bytes or more are unique.
     pub fn value(&mut self, random: &mut Random) -> Vec<u8> {
         self.serial += 1;
         let draw = random.next_u64();
@@ -89,7 +93,7 @@ impl Keys {
             _ => 1 + (draw >> 32) % self.value_bytes,
         };
         let mut value = self.serial.to_le_bytes().to_vec();
-        // Half of it compresses well.
+        // Make half of the bytes compressible.
         while (value.len() as u64) < length {
             value.extend_from_slice(&draw.rotate_left(value.len() as u32).to_le_bytes());
             value.extend_from_slice(b"ringring");
@@ -100,10 +104,11 @@ impl Keys {
 }
 
 fn text(key: &mut Vec<u8>, text: std::fmt::Arguments<'_>) {
-    key.write_fmt(text).expect("a vector takes everything");
+    key.write_fmt(text).expect("writing to a Vec cannot fail");
 }
 
-/// Runs of the highest and lowest byte: where a successor of a key or prefix is hard to find.
+/// Builds a key with many 0x00, 0xfe and 0xff bytes, which are the edge cases for computing the
+/// successor of a key or prefix.
 fn high(number: u64, key: &mut Vec<u8>) {
     for shift in 0..1 + number % 9 {
         key.push([0x00, b'a', 0xfe, 0xff][(number >> (shift * 2)) as usize % 4]);

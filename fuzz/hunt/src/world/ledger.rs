@@ -1,17 +1,21 @@
-//! What a database that may be killed at any moment has to hold: one number for each key, outside the database.
+//! The expected contents of a database whose process may be killed at any time. The ledger is a
+//! memory-mapped file outside the database, with one 64-bit slot per key.
 //!
 //! ```text
-//! slot    │ pending version │ committed version │   equal where nothing is under way
-//! version 0: never written; odd: put; even: deleted. Value and length follow from keyspace, key and version.
+//! slot    │ pending version │ committed version │   equal unless a write is in flight
+//! version 0: never written; odd: put; even: deleted
 //! ```
-//! Keys belong to threads, and a thread has one operation under way: the keys whose two versions differ. Before it is issued
-//! they are marked, and its phase says how far it came:
+//! A value is a function of its keyspace, key and version.
 //!
-//! | phase | marked keys hold |
+//! Each key belongs to one writer thread, and each thread has at most one operation in flight.
+//! Before issuing an operation, the thread marks its keys by setting their pending versions. The
+//! thread's phase records the operation's progress:
+//!
+//! | Phase | Version that the marked keys must have in the database |
 //! | --- | --- |
-//! | `IDLE` | the committed version: the operation was not issued |
-//! | `ISSUED` | all the committed or all the pending one |
-//! | `ACKNOWLEDGED` | the pending one |
+//! | `IDLE` | Committed: the operation was not issued |
+//! | `ISSUED` | Either all committed or all pending |
+//! | `ACKNOWLEDGED` | Pending |
 
 use super::sizes::NAMES;
 use super::words::Words;
@@ -21,24 +25,26 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use treering_lsm::{Db, Keyspace, ReadOptions};
 
-/// The operation, if one is marked, was not issued.
+/// No operation has been issued, although its keys may already be marked.
 const IDLE: u64 = 0;
-/// It was issued.
+/// The operation is in flight.
 const ISSUED: u64 = 1;
-/// It was acknowledged.
+/// The database has acknowledged the operation.
 const ACKNOWLEDGED: u64 = 2;
 
-/// Words before the phases: the first says what the child is at, the others are the row's.
+/// The number of header words before the per-thread phases. The first holds the child's state, and
+/// the rest are reserved.
 const HEAD_WORDS: usize = 8;
 
-/// How many threads and keys, and how large values are.
+/// The number of threads and keys, and the size of values.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Plan {
-    /// Threads that write.
+    /// The number of writer threads.
     pub threads: usize,
-    /// Keys of one thread in each keyspace.
+    /// The number of keys per thread in each keyspace.
     pub keys: usize,
-    /// Most values are shorter than twice this; one in 64 is sixteen times as long.
+    /// The typical value length. Lengths are uniform below twice this, and 1 in 64 is multiplied
+    /// by 16.
     pub value_bytes: u64,
 }
 
@@ -48,12 +54,12 @@ impl Plan {
         HEAD_WORDS + self.threads + block * self.keys + place.key
     }
 
-    /// The bytes of a key.
+    /// Returns the bytes of a key.
     pub fn key(place: Place) -> Vec<u8> {
         format!("thread{}/key{:06}", place.thread, place.key).into_bytes()
     }
 
-    /// The value of a version; `None` where it is deleted or was never written.
+    /// Returns the value for a version of a key, or `None` if that version is deleted or unwritten.
     pub fn value(&self, place: Place, version: u32) -> Option<Vec<u8>> {
         if version.is_multiple_of(2) {
             return None;
@@ -68,34 +74,34 @@ impl Plan {
         let mut word = mix;
         for _ in 0..length / 8 {
             value.extend_from_slice(&word.to_le_bytes());
-            // Half of it repeats, so that compression has something to do.
+            // Repeat some of the words, so that the value is compressible.
             word = if word & 2 == 0 { word.wrapping_mul(mix | 1) } else { word ^ 2 };
         }
         Some(value)
     }
 }
 
-/// A key.
+/// Identifies a key in the ledger.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Place {
-    /// Its thread.
+    /// The thread that owns the key.
     pub thread: usize,
-    /// Number of its keyspace.
+    /// The keyspace's number.
     pub keyspace: usize,
-    /// Its number within both.
+    /// The key's index within its thread and keyspace.
     pub key: usize,
 }
 
 /// The two versions of a key.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Expected {
-    /// What was acknowledged last.
+    /// The last acknowledged version.
     pub committed: u32,
-    /// What is under way; else the same.
+    /// The version being written, or `committed` if no write is in flight.
     pub pending: u32,
 }
 
-/// The numbers, shared by whoever writes and whoever checks.
+/// The expected version of every key, shared between the writing and the checking processes.
 #[derive(Debug)]
 pub struct Ledger {
     words: Words,
@@ -103,22 +109,23 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Opens the ledger, or makes one for an empty database.
+    /// Opens the ledger file, or creates one that describes an empty database.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns an I/O error if the file cannot be created or mapped.
     pub fn open(path: &Path, plan: Plan) -> io::Result<Ledger> {
         let slots = plan.threads * NAMES.len() * plan.keys;
         let words = Words::open(path, HEAD_WORDS + plan.threads + slots)?;
         Ok(Ledger { words, plan })
     }
 
-    /// Its sizes.
+    /// Returns the ledger's layout.
     pub fn plan(&self) -> &Plan {
         &self.plan
     }
 
-    /// What the child is at.
+    /// Returns the word in which the child process publishes its state. The suite defines the
+    /// values.
     pub fn state(&self) -> &AtomicU64 {
         &self.words[0]
     }
@@ -127,7 +134,7 @@ impl Ledger {
         &self.words[HEAD_WORDS + thread]
     }
 
-    /// What is known about a key.
+    /// Returns the committed and pending versions of a key.
     pub fn expected(&self, place: Place) -> Expected {
         let slot = self.words[self.plan.slot(place)].load(Ordering::Acquire);
         Expected { committed: slot as u32, pending: (slot >> 32) as u32 }
@@ -138,7 +145,8 @@ impl Ledger {
         self.words[self.plan.slot(place)].store(slot, Ordering::Release);
     }
 
-    /// Marks the keys of an operation of `thread`, with their new versions, before it is issued.
+    /// Marks the keys of `thread`'s next operation with their new versions. Call this before
+    /// issuing the operation.
     pub fn issue(&self, thread: usize, operation: &[(Place, u32)]) {
         for (place, version) in operation {
             let committed = self.expected(*place).committed;
@@ -147,7 +155,7 @@ impl Ledger {
         self.phase(thread).store(ISSUED, Ordering::Release);
     }
 
-    /// The operation was acknowledged.
+    /// Records that the database acknowledged the operation.
     pub fn acknowledge(&self, thread: usize, operation: &[(Place, u32)]) {
         self.phase(thread).store(ACKNOWLEDGED, Ordering::Release);
         for (place, version) in operation {
@@ -156,11 +164,14 @@ impl Ledger {
         self.phase(thread).store(IDLE, Ordering::Release);
     }
 
-    /// Compares the whole database with the ledger while nobody writes, then takes for certain what was found. May itself be
-    /// killed at any moment and done again. Returns the keys that were there.
+    /// Compares the whole database with the ledger, then resolves in-flight operations to what was
+    /// found. Returns the number of keys present.
+    ///
+    /// No thread may write during the call. It is safe to kill the process at any point and verify
+    /// again.
     ///
     /// # Errors
-    /// What is lost, torn or invented, or an error of the engine.
+    /// Fails on lost, partially applied or spurious writes, and on any storage engine error.
     pub fn verify(&self, db: &Db) -> Result<u64, Failure> {
         let mut there = 0;
         let mut outcomes = vec![Outcome::Unknown; self.plan.threads];
@@ -194,19 +205,20 @@ impl Ledger {
                 }
                 let outcome = self.judge(place, found.as_deref())?;
                 *whole = whole.and(outcome).ok_or_else(|| {
-                    format!("the operation of thread {thread} is there in part, see {place:?}")
+                    format!("the operation of thread {thread} was partially applied, at {place:?}")
                 })?;
             }
         }
         match entry {
             None => Ok(there),
             Some((key, _)) => {
-                Err(format!("{}: invented or misplaced key {}", NAMES[number], key.escape_ascii()))
+                Err(format!("{}: unexpected or out-of-order key {}", NAMES[number], key.escape_ascii()))
             }
         }
     }
 
-    /// What a key shows about the operation under way, or that it is wrong.
+    /// Determines from one key's value whether the in-flight operation was applied. Fails if the
+    /// value matches no allowed version.
     fn judge(&self, place: Place, found: Option<&[u8]>) -> Result<Outcome, Failure> {
         let Expected { committed, pending } = self.expected(place);
         let is = |version| self.plan.value(place, version).as_deref() == found;
@@ -229,7 +241,7 @@ impl Ledger {
         }
     }
 
-    /// What is wrong with a key.
+    /// Describes how a key's value differs from the ledger.
     pub(super) fn mismatch(&self, place: Place, found: Option<&[u8]>) -> Failure {
         let shown = found.map_or("nothing".to_owned(), |value| {
             format!(
@@ -239,24 +251,25 @@ impl Ledger {
             )
         });
         format!(
-            "{} {place:?}: found {shown}; {:?} in phase {}",
+            "{} {place:?}: found {shown}, but the ledger has {:?} in phase {}",
             NAMES[place.keyspace],
             self.expected(place),
             self.phase(place.thread).load(Ordering::Acquire)
         )
     }
 
-    /// Checks one read of a key of the calling thread, which may have an operation that failed and will be tried again.
+    /// Checks a read of one of the calling thread's keys. The thread may have a failed operation
+    /// that is waiting to be retried.
     ///
     /// # Errors
-    /// What is wrong.
+    /// Fails if the value matches no allowed version.
     pub fn check(&self, place: Place, found: Option<&[u8]>) -> Result<(), Failure> {
         self.judge(place, found).map(|_| ())
     }
 
     fn settle(&self, outcomes: &[Outcome]) {
         for (thread, outcome) in outcomes.iter().enumerate() {
-            // Where nothing tells, both versions are the same to a reader.
+            // If the outcome is unknown, both versions read the same, so either choice is correct.
             let there = match self.phase(thread).load(Ordering::Acquire) {
                 IDLE => false,
                 ACKNOWLEDGED => true,
@@ -277,7 +290,7 @@ impl Ledger {
     }
 }
 
-/// What became of an operation under way.
+/// Whether an in-flight operation was applied.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Outcome {
     Unknown,
@@ -286,7 +299,7 @@ enum Outcome {
 }
 
 impl Outcome {
-    /// Both of two keys of one operation; `None` if they disagree.
+    /// Combines the outcomes of two keys of one operation. Returns `None` if they conflict.
     fn and(self, other: Outcome) -> Option<Outcome> {
         match (self, other) {
             (Outcome::Unknown, outcome) | (outcome, Outcome::Unknown) => Some(outcome),

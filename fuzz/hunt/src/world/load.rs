@@ -1,26 +1,26 @@
-//! One thread of mixed load over its own keys of a [`Ledger`]: puts, overwrites, deletes of keys and ranges, batches over both
-//! keyspaces, and reads that are compared at once.
+//! A mixed workload for one thread, over the keys that it owns in a [`Ledger`]. It issues puts,
+//! deletes, range deletes and batches across both keyspaces, and checks each read immediately.
 
 use super::ledger::{Ledger, Place, Plan};
 use super::sizes::NAMES;
 use crate::drive::{Random, Failure};
 use treering_lsm::{Db, Durability, Error, Keyspace, ReadOptions, WriteBatch, WriteOptions};
 
-/// Operations of one batch.
+/// The maximum number of operations in a batch.
 const BATCH_MAX: u64 = 12;
-/// Keys of one range delete, at most.
+/// The maximum number of keys in a range delete.
 const RANGE_KEYS_MAX: u64 = 40;
-/// Keys of one checked scan.
+/// The number of keys that a scan covers.
 const SCAN_KEYS: usize = 50;
-/// A write in so many is Sync.
+/// One in this many writes uses `Durability::Sync`.
 const SYNC_ONE_IN: u64 = 20;
 
-/// Why a step did not succeed.
+/// The reason why a step failed.
 #[derive(Clone, Debug)]
 pub enum Trouble {
-    /// The write was refused. The next step tries the same operation again.
+    /// The write returned an error. The next step retries the same operation.
     Refused(Error),
-    /// Something is wrong.
+    /// A read failed or returned wrong data.
     Found(Failure),
 }
 
@@ -30,17 +30,17 @@ impl Trouble {
     }
 }
 
-/// An operation that was drawn.
+/// A generated write operation.
 #[derive(Clone, Debug)]
 struct Operation {
-    /// Keys with their new versions, each once.
+    /// The distinct keys to write, with their new versions.
     parts: Vec<(Place, u32)>,
-    /// They follow each other in one keyspace, and one range delete takes them all.
+    /// True if the keys are consecutive in one keyspace and are removed by one range delete.
     is_range: bool,
     durability: Durability,
 }
 
-/// The thread's side of the load.
+/// Generates one thread's reads and writes, and keeps the ledger up to date.
 pub struct Load<'a> {
     ledger: &'a Ledger,
     keyspaces: Vec<Keyspace>,
@@ -51,10 +51,10 @@ pub struct Load<'a> {
 }
 
 impl<'a> Load<'a> {
-    /// The load of `thread`, on a database that has both keyspaces.
+    /// Creates the generator for `thread`.
     ///
     /// # Errors
-    /// The engine's.
+    /// Fails if either test keyspace does not exist.
     pub fn new(
         db: &'a Db,
         ledger: &'a Ledger,
@@ -65,7 +65,7 @@ impl<'a> Load<'a> {
         Ok(Load { ledger, keyspaces, db, thread, random, refused: None })
     }
 
-    /// True if an operation was refused and waits to be tried again.
+    /// Returns true if a failed write is waiting to be retried.
     pub fn was_refused(&self) -> bool {
         self.refused.is_some()
     }
@@ -73,7 +73,7 @@ impl<'a> Load<'a> {
     /// Writes every key once, in order.
     ///
     /// # Errors
-    /// As [`Load::step`].
+    /// Fails if a write returns an error.
     pub fn fill(&mut self) -> Result<(), Trouble> {
         for key in 0..self.ledger.plan().keys {
             let places =
@@ -84,10 +84,10 @@ impl<'a> Load<'a> {
         Ok(())
     }
 
-    /// One operation, or the one that was refused once more.
+    /// Retries the failed write if there is one, and otherwise performs a random operation.
     ///
     /// # Errors
-    /// [`Trouble`].
+    /// See [`StepError`].
     pub fn step(&mut self) -> Result<(), Trouble> {
         if let Some(operation) = self.refused.take() {
             return self.write(operation);
@@ -110,10 +110,10 @@ impl<'a> Load<'a> {
         }
     }
 
-    /// One checked read.
+    /// Performs a random get, scan or snapshot read, and checks the result.
     ///
     /// # Errors
-    /// [`Trouble::Found`].
+    /// See [`StepError`]. The snapshot check includes a write, which can also fail.
     pub fn read(&mut self) -> Result<(), Trouble> {
         match self.random.below(8) {
             0 => self.scan(),
@@ -155,7 +155,7 @@ impl<'a> Load<'a> {
         Place { thread: self.thread, keyspace, key }
     }
 
-    /// The next version of a key that is a put; the one after it is a delete.
+    /// Returns the key's next put (odd) version. Adding 1 gives a delete version.
     fn put_version(&self, place: Place) -> u32 {
         (self.ledger.expected(place).committed + 1) | 1
     }
@@ -207,7 +207,7 @@ impl<'a> Load<'a> {
         self.ledger.check(place, found.as_deref()).map_err(Trouble::Found)
     }
 
-    /// Some keys in order, forwards or backwards.
+    /// Checks a short scan in a random direction.
     fn scan(&mut self) -> Result<(), Trouble> {
         let first = self.place();
         let end = (first.key + SCAN_KEYS).min(self.ledger.plan().keys);
@@ -235,12 +235,12 @@ impl<'a> Load<'a> {
         match entries.next() {
             None => Ok(()),
             Some((key, _)) => {
-                Err(Trouble::Found(format!("scan: invented key {}", key.escape_ascii())))
+                Err(Trouble::Found(format!("scan: unexpected key {}", key.escape_ascii())))
             }
         }
     }
 
-    /// A snapshot shows a key as it was, after the key was written again.
+    /// Checks that a snapshot still returns a key's old value after the key is overwritten.
     fn snapshot(&mut self) -> Result<(), Trouble> {
         let place = self.place();
         if self.was_refused() {

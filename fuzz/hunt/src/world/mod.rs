@@ -1,4 +1,5 @@
-//! Floor 1: databases small enough to be broken by the thousand, and what is known about their contents.
+//! Building blocks for the suites: small test databases, workload generators, fault injection, and
+//! models of the expected contents.
 
 mod account;
 mod aside;

@@ -1,6 +1,9 @@
-//! A keyspace whose entries go by themselves: after their time, because a filter removes them, or with the whole keyspace, which is dropped and made anew. Its tables are cut at guard keys.
+//! A test keyspace whose entries disappear without being deleted: their TTL expires, a compaction
+//! filter removes them, or the keyspace is dropped and recreated. It also has guard keys, at which
+//! the engine splits its tables.
 //!
-//! Nobody can say when a compaction comes by. So of each entry is known whether it must be there, may be, or must not.
+//! The timing of compactions is unpredictable, so the model tracks whether each entry must be
+//! present, may be present, or must be absent.
 
 use super::change::Change;
 use super::sizes::{DIRECTORY, tiny_options};
@@ -14,17 +17,17 @@ use treering_lsm::{
     CompactionFilter, Db, Environment, Error, FilterEntry, FilterVerdict, Options, ReadOptions,
 };
 
-/// Its name.
+/// The keyspace's name.
 pub(super) const NAME: &str = "passing";
-/// Its number in commits.
+/// The keyspace's number in a [`Change`].
 pub(super) const PASSING: u8 = 2;
-/// How long an entry is kept at least.
+/// The minimum time for which an entry is retained.
 const TTL: Duration = Duration::from_secs(8);
-/// So much later it is gone for whoever asks.
+/// How long after its TTL an entry must be gone, once background work has run.
 const LATE: Duration = Duration::from_secs(4);
-/// Between two keys that are neighbours.
+/// The guard keys. They fall between the keys that the workload writes.
 const GUARDS: [&str; 2] = ["key1", "key2"];
-/// Values that begin so are removed by the filter.
+/// The compaction filter removes values that start with this byte.
 const UNWANTED: u8 = b'-';
 
 #[derive(Debug)]
@@ -39,42 +42,43 @@ impl CompactionFilter for Unwanted {
     }
 }
 
-/// What is known of an entry. Each has a key of its own.
+/// The model of one entry. Each key is written only once.
 #[derive(Clone, Debug)]
 struct Entry {
     value: Vec<u8>,
-    /// Which commit it belongs to.
+    /// The number of the commit that wrote the entry.
     commit: usize,
     written: Duration,
-    /// The keyspace was dropped since: `Some(true)` if that was promised.
+    /// `Some(true)` if the keyspace has since been dropped, `Some(false)` if a drop was attempted
+    /// but not acknowledged.
     is_dropped: Option<bool>,
 }
 
-/// See the head of the file.
+/// A model of a keyspace with a TTL and a compaction filter, which the workload may also drop.
 #[derive(Debug, Default)]
 pub struct Passing {
-    /// Of all openings.
+    /// Shared by every open of the database, so that time carries over across crashes.
     clock: Arc<ManualClock>,
     entries: BTreeMap<Vec<u8>, Entry>,
-    /// The keyspace is there, whatever happens.
+    /// True if the keyspace must exist after any crash.
     is_there: bool,
 }
 
 impl Passing {
-    /// Opens the database of a simulated disk under the clock of all openings, with manual background work.
+    /// Opens the database on a simulated disk, with the shared clock and manual background work.
     ///
     /// # Errors
-    /// Those of [`Db::open_in`].
+    /// Returns the errors of [`Db::open_in`].
     pub fn open(&self, disk: &SimDisk) -> Result<Db, Error> {
         let clock: Arc<dyn Clock> = self.clock.clone();
         let environment = Environment { clock, ..Environment::manual(Arc::new(disk.clone())) };
         Db::open_in(environment, DIRECTORY, options())
     }
 
-    /// Makes the keyspace if it is not there.
+    /// Creates the keyspace if it does not exist.
     ///
     /// # Errors
-    /// The engine's.
+    /// Returns any storage engine error.
     pub fn make(&mut self, db: &Db) -> Result<(), Error> {
         if !db.keyspace_names().iter().any(|name| name == NAME) {
             let mut options = tiny_options().default_keyspace;
@@ -85,7 +89,8 @@ impl Passing {
         Ok(())
     }
 
-    /// A change for a commit, which has to be tried next.
+    /// Returns a put to include in commit number `commit`. The caller must attempt that commit
+    /// next.
     pub fn change(&mut self, commit: usize) -> Change {
         let key = format!("key{}-{commit:06}", commit % 4).into_bytes();
         let mark = if commit.is_multiple_of(3) { "-" } else { "+" };
@@ -96,10 +101,10 @@ impl Passing {
         Change::put(PASSING, key, value)
     }
 
-    /// Drops the keyspace and makes it anew.
+    /// Drops the keyspace and creates it again.
     ///
     /// # Errors
-    /// The engine's.
+    /// Returns any storage engine error.
     pub fn drop_and_make(&mut self, db: &Db) -> Result<(), Error> {
         self.is_there = false;
         let all = |entries: &mut BTreeMap<Vec<u8>, Entry>, is_dropped| {
@@ -112,15 +117,15 @@ impl Passing {
         self.make(db)
     }
 
-    /// Time goes on: three times, and what there was may go.
+    /// Advances the clock by just over a third of the TTL.
     pub fn wait(&self) {
         self.clock.sleep(TTL / 3 + Duration::from_millis(100));
     }
 
-    /// Checks a database that holds the first `commits` commits.
+    /// Checks the keyspace in a database that contains the first `commits` commits.
     ///
     /// # Errors
-    /// An entry that is lost, has come back, or was never written.
+    /// Fails if an entry is lost, has reappeared after a drop, or was never written.
     pub fn check(&self, db: &Db, commits: usize) -> Result<(), Failure> {
         let keyspace = match db.keyspace(NAME) {
             Err(Error::KeyspaceNotFound { .. }) if !self.is_there => return Ok(()),
@@ -136,10 +141,10 @@ impl Passing {
             let key_text = key.escape_ascii();
             let entry = self.entries.get(key).filter(|entry| entry.value == *value);
             let Some(entry) = entry.filter(|entry| entry.commit < commits) else {
-                return Err(format!("{NAME:?} holds {key_text}, which nobody has written there"));
+                return Err(format!("{NAME:?} contains {key_text}, which no surviving commit wrote"));
             };
             if entry.is_dropped == Some(true) {
-                return Err(format!("{key_text} has come back from a keyspace that was dropped"));
+                return Err(format!("{key_text} reappeared after its keyspace was dropped"));
             }
         }
         let lost = self.entries.iter().find(|(key, entry)| {
@@ -150,15 +155,16 @@ impl Passing {
             must_stay && !found.contains_key(*key)
         });
         match lost {
-            Some((key, _)) => Err(format!("{NAME:?} has lost {}", key.escape_ascii())),
+            Some((key, _)) => Err(format!("{NAME:?} lost key {}", key.escape_ascii())),
             None => Ok(()),
         }
     }
 
-    /// After an opening that is not cut: once time and compactions have gone over them, nothing is left of old and unwanted entries.
+    /// Advances the clock past the TTL, runs all background work, and checks that the keyspace is
+    /// empty. No power cut may be scheduled on the disk.
     ///
     /// # Errors
-    /// One that is still there, and the engine's.
+    /// Fails if an entry remains, and on any storage engine error.
     pub fn check_gone(&self, db: &Db) -> Result<(), Failure> {
         let failed = |error: Error| error.to_string();
         self.clock.sleep(TTL + LATE);
@@ -169,12 +175,13 @@ impl Passing {
             None => Ok(()),
             Some(entry) => {
                 let key = entry.map_err(failed)?.0;
-                Err(format!("{} outlives its time", key.escape_ascii()))
+                Err(format!("{} is still present after its TTL", key.escape_ascii()))
             }
         }
     }
 
-    /// After a recovery that left so many commits.
+    /// Updates the model after a recovery that found `commits` commits. Discards lost, dropped and
+    /// long-expired entries.
     pub fn settle(&mut self, commits: usize) {
         let now = self.clock.now();
         self.entries.retain(|_, entry| {
@@ -185,7 +192,7 @@ impl Passing {
     }
 }
 
-/// [`tiny_options`], and the filter.
+/// Returns [`tiny_options`] plus the compaction filter.
 fn options() -> Options {
     let mut options = tiny_options();
     options.compaction_filters.push((NAME.to_owned(), Arc::new(Unwanted)));

@@ -1,8 +1,13 @@
-//! Plays a script on a simulated disk whose calls fail, and holds every answer against what was promised.
+//! Runs a script against a database on a simulated disk with injected faults, and checks the result
+//! of every call.
 //!
-//! Checked at every call: an injected error is answered by an error of the call in which it happened, unless the engine
-//! may live with it ([`lives_with`]); an error comes only after a fault, and says what happened; what is read is what was written;
-//! after a failed write or sync of log or manifest nothing is acknowledged, and that file is let alone.
+//! Invariants checked:
+//! 1. An injected error fails the database call in which it occurred, unless [`tolerated_reason`]
+//!    allows the engine to hide it.
+//! 2. An error is returned only after a fault, and matches the kind of fault.
+//! 3. Reads return only data that was written.
+//! 4. After a failed write or sync of the WAL or manifest, no write is acknowledged, and that file
+//!    is not written or synced again.
 
 use super::account::{Account, Outcome, Possible, Promise, mark};
 use super::change::Change;
@@ -26,25 +31,26 @@ use treering_lsm::{
     WriteBatch, WriteOptions,
 };
 
-/// Opens of the database that are tried in a row.
+/// The number of consecutive attempts to open the database.
 const OPEN_TRIES: usize = 2;
-/// Units of background work after which writing must go on once the disk is well again.
+/// The number of attempts within which writes must resume once faults stop. One unit of background
+/// work runs after each attempt.
 const RESUME_TRIES: usize = 20;
-/// Moves of a cursor from where it was sought to.
+/// The number of cursor moves after a seek.
 const MOVES: usize = 3;
 
-/// A script being played.
+/// Executes script steps and checks their results.
 #[derive(Debug)]
 pub struct Player<'a> {
-    /// Where.
+    /// The disk that holds the database.
     pub disk: &'a SimDisk,
-    /// The open database.
+    /// The database, if it is open.
     pub db: Option<Db>,
-    /// What was promised.
+    /// The model of the database's expected contents.
     pub account: Account,
-    /// Calls that returned an error.
+    /// The number of database calls that returned an error.
     pub reported: u64,
-    /// Injected errors that the engine lived with, by reason.
+    /// The number of injected errors that the engine was allowed to hide, by reason.
     pub tolerated: BTreeMap<&'static str, u64>,
     probe: &'a Probe,
     kind: Option<Kind>,
@@ -54,7 +60,8 @@ pub struct Player<'a> {
 }
 
 impl<'a> Player<'a> {
-    /// Nothing is open yet. `strike` is what the probe injects.
+    /// Creates a runner without opening the database. `injection` must be the fault that `probe`
+    /// was armed with.
     pub fn new(
         disk: &'a SimDisk,
         probe: &'a Probe,
@@ -77,18 +84,19 @@ impl<'a> Player<'a> {
         }
     }
 
-    /// Opens the database and plays the steps, whatever fails; stops when the power goes.
+    /// Opens the database and runs the steps. Continues after expected errors, and stops at a power
+    /// cut.
     ///
     /// # Errors
-    /// A promise that was broken.
+    /// Fails if an invariant is violated.
     pub fn play(&mut self, steps: &[Step]) -> Result<(), Failure> {
         self.play_beyond(steps, usize::MAX)
     }
 
-    /// The same, but no more than `count` steps once a fault has fired.
+    /// Like [`ScriptRunner::run`], but runs at most `count` more steps after the first fault fires.
     ///
     /// # Errors
-    /// A promise that was broken.
+    /// Fails if an invariant is violated.
     pub fn play_beyond(&mut self, steps: &[Step], count: usize) -> Result<(), Failure> {
         self.open()?;
         let mut left = count;
@@ -109,7 +117,8 @@ impl<'a> Player<'a> {
         Ok(())
     }
 
-    /// Judges the end of one call of the engine. `None` if it failed, as it may.
+    /// Checks the result of one database call against the errors injected during it. Returns `None`
+    /// if the call failed with an acceptable error.
     fn judge<T>(
         &mut self,
         hits_before: usize,
@@ -119,12 +128,13 @@ impl<'a> Player<'a> {
         match result {
             Ok(value) => {
                 for hit in hits {
-                    let kind = self.kind.expect("something was injected");
-                    // While nothing is open, the call was an opening, or a close, which gives up no reserve.
+                    let kind = self.kind.expect("an injected error implies an injection");
+                    // With no open database, the call was an open or a close. Only an open deletes
+                    // the ballast file.
                     let trace = if self.db.is_none() { self.probe.trace() } else { Vec::new() };
                     let opening = trace.get(hit.index..).unwrap_or_default();
                     let reason = lives_with(hit, kind, opening)
-                        .ok_or_else(|| format!("{hit:?} was swallowed"))?;
+                        .ok_or_else(|| format!("{hit:?} was not reported to the caller"))?;
                     *self.tolerated.entry(reason).or_default() += 1;
                 }
                 Ok(Some(value))
@@ -138,7 +148,7 @@ impl<'a> Player<'a> {
         }
     }
 
-    /// An error has a cause, and tells it.
+    /// Checks that a fault has fired, and that `error` matches its kind.
     fn check_error(&self, error: &Error) -> Result<(), Failure> {
         let root = match error {
             Error::Poisoned { cause } => cause,
@@ -146,12 +156,12 @@ impl<'a> Player<'a> {
         };
         let fitting = match (self.kind, root) {
             (None, _) => false,
-            // The door carries on a short transfer and an interrupted call.
+            // The I/O layer must retry short transfers and interrupted calls.
             (Some(Kind::ShortRead | Kind::ShortWrite | Kind::Eintr), _) => false,
             (Some(Kind::FlipRead), root) => matches!(root, Error::Corruption { .. }),
             (Some(Kind::Enospc), Error::NoSpace { .. }) => true,
             (Some(_), Error::Io { .. }) => true,
-            // Another holder of the lock looks like this.
+            // EAGAIN from the lock call looks like another process holding the lock.
             (Some(Kind::Eagain), Error::Locked { .. }) => true,
             _ => false,
         };
@@ -159,7 +169,7 @@ impl<'a> Player<'a> {
             return Ok(());
         }
         Err(format!(
-            "{:?} injected {} times, and the answer is {error:?}",
+            "injected {:?} {} times, which does not explain the error {error:?}",
             self.kind,
             struck(self.disk)
         ))
@@ -175,10 +185,10 @@ impl<'a> Player<'a> {
         self.judge(before, result)
     }
 
-    /// Plays one step.
+    /// Runs one step.
     ///
     /// # Errors
-    /// A promise that was broken.
+    /// Fails if an invariant is violated.
     pub fn play_step(&mut self, step: &Step) -> Result<(), Failure> {
         match step {
             Step::Reopen => {
@@ -240,10 +250,10 @@ impl<'a> Player<'a> {
         let Some(db) = &self.db else { return Ok(()) };
         let mut batch = WriteBatch::new();
         for change in commit.iter() {
-            // A keyspace whose making failed takes no writes.
+            // Skip the commit if it uses a keyspace whose creation failed.
             let Some(keyspace) = keyspace_of(db, change.keyspace) else { return Ok(()) };
             let added = change.add_to(&mut batch, &keyspace);
-            added.map_err(|error| format!("a batch takes it: {error}"))?;
+            added.map_err(|error| format!("cannot add a change to the batch: {error}"))?;
         }
         let options = WriteOptions { durability: Some(durability) };
         let written = self.call(|db| db.write(&batch, &options))?;
@@ -259,17 +269,17 @@ impl<'a> Player<'a> {
         }
     }
 
-    /// Something was acknowledged just now: may it be?
+    /// Called after a write is acknowledged. Fails if the database should be poisoned.
     fn check_acknowledged(&self) -> Result<(), Failure> {
         match self.probe.consequence() {
             Consequence::MustPoison => {
-                Err("acknowledged after a write or sync of log or manifest failed".to_owned())
+                Err("a write was acknowledged after a WAL or manifest write or sync failed".to_owned())
             }
             Consequence::None | Consequence::MayPoison => Ok(()),
         }
     }
 
-    /// A call after whose Ok everything is durable.
+    /// Runs a call whose success makes all acknowledged commits durable.
     fn durably(&mut self, body: impl FnOnce(&Db) -> Result<(), Error>) -> Result<(), Failure> {
         if self.call(body)?.is_some() {
             self.account.note_durable();
@@ -299,7 +309,7 @@ impl<'a> Player<'a> {
             Some(choices) => choices.iter().any(|choice| choice.as_deref() == found.as_deref()),
             None => found.is_none(),
         };
-        if fits { Ok(()) } else { Err(format!("a wrong value of {}", key.escape_ascii())) }
+        if fits { Ok(()) } else { Err(format!("a read of {} returned a wrong value", key.escape_ascii())) }
     }
 
     fn multi_get(&mut self, keyspace: u8, keys: &[Vec<u8>]) -> Result<(), Failure> {
@@ -322,7 +332,7 @@ impl<'a> Player<'a> {
         Ok(())
     }
 
-    /// Scans; what it yields before an error is right as well.
+    /// Checks a scan. Entries returned before an error must also be correct.
     fn scan(&mut self, keyspace: u8, options: ReadOptions, reverse: bool) -> Result<(), Failure> {
         let mut found = Vec::new();
         let whole = self.call(|db| {
@@ -359,7 +369,8 @@ impl<'a> Player<'a> {
         Ok(())
     }
 
-    /// Seeks a key and moves a little; every entry on the way is right, and so is their order.
+    /// Seeks to `key` and moves a few entries in each direction, checking the entries and their
+    /// order.
     fn seek(&mut self, keyspace: u8, key: &[u8]) -> Result<(), Failure> {
         let mut forward = Vec::new();
         let lower = ReadOptions { lower_bound: Some(key.to_vec()), ..ReadOptions::default() };
@@ -392,7 +403,7 @@ impl<'a> Player<'a> {
         check_range(self.account.possible(), keyspace, &upper, true, &backward, ended)
     }
 
-    /// Opens the database; a second time if that fails. What it then shows is what was promised.
+    /// Opens the database, retrying once on failure, and checks the recovered contents.
     fn open(&mut self) -> Result<(), Failure> {
         for _ in 0..OPEN_TRIES {
             if self.disk.power_is_cut() {
@@ -418,7 +429,8 @@ impl<'a> Player<'a> {
         let read_log = |(call, place): &(Call, Touched)| {
             *call == Call::Read && matches!(place, Some(FileKind::Wal(_) | FileKind::Ring))
         };
-        // The log is read twice before its end is believed. Where every read is wrong, that does not help.
+        // Recovery reads the WAL twice before it accepts a torn tail. That does not help if every
+        // read is corrupted.
         if self.flips_for_ever && self.probe.trace()[calls_before..].iter().any(read_log) {
             self.account = self.account.after_unreadable_log();
         }
@@ -430,19 +442,20 @@ impl<'a> Player<'a> {
         };
         self.account
             .check(&found, Promise::Kill)
-            .map_err(|failure| format!("opened: {failure}"))?;
+            .map_err(|failure| format!("after open: {failure}"))?;
         let names = self.db.as_ref().map(Db::keyspace_names).unwrap_or_default();
         self.account.check_keyspaces(&names)?;
         self.account.settle(found, names);
         Ok(())
     }
 
-    /// Everything in the database; it looks again where a fault was in the way.
+    /// Returns the contents of all keyspaces, or `None` if the database is closed or an injected
+    /// fault failed the scan.
     ///
     /// # Errors
-    /// What should not have been answered.
+    /// Fails if an invariant is violated.
     pub fn contents(&mut self) -> Result<Option<Map>, Failure> {
-        // The cache stays cold for what the script reads.
+        // Do not fill the block cache, so that the script's own reads reach the disk.
         self.call(|db| {
             scan_named(db, &KEYSPACES, &ReadOptions { fill_cache: false, ..ReadOptions::default() })
         })
@@ -459,18 +472,20 @@ impl<'a> Player<'a> {
         Ok(())
     }
 
-    /// The disk is well again: the open database shows all that it acknowledged, and takes writes unless it must not.
+    /// Checks the open database after the faults have stopped. It must contain every acknowledged
+    /// commit, and must accept or reject writes as the injected errors require. `next_number` is an
+    /// unused marker number.
     ///
     /// # Errors
-    /// A promise that was broken.
+    /// Fails if an invariant is violated.
     pub fn check_aftermath(&mut self, next_number: usize) -> Result<(), Failure> {
         let Some(db) = &self.db else { return Ok(()) };
         let found = scan_named(db, &KEYSPACES, &ReadOptions::default())
-            .map_err(|error| format!("a scan: {error}"))?;
+            .map_err(|error| format!("scan: {error}"))?;
         self.account.note_shown(&found);
         self.account
             .check(&found, Promise::Kill)
-            .map_err(|failure| format!("still open: {failure}"))?;
+            .map_err(|failure| format!("before reopening: {failure}"))?;
         let consequence = self.probe.consequence();
         let mut last = None;
         for _ in 0..RESUME_TRIES {
@@ -482,7 +497,7 @@ impl<'a> Player<'a> {
             }
             match db.write(&batch, &WriteOptions::sync()) {
                 Ok(()) if consequence == Consequence::MustPoison => {
-                    return Err("it takes writes after log or manifest failed".to_owned());
+                    return Err("a write was accepted after a WAL or manifest failure".to_owned());
                 }
                 Ok(()) => {
                     self.account.note(next_number, &commit, Outcome::Durable);
@@ -490,11 +505,11 @@ impl<'a> Player<'a> {
                 }
                 Err(error) => last = Some(error),
             }
-            // What fails here fails at the next write as well.
+            // Ignoring this error is safe: a persistent failure also fails the next write.
             let _ = db.step();
         }
         match (consequence, last) {
-            (Consequence::None, Some(error)) => Err(format!("writing does not resume: {error}")),
+            (Consequence::None, Some(error)) => Err(format!("writes did not resume: {error}")),
             _ => Ok(()),
         }
     }
@@ -522,11 +537,12 @@ fn bounded(keyspace: &Keyspace, options: &ReadOptions) -> Result<Range, Error> {
     keyspace.range((lower, upper), options)
 }
 
-/// An open that failed: unless a new manifest is in force, everything that was there is there, bit for bit.
+/// Checks that a failed open left the existing files unchanged, unless it installed a new manifest.
+/// The lock, ballast and temporary files are exempt.
 fn check_unchanged(before: &SimDisk, after: &SimDisk) -> Result<(), Failure> {
     let files = |disk| match files_of(disk) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Files::new()),
-        other => other.map_err(|error| format!("the disk is well: {error}")),
+        other => other.map_err(|error| format!("cannot read the database files: {error}")),
     };
     let (before, after) = (files(before)?, files(after)?);
     if before.get(name::CURRENT) != after.get(name::CURRENT) {
@@ -535,7 +551,7 @@ fn check_unchanged(before: &SimDisk, after: &SimDisk) -> Result<(), Failure> {
     let counts =
         |file: &str| !matches!(file, name::LOCK | name::BALLAST) && !file.ends_with(".tmp");
     match before.iter().find(|(file, bytes)| counts(file) && after.get(*file) != Some(*bytes)) {
-        Some((file, _)) => Err(format!("an open that failed changed {file}")),
+        Some((file, _)) => Err(format!("a failed open changed {file}")),
         None => Ok(()),
     }
 }

@@ -1,7 +1,8 @@
-//! Watches every call of a simulated disk, makes chosen ones fail, and knows what must follow from that.
+//! Records every call to a simulated disk, injects faults into selected calls, and tracks how the
+//! storage engine must react.
 //!
-//! It hangs in the disk as one rule that is asked at every call. So it sees which file and which call a fault met, and
-//! whatever is done to that file afterwards.
+//! The probe is installed as a fault rule that the disk evaluates on every call. It therefore sees
+//! the call and file that each fault hit, and every later access to that file.
 
 use super::consequence::{Consequence, Hit, Touched, consequence};
 use super::strike::{Kind, Strike};
@@ -15,22 +16,24 @@ use treering_lsm::io::sim::{Call, Fault, FaultKind, SimDisk};
 struct Log {
     calls: Vec<(Call, Touched)>,
     hits: Vec<Hit>,
-    /// Files whose sync or, for log and manifest, write failed in this opening of the database.
+    /// Files with a failed sync, or a failed WAL or manifest write, since the database was last
+    /// opened.
     failed: Vec<FileKind>,
-    /// What nobody may do.
+    /// The first forbidden access to one of those files.
     violation: Option<Failure>,
     worst: Option<Consequence>,
     silent: bool,
 }
 
-/// See the head of the file.
+/// A handle to the call trace and injected errors of one simulated disk.
 #[derive(Clone, Debug)]
 pub struct Probe {
     log: Arc<Mutex<Log>>,
 }
 
 impl Probe {
-    /// Watches the disk from now on. More than `calls_max` calls are a panic: nothing that ends does so much.
+    /// Installs a probe on `disk` that injects `injection`, if given. The probe panics after
+    /// `calls_max` disk calls, on the assumption that the engine is looping.
     pub fn arm(disk: &SimDisk, strike: Option<Strike>, calls_max: usize) -> Probe {
         let log = Arc::new(Mutex::new(Log::default()));
         let probe = Probe { log: Arc::clone(&log) };
@@ -41,7 +44,7 @@ impl Probe {
             if index >= calls_max && !log.silent {
                 log.silent = true;
                 drop(log);
-                panic!("a hang: more than {calls_max} calls of the disk");
+                panic!("probable infinite loop: more than {calls_max} disk calls");
             }
             log.observe(call, place);
             let Some(strike) = strike else { return false };
@@ -58,42 +61,47 @@ impl Probe {
         probe
     }
 
-    /// Calls so far.
+    /// Returns the number of disk calls so far.
     pub fn calls(&self) -> usize {
         lock(&self.log).calls.len()
     }
 
-    /// All calls so far.
+    /// Returns all disk calls so far, in order.
     pub fn trace(&self) -> Vec<(Call, Touched)> {
         lock(&self.log).calls.clone()
     }
 
-    /// Errors injected so far, from number `from` on. Only those that the engine is told of.
+    /// Returns the injected errors, starting at index `from`. Faults that do not fail the call are
+    /// not included.
     pub fn hits(&self, from: usize) -> Vec<Hit> {
         lock(&self.log).hits[from..].to_vec()
     }
 
-    /// Their number.
+    /// Returns the number of injected errors.
     pub fn hit_count(&self) -> usize {
         lock(&self.log).hits.len()
     }
 
-    /// What the errors since the last opening of the database mean for writes.
+    /// Returns the most severe consequence of the errors injected since the database was last
+    /// opened.
     pub fn consequence(&self) -> Consequence {
         lock(&self.log).worst.unwrap_or(Consequence::None)
     }
 
+    /// Checks that the engine did not keep using a file after a failed write or sync.
+    ///
     /// # Errors
-    /// A sync or write of a file after one that failed.
+    /// Returns the first such access.
     pub fn check(&self) -> Result<(), Failure> {
         lock(&self.log).violation.clone().map_or(Ok(()), Err)
     }
 }
 
-/// What a disk without shared maps answers. No strike says this.
+/// The error with which a disk that lacks shared mappings fails them. No [`InjectionKind`] uses it.
 pub(super) const NO_MAPS: i32 = libc::EOPNOTSUPP;
 
-/// Faults that have struck, without the refusals that a workload lives with from its start.
+/// Returns the number of faults that have fired, excluding the mapping failures that a workload
+/// configures itself.
 pub fn struck(disk: &SimDisk) -> u64 {
     disk.fired() - disk.fired_by().of_kind(FaultKind::Error(NO_MAPS))
 }
@@ -117,7 +125,7 @@ impl Log {
             _ => false,
         };
         if bad && self.violation.is_none() {
-            self.violation = Some(format!("{call:?} of {file:?} after one that failed"));
+            self.violation = Some(format!("{call:?} on {file:?} after a failed write or sync"));
         }
     }
 

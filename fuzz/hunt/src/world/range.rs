@@ -1,10 +1,11 @@
-//! What a scan found, held against what each key may show.
+//! Checks the result of a range scan against the values that each key is allowed to have.
 
 use super::account::Possible;
 use crate::drive::Failure;
 use treering_lsm::{PinnedSlice, ReadOptions};
 
-/// Checks that `found` are the first entries of the range, from the end if `reverse`, and all of them if it is `whole`.
+/// Checks that `found` holds the first entries of the range in `options`, or the last ones if
+/// `reverse`. If `is_complete`, it must hold all of them.
 pub(super) fn check_range(
     possible: &Possible,
     keyspace: u8,
@@ -26,17 +27,17 @@ pub(super) fn check_range(
         match found.peek() {
             Some((at, value)) if at == key => {
                 if !choices.iter().any(|choice| choice.as_deref() == Some(&**value)) {
-                    return Err(format!("a scan shows a wrong value of {}", key.escape_ascii()));
+                    return Err(format!("a scan returned a wrong value for {}", key.escape_ascii()));
                 }
                 found.next();
             }
             None if !whole => return Ok(()),
             _ if choices.contains(&None) => {}
-            _ => return Err(format!("a scan misses {}", key.escape_ascii())),
+            _ => return Err(format!("a scan skipped {}", key.escape_ascii())),
         }
     }
     match found.next() {
-        Some((key, _)) => Err(format!("a scan shows {}, which is not there", key.escape_ascii())),
+        Some((key, _)) => Err(format!("a scan returned {}, which should not exist", key.escape_ascii())),
         None => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! A disk on which somebody worked, opened again without faults.
+//! Checks recovery by reopening a crashed disk image without injected faults.
 
 use super::account::{Account, Promise};
 use super::history::{Map, scan_named};
@@ -8,10 +8,13 @@ use crate::drive::Failure;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{Db, Options, ReadOptions, WriteOptions};
 
-/// Opens an image and compares; `again` also reads every table, writes, cuts the power and opens once more.
+/// Opens `image` and compares its contents with `tracker`.
+///
+/// If `again` is true, also verifies every table, makes a synced write, cuts the power, and checks
+/// that a second recovery loses nothing.
 ///
 /// # Errors
-/// A promise that was broken.
+/// Fails if the contents are wrong or any database call fails.
 pub fn check_reopened(
     image: &SimDisk,
     options: &Options,
@@ -19,7 +22,7 @@ pub fn check_reopened(
     promise: Promise,
     again: bool,
 ) -> Result<(), Failure> {
-    let db = open(image, options).map_err(|error| format!("does not open: {error}"))?;
+    let db = open(image, options).map_err(|error| format!("open: {error}"))?;
     let found = everything(&db)?;
     account.check(&found, promise)?;
     account.check_keyspaces(&db.keyspace_names())?;
@@ -28,14 +31,14 @@ pub fn check_reopened(
     }
     db.verify().map_err(|error| format!("verify: {error}"))?;
     let put = db.default_keyspace().put_with(b"~after", b"1", &WriteOptions::sync());
-    put.map_err(|error| format!("takes no write: {error}"))?;
+    put.map_err(|error| format!("write after recovery: {error}"))?;
     let image = image.after_power_cut(1, LossModel::DropAll);
     drop(db);
     let db = open(&image, options).map_err(|error| format!("second open: {error}"))?;
     let mut again = everything(&db)?;
     let kept = again.remove(&(0, b"~after".to_vec()));
     if kept.is_none() || again != found {
-        return Err("what a recovery showed, or a Sync write after it, is lost".to_owned());
+        return Err("the second recovery changed the recovered contents or lost a synced write".to_owned());
     }
     Ok(())
 }

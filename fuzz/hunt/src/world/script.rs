@@ -1,4 +1,5 @@
-//! What a caller does with a database, written down beforehand: the same every time, whatever goes wrong meanwhile.
+//! Scripts of database calls. A script is generated in advance, so the calls do not depend on which
+//! faults occur while it runs.
 
 use super::account::{MARKS, mark};
 use super::change::Change;
@@ -8,108 +9,109 @@ use crate::drive::Random;
 use std::sync::Arc;
 use treering_lsm::Durability;
 
-/// Keyspaces by number.
+/// The names of the keyspaces that scripts use, indexed by keyspace number.
 pub const KEYSPACES: [&str; 6] = [NAMES[0], NAMES[1], "third", "fourth", "fifth", "sixth"];
 
-/// One call, or a few that belong together.
+/// One database call, or a group of related calls.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// A batch; `number` is that of its mark.
+    /// Writes a batch.
     Write {
-        /// Number of its mark.
+        /// The number of the commit's marker key.
         number: usize,
-        /// Its operations.
+        /// The batch's operations.
         commit: Arc<Commit>,
-        /// What its Ok means.
+        /// The durability mode of the write.
         durability: Durability,
     },
-    /// `Db::flush`.
+    /// Calls `Db::flush`.
     Flush,
-    /// `Db::compact`.
+    /// Calls `Db::compact`.
     Compact,
-    /// So many units of background work.
+    /// Runs this many units of background work.
     Background(u32),
-    /// All background work that is due.
+    /// Calls `Db::wait_for_compactions`.
     Settle,
-    /// Point reads.
+    /// Reads each pair of keyspace number and key with `get`.
     Get(Vec<(u8, Vec<u8>)>),
-    /// Point reads of one keyspace, together.
+    /// Reads keys of one keyspace with `multi_get`.
     MultiGet(u8, Vec<Vec<u8>>),
-    /// All entries of a range.
+    /// Scans a range.
     Scan {
-        /// The keyspace.
+        /// The keyspace's number.
         keyspace: u8,
-        /// First key.
+        /// The inclusive lower bound.
         lower: Option<Vec<u8>>,
-        /// The key after the last.
+        /// The exclusive upper bound.
         upper: Option<Vec<u8>>,
-        /// From the end.
+        /// True to scan backwards.
         reverse: bool,
     },
-    /// Seeks to keys, and a few moves both ways from there.
+    /// Seeks to each key and moves a few entries in both directions.
     Seek(u8, Vec<Vec<u8>>),
     /// Takes a snapshot and keeps it.
     Hold,
-    /// Scans at every snapshot that is held.
+    /// Scans at every snapshot that is being kept.
     ScanHeld,
-    /// Lets go of the oldest snapshot.
+    /// Releases the oldest snapshot.
     Release,
-    /// Makes the keyspace of this number.
+    /// Creates the keyspace with this number.
     CreateKeyspace(u8),
-    /// `Db::verify`.
+    /// Calls `Db::verify`.
     Verify,
     /// Closes the database and opens it again.
     Reopen,
-    /// Closes it for good.
+    /// Closes the database and leaves it closed.
     Close,
 }
 
-/// One operation in so many is a range delete.
+/// One in this many operations is a range delete.
 const RANGE_ONE_IN: u64 = 16;
 
-/// Writes scripts.
+/// Builds scripts with random keys and values.
 #[derive(Debug)]
 pub struct Scribe {
-    /// Decides what is written.
+    /// The source of all random choices.
     pub random: Random,
-    /// Keyspaces that commits go to.
+    /// The number of keyspaces that steps use.
     pub keyspaces: u8,
-    /// Different keys.
+    /// The number of distinct keys.
     pub key_count: u64,
-    /// Bytes that are put in front of every key.
+    /// The prefix of every generated key.
     pub key_prefix: Vec<u8>,
     number: usize,
     steps: Vec<Step>,
 }
 
 impl Scribe {
-    /// An empty script.
+    /// Starts an empty script.
     pub fn new(random: Random) -> Scribe {
         Scribe::after(random, 0)
     }
 
-    /// An empty script whose marks are numbered from `number` on.
+    /// Starts an empty script whose first marker key has this number.
     pub fn after(random: Random, number: usize) -> Scribe {
         let (keyspaces, key_count) = (2, 200);
         Scribe { random, keyspaces, key_count, key_prefix: vec![], number, steps: vec![] }
     }
 
-    /// The number of the next mark.
+    /// Returns the number of the next marker key.
     pub fn next_number(&self) -> usize {
         self.number
     }
 
-    /// The steps so far; what follows begins another script with higher numbers.
+    /// Removes and returns the steps built so far. Later steps form a new script, and marker
+    /// numbers keep increasing.
     pub fn take(&mut self) -> Vec<Step> {
         std::mem::take(&mut self.steps)
     }
 
-    /// Adds a step.
+    /// Appends a step.
     pub fn add(&mut self, step: Step) {
         self.steps.push(step);
     }
 
-    /// A drawn key.
+    /// Returns a random key.
     pub fn key(&mut self) -> Vec<u8> {
         let number = self.random.below(self.key_count);
         named(&self.key_prefix, number)
@@ -119,7 +121,8 @@ impl Scribe {
         (0..count).map(|_| self.key()).collect()
     }
 
-    /// A commit of so many operations, one in `deletes` a delete, with values below `value_bytes`.
+    /// Appends a commit of `count` random operations and a marker key. One in `deletes` point
+    /// operations is a delete. Each value is padded by fewer than `value_bytes` bytes.
     pub fn write(&mut self, durability: Durability, count: u64, deletes: u64, value_bytes: u64) {
         let number = self.number;
         self.number += 1;
@@ -132,7 +135,8 @@ impl Scribe {
     fn change(&mut self, number: usize, deletes: u64, value_bytes: u64) -> Change {
         let keyspace = self.random.below(u64::from(self.keyspaces)) as u8;
         if self.random.one_in(RANGE_ONE_IN) {
-            // The marks of all commits stand behind the keys of the default keyspace.
+            // Range deletes must not reach the marker keys, which sort last in the default
+            // keyspace.
             let last = if keyspace == 0 { MARKS } else { &[] };
             let (prefix, count) = (&self.key_prefix, self.key_count);
             let name = |number| named(prefix, number);
@@ -148,7 +152,7 @@ impl Scribe {
         Change::put(keyspace, key, value)
     }
 
-    /// A usual commit: a few small operations, one in `sync` durable.
+    /// Appends a commit of 1 to 4 small operations. One in `sync` such commits is synced.
     pub fn write_some(&mut self, sync: u64) {
         let durability =
             if self.random.one_in(sync) { Durability::Sync } else { Durability::Buffered };
@@ -156,21 +160,22 @@ impl Scribe {
         self.write(durability, count, 5, 200);
     }
 
-    /// Point reads.
+    /// Appends `count` point reads.
     pub fn get(&mut self, count: u64) {
         let keyspaces = u64::from(self.keyspaces);
         let keys = (0..count).map(|_| (self.random.below(keyspaces) as u8, self.key())).collect();
         self.add(Step::Get(keys));
     }
 
-    /// Point reads together.
+    /// Appends a `multi_get` of `count` keys.
     pub fn multi_get(&mut self, count: u64) {
         let keyspace = self.random.below(u64::from(self.keyspaces)) as u8;
         let keys = self.keys(count);
         self.add(Step::MultiGet(keyspace, keys));
     }
 
-    /// A scan of everything or of a part.
+    /// Appends a scan in a random direction: of a whole keyspace if `whole`, otherwise of a random
+    /// range.
     pub fn scan(&mut self, whole: bool) {
         let keyspace = self.random.below(u64::from(self.keyspaces)) as u8;
         let mut bounds = self.keys(2);
@@ -181,7 +186,7 @@ impl Scribe {
         self.add(Step::Scan { keyspace, lower, upper, reverse });
     }
 
-    /// Seeks.
+    /// Appends `count` seeks.
     pub fn seek(&mut self, count: u64) {
         let keyspace = self.random.below(u64::from(self.keyspaces)) as u8;
         let keys = self.keys(count);

@@ -1,22 +1,23 @@
-//! Options so small that a few thousand writes fill four levels, and databases on the simulated disk.
+//! Options and names for test databases. The size limits are tiny, so that a few thousand writes
+//! fill four or more levels.
 
 use crate::drive::Random;
 use std::sync::Arc;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{Append, Compression, Db, Environment, FilterPolicy, KeyspaceOptions, Options};
 
-/// The two keyspaces of a world.
+/// The names of the two keyspaces that most test databases have.
 pub const NAMES: [&str; 2] = ["default", "other"];
 
-/// Name of a keyspace by its number, where there may be any number of them.
+/// Returns the name for a keyspace number, for suites that create any number of keyspaces.
 pub fn keyspace_name(number: usize) -> String {
     if number == 0 { NAMES[0].to_owned() } else { format!("keyspace {number}") }
 }
 
-/// Where the database stands on a simulated disk.
+/// The database's directory on a simulated disk.
 pub const DIRECTORY: &str = "/db";
 
-/// Limits so small that a few thousand writes fill four levels and more. Values can be appended to.
+/// Returns options with tiny size limits and the `Append` merge operator.
 pub fn tiny_options() -> Options {
     let mut keyspace = KeyspaceOptions::default();
     keyspace.block_bytes = 1 << 10;
@@ -32,7 +33,7 @@ pub fn tiny_options() -> Options {
     options
 }
 
-/// Options of the second keyspace, different in all that may differ.
+/// Returns the options of the second keyspace, which differ in compression, filter and block size.
 pub fn other_options() -> KeyspaceOptions {
     let mut keyspace = tiny_options().default_keyspace;
     keyspace.compression = [Compression::Zstd; 7];
@@ -41,7 +42,7 @@ pub fn other_options() -> KeyspaceOptions {
     keyspace
 }
 
-/// Draws options of a keyspace whose values can be appended to; the limits are so small that levels fill fast.
+/// Returns random keyspace options, with tiny size limits and the `Append` merge operator.
 pub fn draw_keyspace_options(random: &mut Random) -> KeyspaceOptions {
     let mut options = KeyspaceOptions::default();
     options.block_bytes = *random.pick(&[1 << 10, 1 << 10, 4 << 10]);
@@ -68,10 +69,11 @@ pub fn draw_keyspace_options(random: &mut Random) -> KeyspaceOptions {
     options
 }
 
-/// Opens the database `/db` of a simulated disk, with manual time and manual background work.
+/// Opens the database in [`DIRECTORY`] on a simulated disk, with a manual clock and manual
+/// background work.
 ///
 /// # Errors
-/// Those of [`Db::open_in`].
+/// Returns the errors of [`Db::open_in`].
 pub fn open(disk: &SimDisk, options: &Options) -> treering_lsm::Result<Db> {
     let disk: Arc<SimDisk> = Arc::new(disk.clone());
     Db::open_in(Environment::manual(disk), DIRECTORY, options.clone())

@@ -1,4 +1,5 @@
-//! Databases at rest: small, made from a recipe, and known in all that may come out of them.
+//! Fixtures for the corruption suites: the files of a small database, together with every state
+//! that recovery may produce from them.
 
 use super::change::Change;
 use super::files::{Files, files_of};
@@ -10,72 +11,74 @@ use std::collections::BTreeSet;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{Db, Durability, KeyspaceOptions, Options};
 
-/// One operation in so many is a range delete.
+/// One in this many operations is a range delete.
 const RANGE_ONE_IN: u64 = 16;
 
-/// How a database came to rest.
+/// How a fixture's database is shut down.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Rest {
-    /// Everything went to tables, then it was closed: the log is empty.
+    /// Flushed and then closed, so the WAL holds no live data.
     Flushed,
-    /// Closed: everything that was written is promised.
+    /// Closed cleanly, so every write is durable.
     Closed,
-    /// Its process was killed: what was not synced is promised only as long as nothing is damaged.
+    /// Killed. Unsynced writes are guaranteed to survive only if the files are intact.
     Killed,
 }
 
-/// What a specimen is made of.
+/// The parameters from which a [`Fixture`] is built.
 #[derive(Clone, Debug)]
 pub struct Recipe {
-    /// Decides everything random.
+    /// The seed for all random choices.
     pub seed: u64,
-    /// Options, those of the default keyspace included.
+    /// The database options, including those of the default keyspace.
     pub options: Options,
-    /// Options of the other keyspace.
+    /// The options of the second keyspace.
     pub other: KeyspaceOptions,
-    /// Commits.
+    /// The total number of commits.
     pub commits: usize,
-    /// Different keys of each keyspace.
+    /// The number of distinct keys per keyspace.
     pub keys: u64,
-    /// Values are shorter.
+    /// The exclusive upper bound on the length of a value.
     pub value_bytes_end: u64,
-    /// After so many commits comes a flush, and every third time a compaction; 0: never.
+    /// The number of commits between flushes, or 0 for no flushes. Every third flush is followed by
+    /// a compaction.
     pub flush_every: usize,
-    /// One commit in so many is synced; 0: none.
+    /// One in this many commits is synced, or none if 0.
     pub sync_one_in: u64,
-    /// Each of so many earlier openings writes its share and is closed, so that the log's files have other epochs in them.
+    /// The number of times that the database is opened, written and closed before the final run.
+    /// This leaves data from older epochs in the WAL files.
     pub earlier_runs: usize,
-    /// The end.
+    /// How the final run ends.
     pub rest: Rest,
 }
 
-/// A database at rest.
+/// The files of a database that is not open, and its expected contents.
 #[derive(Clone, Debug)]
 pub struct Specimen {
-    /// The files of its directory.
+    /// The files in the database directory.
     pub files: Files,
-    /// Options to open it with.
+    /// The options with which to open the database.
     pub options: Options,
-    /// Commits that no damage to the log may take away in silence.
+    /// The number of commits that WAL corruption must never remove without an error.
     pub synced: usize,
-    /// Contents after `synced` commits, after one more, and so on, up to all.
+    /// The contents after each number of commits from `synced` up to the total.
     states: Vec<Map>,
-    /// Every key that was ever written, and for each one that never was.
+    /// For each keyspace, every key that was written, and next to each a key that never was.
     pub keys: [Vec<Vec<u8>>; NAMES.len()],
-    /// Files as they were at earlier moments, oldest first.
+    /// Copies of the directory at earlier points in time, oldest first.
     pub older: Vec<Files>,
 }
 
 impl Specimen {
-    /// Makes one. The same recipe gives the same bytes.
+    /// Builds a fixture. The same spec always produces the same bytes.
     ///
     /// # Errors
-    /// What the engine said on the way: nothing is damaged yet.
+    /// Fails on any storage engine error, because no fault is injected.
     pub fn make(recipe: &Recipe) -> Result<Specimen, Failure> {
         let mut random = Random::scrambled(recipe.seed);
         let mut history = History::default();
         let mut disk = SimDisk::new(recipe.seed);
-        let text = |error: treering_lsm::Error| format!("making a specimen: {error}");
+        let text = |error: treering_lsm::Error| format!("cannot build the fixture: {error}");
         let runs = recipe.earlier_runs + 1;
         let mut older = Vec::new();
         let mut remember = |disk: &SimDisk| {
@@ -109,7 +112,7 @@ impl Specimen {
         Ok(Specimen { older, ..specimen })
     }
 
-    /// A specimen with these files, which hold what `history` says.
+    /// Creates a fixture from files that contain the commits of `history`.
     fn of(files: Files, options: Options, history: &History) -> Specimen {
         let mut keys = [BTreeSet::new(), BTreeSet::new()];
         for Change { keyspace, key, .. } in history.commits.iter().flatten() {
@@ -128,18 +131,18 @@ impl Specimen {
         }
     }
 
-    /// All commits.
+    /// Returns the total number of commits.
     pub fn commits(&self) -> usize {
         self.synced + self.states.len() - 1
     }
 
-    /// The contents after `count` commits, if that many are possible at all.
+    /// Returns the contents after `count` commits, or `None` if recovery cannot produce that count.
     pub fn state(&self, count: usize) -> Option<&Map> {
         self.states.get(count.checked_sub(self.synced)?)
     }
 }
 
-/// Writes until the history has `upto` commits.
+/// Writes commits until the history has `upto` of them.
 fn fill(
     db: &Db,
     recipe: &Recipe,
@@ -155,7 +158,7 @@ fn fill(
         Way::Batch.write(db, history, commit, durability)?;
         if recipe.flush_every > 0 && (number + 1).is_multiple_of(recipe.flush_every) {
             db.flush()?;
-            // What is in tables survives everything that what is synced does.
+            // Flushed commits are as durable as synced ones.
             history.synced = history.acknowledged;
             if (number + 1).is_multiple_of(3 * recipe.flush_every) {
                 db.compact()?;
@@ -165,7 +168,7 @@ fn fill(
     Ok(())
 }
 
-/// One operation and the counter in each keyspace.
+/// Generates a commit that writes the counter and one random operation to each keyspace.
 fn small_commit(recipe: &Recipe, random: &mut Random, number: usize) -> Commit {
     let mut commit = Commit::new();
     for keyspace in 0..NAMES.len() as u8 {

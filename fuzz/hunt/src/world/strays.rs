@@ -1,6 +1,7 @@
-//! A closed database leaves in its directory what its manifest names and the files that it always has, and nothing else.
+//! Checks that a closed database has no orphaned files. Its directory may contain only the tables
+//! in its manifest, one manifest, a few WAL segments, and the files that every database has.
 
-#![allow(clippy::disallowed_methods, reason = "looks at a directory from outside")]
+#![allow(clippy::disallowed_methods, reason = "inspects the directory independently of the engine")]
 
 use crate::drive::Failure;
 use std::collections::BTreeMap;
@@ -9,13 +10,14 @@ use std::path::Path;
 use treering_lsm::Stats;
 use treering_lsm::file::name::{FileKind, parse};
 
-/// WAL segments that a closed database may keep: those in use and those that it keeps to use again.
+/// The maximum number of WAL segments in a closed database, including those kept for reuse.
 const SEGMENTS_MAX: usize = 8;
 
-/// Checks the directory of a database that was closed when it had come to rest with these `stats`; returns the bytes of its files.
+/// Checks the directory of a closed database, and returns the total size of its files in bytes.
+/// `stats` must have been taken just before the close, with background work finished.
 ///
 /// # Errors
-/// What is there and should not, or the other way round.
+/// Fails if a file is unexpected or missing.
 pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, Failure> {
     let failed = |error: std::io::Error| format!("{}: {error}", directory.display());
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
@@ -39,7 +41,7 @@ pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, Failure> 
                 FileKind::Temporary | FileKind::Notes | FileKind::Changes(_) | FileKind::Mark(_),
             )
             | None => {
-                return Err(format!("{name} was left behind"));
+                return Err(format!("orphaned file {name}"));
             }
         };
         *counts.entry(kind).or_default() += 1;
@@ -50,7 +52,7 @@ pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, Failure> 
     let named_bytes: u64 = levels().map(|level| level.bytes).sum();
     if count("table") as u64 != tables || table_bytes != named_bytes {
         return Err(format!(
-            "the manifest names {tables} tables of {named_bytes} bytes, {} of {table_bytes} are there",
+            "the manifest lists {tables} tables with {named_bytes} bytes, but the directory has {} with {table_bytes} bytes",
             count("table")
         ));
     }

@@ -1,30 +1,30 @@
-//! One fault at one call: its kind, when it strikes, and which calls it can happen to.
+//! Describes a fault to inject into the simulated disk: its kind, and the calls that it affects.
 
 use treering_lsm::io::sim::{Call, Fault};
 
-/// One way for a call to go wrong.
+/// A way in which a disk call can fail.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Kind {
-    /// The device fails.
+    /// `EIO`: a device error.
     Eio,
-    /// The disk is full.
+    /// `ENOSPC`: the disk is full.
     Enospc,
-    /// A read gives about half.
+    /// A read returns about half of the requested bytes.
     ShortRead,
-    /// A write takes about half.
+    /// A write accepts about half of its bytes.
     ShortWrite,
-    /// Try again.
+    /// `EAGAIN`: the resource is temporarily unavailable.
     Eagain,
-    /// A signal came in between.
+    /// `EINTR`: a signal interrupted the call.
     Eintr,
-    /// What an io_uring says of a request behind one that failed.
+    /// `ECANCELED`: io_uring returns this for a request that is linked after a failed one.
     Ecanceled,
-    /// A bit of what was read is wrong.
+    /// A read succeeds but returns one flipped bit.
     FlipRead,
 }
 
 impl Kind {
-    /// All of them.
+    /// All kinds.
     pub const ALL: [Kind; 8] = [
         Kind::Eio,
         Kind::Enospc,
@@ -36,7 +36,7 @@ impl Kind {
         Kind::FlipRead,
     ];
 
-    /// Its name in the report.
+    /// Returns the kind's name in result lines.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Eio => "eio",
@@ -62,7 +62,7 @@ impl Kind {
         }
     }
 
-    /// True if such a thing can happen to this call.
+    /// Returns true if this kind of fault can affect `call`.
     pub fn meets(self, call: Call) -> bool {
         match self {
             Kind::ShortRead | Kind::FlipRead => call == Call::Read,
@@ -71,19 +71,20 @@ impl Kind {
         }
     }
 
-    /// True if the engine is told of it. What it is not told of must not be noticed, or be found by a checksum.
+    /// Returns true if the fault reaches the storage engine as an error. The other kinds must be
+    /// retried transparently by the I/O layer, or detected by a checksum.
     pub fn is_error(self) -> bool {
         matches!(self, Kind::Eio | Kind::Enospc | Kind::Eagain | Kind::Ecanceled)
     }
 }
 
-/// A fault at one call, or from that call on.
+/// A fault to inject at one disk call, or at every call from then on.
 #[derive(Clone, Copy, Debug)]
 pub struct Strike {
-    /// Index of the call, counted from the arming.
+    /// The index of the first affected call, counted from when the probe was armed.
     pub index: u64,
-    /// What happens.
+    /// The kind of fault.
     pub kind: Kind,
-    /// Only there.
+    /// True to affect only that call, false to also affect all later ones.
     pub once: bool,
 }

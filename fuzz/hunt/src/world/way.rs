@@ -1,30 +1,33 @@
-//! The ways of a commit into a database. It is the same commit by each of them; only what an `Ok` promises differs.
+//! Writes a commit through any of the storage engine's write APIs. All produce the same contents;
+//! they differ only in the durability that success implies.
 
 use super::aside::Aside;
 use super::history::{Commit, History, filled};
 use super::sizes::tiny_options;
 use treering_lsm::{Db, Durability, Error, IngestOptions, Isolation, WriteBatch, WriteOptions};
 
-/// See the head of the file.
+/// The API through which a commit is written.
 #[derive(Clone, Copy, Debug)]
 pub enum Way<'a> {
-    /// A batch.
+    /// A `WriteBatch`.
     Batch,
-    /// A batch without merges that is larger than a memtable, and goes to tables at once.
+    /// A `WriteBatch` that is larger than a memtable and has no merges. The engine writes it
+    /// directly to tables.
     LargeBatch,
-    /// A batch that can be read.
+    /// An `IndexedBatch`.
     IndexedBatch,
     /// An optimistic transaction.
     Transaction,
-    /// Sorted files, made there for a commit that is [`sorted`](super::sorted) and of the default keyspace alone.
+    /// Ingestion of an SST file built in this directory. The commit must come from
+    /// [`ingestible_changes`](super::ingestible_changes) and use only the default keyspace.
     Ingest(&'a Aside),
 }
 
 impl Way<'_> {
-    /// Writes a commit and notes what was promised for it.
+    /// Writes `commit`, and records it and its durability in `history`.
     ///
     /// # Errors
-    /// The engine's.
+    /// Returns any storage engine error. The commit then stays in `history` as unacknowledged.
     pub fn write(
         self,
         db: &Db,
@@ -34,7 +37,7 @@ impl Way<'_> {
     ) -> Result<(), Error> {
         let options = WriteOptions { durability: Some(durability) };
         history.commits.push(commit);
-        let commit = history.commits.last().expect("it was just put there");
+        let commit = history.commits.last().expect("a commit was just pushed");
         match self {
             Way::Batch | Way::LargeBatch => {
                 db.write(&filled(WriteBatch::new(), db, commit)?, &options)?;
@@ -50,7 +53,7 @@ impl Way<'_> {
             }
         }
         history.acknowledged = history.commits.len();
-        // What goes past the log is durable when it returns, with everything before it.
+        // A write that bypasses the WAL is durable on return, and so are all earlier commits.
         let is_past_log = matches!(self, Way::LargeBatch | Way::Ingest(_));
         if durability == Durability::Sync || is_past_log {
             history.synced = history.acknowledged;

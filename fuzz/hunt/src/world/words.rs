@@ -1,7 +1,7 @@
-//! Numbers that two processes share and that survive the death of either: a mapped file outside the database.
+//! An array of atomic integers that a parent and a child process share, in a memory-mapped file
+//! outside the database.
 //!
-//! A store is there for the parent whatever happens to the child afterwards, and in the order in which the child made its
-//! stores.
+//! The child's stores remain visible to the parent, in program order, even if the child is killed.
 
 use std::io;
 use std::ops::Deref;
@@ -10,17 +10,17 @@ use std::sync::atomic::AtomicU64;
 use treering_lsm::io::posix::PosixDisk;
 use treering_lsm::io::{Disk, SharedMap};
 
-/// The mapped file.
+/// A memory-mapped file that dereferences to a slice of `AtomicU64`.
 #[derive(Debug)]
 pub struct Words {
     map: Box<dyn SharedMap>,
 }
 
 impl Words {
-    /// Opens or makes a file of `count` numbers, new ones 0.
+    /// Opens or creates a file of `count` words. New words are 0.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns an I/O error if the file cannot be created or mapped.
     pub fn open(path: &Path, count: usize) -> io::Result<Words> {
         let map = PosixDisk::new().map_shared(path, count * size_of::<AtomicU64>())?;
         Ok(Words { map })
@@ -32,7 +32,8 @@ impl Deref for Words {
 
     fn deref(&self) -> &[AtomicU64] {
         let count = self.map.length() / size_of::<AtomicU64>();
-        // SAFETY: the map is aligned to a page, lives as long as `self`, and everybody who shares it uses atomics.
+        // SAFETY: the mapping is page-aligned and lives as long as `self`, and all processes access
+        // it only through atomics.
         unsafe { std::slice::from_raw_parts(self.map.pointer().cast(), count) }
     }
 }

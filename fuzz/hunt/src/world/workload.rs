@@ -1,7 +1,9 @@
-//! Workloads: short scripts of different characters, each with a disk on which it begins.
+//! The workloads of the I/O fault suites. Each is a short script that stresses one part of the
+//! storage engine, plus the disk image on which it starts.
 //!
-//! A workload comes in any number of variants: the same character, other draws. Its disk is made once and copied for every
-//! run; a run without faults says how many calls it makes, and that it makes them every time.
+//! Each workload has several variants, which differ only in their random seed. A variant's disk
+//! image is built once and copied for every run. Two fault-free runs record its disk calls and
+//! check that they are deterministic.
 
 use super::account::{Account, Promise};
 use super::consequence::Touched;
@@ -15,16 +17,16 @@ use std::sync::OnceLock;
 use treering_lsm::io::sim::{Call, Fault, LossModel, SimDisk};
 use treering_lsm::{Durability, Options};
 
-/// Calls of a run without faults that nothing exceeds.
+/// The maximum number of disk calls in a fault-free run.
 const CALLS_MAX: usize = 100_000;
 
-/// Variants of each workload.
+/// The number of variants of each workload.
 pub const VARIANTS: u64 = 5;
 
-/// How the script before leaves the disk.
+/// The state in which the setup script leaves the disk.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Left {
-    /// There was none: the disk is empty.
+    /// There is no setup script, and the disk is empty.
     Empty,
     /// The database was closed.
     Closed,
@@ -34,17 +36,17 @@ enum Left {
 
 struct Plan {
     options: Options,
-    /// The file system has no shared maps.
+    /// True if the file system does not support shared mappings.
     plain_ring: bool,
     left: Left,
     before: Vec<Step>,
     steps: Vec<Step>,
 }
 
-/// A kind of script.
+/// A named generator of scripts.
 #[derive(Clone, Copy)]
 pub struct Workload {
-    /// Its name in the report.
+    /// The workload's name in result lines.
     pub name: &'static str,
     plan: fn(&mut Scribe) -> Plan,
 }
@@ -55,7 +57,7 @@ impl fmt::Debug for Workload {
     }
 }
 
-/// All of them.
+/// All workloads. Their names appear in the counters of result lines.
 pub const WORKLOADS: [Workload; 13] = [
     Workload { name: "birth", plan: birth },
     Workload { name: "synced", plan: synced },
@@ -79,7 +81,7 @@ impl Plan {
     }
 }
 
-/// A few tables in both keyspaces.
+/// Returns a setup script that creates a few tables in both keyspaces.
 fn some_tables(scribe: &mut Scribe) -> Vec<Step> {
     scribe.add(Step::CreateKeyspace(1));
     for _ in 0..60 {
@@ -90,7 +92,7 @@ fn some_tables(scribe: &mut Scribe) -> Vec<Step> {
     scribe.take()
 }
 
-/// A database is made.
+/// Creates a database on an empty disk.
 fn birth(scribe: &mut Scribe) -> Plan {
     scribe.add(Step::CreateKeyspace(1));
     for _ in 0..30 {
@@ -105,7 +107,7 @@ fn birth(scribe: &mut Scribe) -> Plan {
     Plan { left: Left::Empty, ..Plan::usual(scribe, Vec::new()) }
 }
 
-/// Mostly Sync writes.
+/// Writes with frequent syncs: half of the commits are synced.
 fn synced(scribe: &mut Scribe) -> Plan {
     let before = some_tables(scribe);
     for _ in 0..120 {
@@ -117,7 +119,7 @@ fn synced(scribe: &mut Scribe) -> Plan {
     Plan::usual(scribe, before)
 }
 
-/// Buffered writes, drained and flushed in between.
+/// Makes buffered writes, interleaved with background WAL draining and flushes.
 fn buffered(scribe: &mut Scribe) -> Plan {
     let before = some_tables(scribe);
     for _ in 0..110 {
@@ -131,7 +133,7 @@ fn buffered(scribe: &mut Scribe) -> Plan {
     Plan::usual(scribe, before)
 }
 
-/// Flush, compact, flush.
+/// Alternates writes, flushes and compactions.
 fn compaction(scribe: &mut Scribe) -> Plan {
     let before = some_tables(scribe);
     for round in 0..6 {
@@ -145,7 +147,7 @@ fn compaction(scribe: &mut Scribe) -> Plan {
     Plan::usual(scribe, before)
 }
 
-/// Reads of all kinds, nothing cached, hardly a write.
+/// Makes every kind of read with a cold cache, and few writes.
 fn reads(scribe: &mut Scribe) -> Plan {
     scribe.add(Step::CreateKeyspace(1));
     for _ in 0..5 {
@@ -163,7 +165,7 @@ fn reads(scribe: &mut Scribe) -> Plan {
         scribe.seek(4);
         scribe.write_some(2);
         if round == 3 {
-            // Cold again.
+            // Reopen to empty the cache.
             scribe.add(Step::Reopen);
         }
     }
@@ -171,7 +173,7 @@ fn reads(scribe: &mut Scribe) -> Plan {
     Plan::usual(scribe, before)
 }
 
-/// Keyspaces are made and written to.
+/// Creates keyspaces and writes to them.
 fn keyspaces(scribe: &mut Scribe) -> Plan {
     let before = some_tables(scribe);
     for number in 2..6 {
@@ -190,7 +192,7 @@ fn keyspaces(scribe: &mut Scribe) -> Plan {
     Plan::usual(scribe, before)
 }
 
-/// The process was killed with several memtables of log, synced and not.
+/// Recovers from a kill that left several memtables' worth of synced and unsynced data in the WAL.
 fn recovery(scribe: &mut Scribe) -> Plan {
     let mut before = some_tables(scribe);
     for _ in 0..150 {
@@ -211,7 +213,7 @@ fn recovery(scribe: &mut Scribe) -> Plan {
     Plan { left: Left::Killed, ..Plan::usual(scribe, before) }
 }
 
-/// Tombstones and old versions under snapshots that come and go.
+/// Compacts tombstones and old versions while snapshots are taken and released.
 fn snapshots(scribe: &mut Scribe) -> Plan {
     let before = some_tables(scribe);
     for round in 0..5 {
@@ -230,7 +232,7 @@ fn snapshots(scribe: &mut Scribe) -> Plan {
     Plan::usual(scribe, before)
 }
 
-/// Batches larger than a memtable, and than half the ring.
+/// Writes batches that are larger than a memtable, and larger than half of the WAL ring buffer.
 fn batches(scribe: &mut Scribe) -> Plan {
     let before = some_tables(scribe);
     for round in 0..12 {
@@ -245,7 +247,7 @@ fn batches(scribe: &mut Scribe) -> Plan {
     Plan::usual(scribe, before)
 }
 
-/// Tables past the page cache.
+/// Reads and writes tables with direct I/O.
 fn direct(scribe: &mut Scribe) -> Plan {
     let before = some_tables(scribe);
     for _ in 0..4 {
@@ -265,7 +267,8 @@ fn direct(scribe: &mut Scribe) -> Plan {
     plan
 }
 
-/// Keys so long that the manifest is soon written anew, and never a compaction that would shorten it.
+/// Forces a manifest rollover with very long keys. Compactions are held off, because they would
+/// shrink the manifest.
 fn manifest(scribe: &mut Scribe) -> Plan {
     scribe.key_prefix = vec![b'k'; 60_000];
     scribe.keyspaces = 1;
@@ -282,7 +285,7 @@ fn manifest(scribe: &mut Scribe) -> Plan {
     plan
 }
 
-/// Closing and opening.
+/// Closes and reopens the database repeatedly.
 fn reopening(scribe: &mut Scribe) -> Plan {
     let before = some_tables(scribe);
     for _ in 0..4 {
@@ -297,7 +300,8 @@ fn reopening(scribe: &mut Scribe) -> Plan {
     Plan::usual(scribe, before)
 }
 
-/// The file system has no shared maps: every commit goes to its segment at once.
+/// Runs on a file system without shared mappings, so every commit is written directly to its WAL
+/// segment.
 fn plain_ring(scribe: &mut Scribe) -> Plan {
     let before = some_tables(scribe);
     for _ in 0..80 {
@@ -312,18 +316,18 @@ fn plain_ring(scribe: &mut Scribe) -> Plan {
     Plan { plain_ring: true, ..Plan::usual(scribe, before) }
 }
 
-/// A workload with its disk, and what a run without faults does.
+/// One variant of a workload, with its initial disk image and the trace of a fault-free run.
 #[derive(Debug)]
 pub struct Prepared {
-    /// Which one.
+    /// The workload's name.
     pub name: &'static str,
-    /// Options of every opening.
+    /// The options with which to open the database.
     pub options: Options,
-    /// What is done.
+    /// The script.
     pub steps: Vec<Step>,
-    /// Every call of a run without faults.
+    /// Every disk call of a fault-free run.
     pub trace: Vec<(Call, Touched)>,
-    /// The number of the next mark.
+    /// The first marker number that the script does not use.
     pub next_number: usize,
     account: Account,
     disk: SimDisk,
@@ -331,10 +335,10 @@ pub struct Prepared {
 }
 
 impl Prepared {
-    /// Makes the disk of a variant and runs it, twice.
+    /// Builds the initial disk image for a variant, and runs the script twice without faults.
     ///
     /// # Errors
-    /// Anything that fails without a fault, and a second run that differs from the first.
+    /// Fails if a run fails, or if the two runs make different disk calls.
     pub fn new(workload: &Workload, variant: u64) -> Result<Prepared, Failure> {
         let named = |failure| format!("{} without faults: {failure}", workload.name);
         let mut scribe = Scribe::new(Random::scrambled(variant));
@@ -366,18 +370,19 @@ impl Prepared {
         let (trace, hash) = prepared.run_well().map_err(named)?;
         let (_, hash_again) = prepared.run_well().map_err(named)?;
         if hash != hash_again {
-            return Err(named("a second run makes other calls".to_owned()));
+            return Err(named("the second run made different disk calls".to_owned()));
         }
         prepared.trace = trace;
         Ok(prepared)
     }
 
-    /// A disk and a account of its own for one run.
+    /// Returns copies of the initial disk and its commit tracker, for one run.
     pub fn begin(&self) -> (SimDisk, Account) {
         (self.disk.after_kill(), self.account.clone())
     }
 
-    /// Says that the disk has no shared maps, if that is the character of the workload. After the probe was armed.
+    /// Disables shared mappings on `disk` if the workload requires it. Call this after arming the
+    /// probe.
     pub fn limit(&self, disk: &SimDisk) {
         if self.plain_ring {
             disk.fail_matching(|call, _| call == Call::Map, Fault::Error(NO_MAPS), false);
@@ -398,10 +403,11 @@ impl Prepared {
     }
 }
 
-/// The workloads of a variant, below [`VARIANTS`].
+/// Returns all workloads of variant `number`, building them on first use. `number` must be below
+/// [`VARIANTS`].
 ///
 /// # Errors
-/// As [`Prepared::new`].
+/// Returns the errors of [`PreparedWorkload::new`].
 pub fn variant(number: u64) -> Result<&'static [Prepared], Failure> {
     type All = Result<Vec<Prepared>, Failure>;
     static VARIANT: [OnceLock<All>; VARIANTS as usize] =
