@@ -1,22 +1,24 @@
-//! The allocator of a process: the system's, or mimalloc for the engine that is faster with it.
+//! Selects the global allocator at process start, so that each engine runs with the one that is
+//! faster for it: the system allocator or mimalloc.
 
 use mimalloc::MiMalloc;
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ffi::CStr;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// Set for a child that is to have mimalloc.
-pub(crate) const VARIABLE: &str = "TREERING_COMPARE_MIMALLOC";
-const VARIABLE_FOR_C: &CStr = c"TREERING_COMPARE_MIMALLOC";
+/// The environment variable that makes a child process use mimalloc.
+pub(crate) const MIMALLOC_ENV: &str = "TREERING_COMPARE_MIMALLOC";
+const MIMALLOC_ENV_C: &CStr = c"TREERING_COMPARE_MIMALLOC";
 
 const SYSTEM: u8 = 1;
 const MIMALLOC: u8 = 2;
 
-/// Chosen by the first allocation, and the same until the process ends.
+/// The selected allocator, or 0 before the first allocation. It never changes afterwards.
 static CHOICE: AtomicU8 = AtomicU8::new(0);
 
-/// See the head of the file.
-pub(crate) struct Chosen;
+/// A global allocator that forwards to mimalloc if `MIMALLOC_ENV` is set, and to the system
+/// allocator otherwise.
+pub(crate) struct SelectedAllocator;
 
 #[inline]
 fn is_system() -> bool {
@@ -28,24 +30,25 @@ fn is_system() -> bool {
 
 #[cold]
 fn choose() -> u8 {
-    // SAFETY: the first allocation comes before the first thread, and nobody has changed the environment yet.
-    let is_set = !unsafe { libc::getenv(VARIABLE_FOR_C.as_ptr()) }.is_null();
+    // SAFETY: the first allocation happens before any thread is spawned, so nothing modifies the
+    // environment concurrently.
+    let is_set = !unsafe { libc::getenv(MIMALLOC_ENV_C.as_ptr()) }.is_null();
     let choice = if is_set { MIMALLOC } else { SYSTEM };
     CHOICE.store(choice, Ordering::Relaxed);
     choice
 }
 
-// SAFETY: every call of a process goes to one and the same allocator, with what it was given.
-unsafe impl GlobalAlloc for Chosen {
+// SAFETY: all calls in a process are forwarded unchanged to the same allocator.
+unsafe impl GlobalAlloc for SelectedAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: passed on.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { if is_system() { System.alloc(layout) } else { MiMalloc.alloc(layout) } }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: passed on.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe {
             if is_system() { System.alloc_zeroed(layout) } else { MiMalloc.alloc_zeroed(layout) }
         }
@@ -53,7 +56,7 @@ unsafe impl GlobalAlloc for Chosen {
 
     #[inline]
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        // SAFETY: passed on.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe {
             if is_system() {
                 System.dealloc(memory, layout)
@@ -65,7 +68,7 @@ unsafe impl GlobalAlloc for Chosen {
 
     #[inline]
     unsafe fn realloc(&self, memory: *mut u8, layout: Layout, length: usize) -> *mut u8 {
-        // SAFETY: passed on.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe {
             if is_system() {
                 System.realloc(memory, layout, length)

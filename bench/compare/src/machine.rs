@@ -1,10 +1,10 @@
-//! What the system says of the machine and of this process.
+//! Reads the machine description and this process's resource usage from the operating system.
 
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The machine that the figures are of.
+/// The hardware and kernel that a benchmark ran on.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub(crate) struct Machine {
     pub(crate) cpu: String,
@@ -18,15 +18,15 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
-/// The number after `label` in a file of the system, in its own unit.
+/// Returns the number that follows `label` in the text of a `/proc` file, or 0 if there is none.
 fn field(text: &str, label: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(label));
     line.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
 impl Machine {
-    /// This one; `directory` is where the data goes.
-    pub(crate) fn look(directory: &Path) -> Machine {
+    /// Describes the current machine and the file system that holds `directory`.
+    pub(crate) fn detect(directory: &Path) -> Machine {
         let cpu = read("/proc/cpuinfo");
         let cpu = cpu.lines().find_map(|line| line.strip_prefix("model name"));
         Machine {
@@ -50,9 +50,9 @@ fn file_system_of(directory: &Path) -> String {
     mounts.max_by_key(|(length, _)| *length).map_or("unknown", |(_, kind)| kind).to_owned()
 }
 
-/// CPU time of this process, all threads, user and system.
+/// Returns the user and system CPU time of all threads of this process.
 pub(crate) fn cpu_secs() -> f64 {
-    // SAFETY: all zero is a legal value, and the call fills it in.
+    // SAFETY: an all-zero `rusage` is valid, and `getrusage` writes only to that struct.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
         libc::getrusage(libc::RUSAGE_SELF, &mut usage);
@@ -62,28 +62,29 @@ pub(crate) fn cpu_secs() -> f64 {
     secs(usage.ru_utime) + secs(usage.ru_stime)
 }
 
-/// Bytes that this process has had the system write to storage.
+/// Returns the bytes that this process has written to storage. Linux counts a page when it becomes
+/// dirty, even if it is never written back.
 pub(crate) fn written_bytes() -> u64 {
     field(&read("/proc/self/io"), "write_bytes:")
 }
 
-/// Most memory that this process has had at once.
+/// Returns the peak resident set size of this process.
 pub(crate) fn peak_rss_bytes() -> u64 {
     field(&read("/proc/self/status"), "VmHWM:") << 10
 }
 
-/// Bytes that the files below a directory take on the device.
+/// Returns the disk space allocated to the files under `directory`.
 pub(crate) fn allocated_bytes(directory: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(directory) else { return 0 };
     let sizes = entries.flatten().map(|entry| match entry.metadata() {
-        Ok(found) if found.is_dir() => allocated_bytes(&entry.path()),
-        Ok(found) => found.blocks() * 512,
+        Ok(metadata) if metadata.is_dir() => allocated_bytes(&entry.path()),
+        Ok(metadata) => metadata.blocks() * 512,
         Err(_) => 0,
     });
     sizes.sum()
 }
 
-/// The commit of the working tree, marked if it is not all committed.
+/// Returns the current Git commit, followed by "with changes" if source files are uncommitted.
 pub(crate) fn commit() -> String {
     let git = |arguments: &[&str]| {
         let output = std::process::Command::new("git").args(arguments).output().ok()?;
@@ -96,7 +97,7 @@ pub(crate) fn commit() -> String {
     if changed.is_empty() { commit } else { format!("{commit} with changes") }
 }
 
-/// Today, as year, month and day (UTC).
+/// Returns the current UTC date as YYYY-MM-DD.
 pub(crate) fn today() -> String {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let days = now.map_or(0, |since| since.as_secs() / 86_400) as i64;

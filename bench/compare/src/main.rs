@@ -1,7 +1,9 @@
-//! Treering, RocksDB and fjall side by side.
+//! Benchmarks Treering, RocksDB and fjall on the same machine and the same data.
 //!
-//! The parent walks through the rows and, for each round of a row, runs the engines one after the other (A B C A B C ...), each
-//! measurement in a process of its own: own memory peak, own CPU time, no leftovers. Results are written after every row.
+//! The parent process runs the workloads in order. Each round of a workload runs every engine once
+//! (A B C A B C ...), so that drift in the machine's speed affects all engines alike. Each
+//! measurement runs in its own child process, which isolates its peak memory and CPU time. Results
+//! are saved after every workload. See docs/benchmarks.md for usage.
 
 mod allocator;
 mod data;
@@ -10,79 +12,76 @@ mod engines;
 mod machine;
 mod measure;
 mod report;
-mod row;
+mod workload;
 
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
-use measure::{Order, in_child};
-use report::Document;
-use row::{Row, Setting, Work};
+use measure::{Job, run_in_child};
+use report::Results;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
+use workload::{Config, Kind, Workload};
 
 #[global_allocator]
-static ALLOCATOR: allocator::Chosen = allocator::Chosen;
+static ALLOCATOR: allocator::SelectedAllocator = allocator::SelectedAllocator;
 
-/// Compares Treering, RocksDB and fjall on one machine: same data, same settings, rounds interleaved.
+/// Benchmarks Treering, RocksDB and fjall on the same data, in interleaved rounds.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Flags {
-    /// Where the databases go, about 15 GB; emptied of them at the end unless --keep is given
+    /// Directory for the databases (about 15 GB); they are deleted at the end unless --keep is set
     #[arg(long, default_value = "compare-data")]
     dir: PathBuf,
-    /// Rounds of each row
+    /// Number of rounds of each workload
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Seconds of a row that is timed, not counted
+    /// Duration of each time-limited workload, in seconds
     #[arg(long, default_value_t = 3.0)]
     secs: f64,
-    /// Seconds of the long overwrite
+    /// Duration of overwrite_long, in seconds
     #[arg(long, default_value_t = 120.0)]
     long_secs: f64,
-    /// Rounds of the long overwrite
+    /// Number of rounds of overwrite_long
     #[arg(long, default_value_t = 5)]
     long_rounds: usize,
-    /// Keys of the cached rows
+    /// Number of keys in the workloads whose data fits in the cache
     #[arg(long, default_value_t = 5_000_000)]
     keys: u64,
-    /// Keys of the cold rows, 400 bytes each
+    /// Number of keys in the cold_* workloads, which have 400-byte values
     #[arg(long, default_value_t = 10_000_000)]
     cold_keys: u64,
-    /// Keys of the rows at bare defaults
+    /// Number of keys in the default_* workloads
     #[arg(long, default_value_t = 1_000_000)]
     default_keys: u64,
-    /// Engines, separated by commas
+    /// Engines to run, comma-separated
     #[arg(long, value_delimiter = ',', default_values_t = engines::NAMES.map(str::to_owned))]
     engines: Vec<String>,
-    /// Only rows whose names hold one of these; =NAME for exactly one
-    #[arg(long, value_delimiter = ',')]
-    rows: Vec<String>,
-    /// The results for machines, written after every row
+    /// Run only workloads whose names contain one of these strings; =NAME matches exactly
+    #[arg(long, alias = "rows", value_delimiter = ',')]
+    workloads: Vec<String>,
+    /// JSON results file, rewritten after every workload
     #[arg(long, default_value = "bench/results.json")]
     json: PathBuf,
-    /// Directory with the results of runs at other times, if there are any: the report holds them beside these
-    #[arg(long, default_value = "bench/earlier")]
-    earlier: PathBuf,
-    /// The report
-    #[arg(long, default_value = "bench/RESULTS.md")]
+    /// Markdown report to write
+    #[arg(long, default_value = "docs/benchmarks-engine.md")]
     out: PathBuf,
-    /// Directory of the charts
+    /// Directory for the charts
     #[arg(long, default_value = "bench/charts")]
     charts: PathBuf,
-    /// Keep the rows that the results have, run the others
+    /// Skip workloads that the results file already contains
     #[arg(long)]
     resume: bool,
-    /// Run nothing: make report and charts from the results
+    /// Regenerate the report and charts from the results file without running anything
     #[arg(long)]
     render: bool,
-    /// Leave the databases where they are, for the next run
+    /// Keep the databases for the next run
     #[arg(long)]
     keep: bool,
-    /// A tenth of the keys and of the time: to see whether it runs, not for figures
+    /// Smoke test with fewer keys, fewer rounds and shorter runs; the figures are not meaningful
     #[arg(long)]
     quick: bool,
-    /// One measurement, told as JSON: how the program starts itself
+    /// Internal: run the given JSON job and print its measurement as JSON
     #[arg(long, hide = true)]
     child: Option<String>,
 }
@@ -99,7 +98,7 @@ fn main() -> ExitCode {
         flags.long_rounds = 1;
     }
     let result = match &flags.child {
-        Some(order) => child(order),
+        Some(job) => run_as_child(job),
         None => compare(&flags),
     };
     match result {
@@ -111,81 +110,81 @@ fn main() -> ExitCode {
     }
 }
 
-fn child(order: &str) -> Result<(), String> {
-    let order: Order = serde_json::from_str(order).map_err(|error| format!("--child: {error}"))?;
-    let result = measure::carry_out(&order)?;
+fn run_as_child(job: &str) -> Result<(), String> {
+    let job: Job = serde_json::from_str(job).map_err(|error| format!("--child: {error}"))?;
+    let result = measure::run_job(&job)?;
     println!("{}", serde_json::to_string(&result).map_err(|error| error.to_string())?);
     Ok(())
 }
 
 fn compare(flags: &Flags) -> Result<(), String> {
-    let rows = row::choose(&flags.rows)?;
+    let workloads = workload::select(&flags.workloads)?;
     if let Some(unknown) = flags.engines.iter().find(|name| !engines::NAMES.contains(&&name[..])) {
         let known = engines::NAMES.join(", ");
-        return Err(format!("--engines: no engine is named {unknown:?}; there are {known}"));
+        return Err(format!("--engines: unknown engine {unknown:?}; choose from {known}"));
     }
     if flags.rounds == 0 || flags.secs.is_nan() || flags.secs <= 0.0 || flags.keys < 1000 {
-        return Err("--rounds, --secs and --keys need something to do (keys: 1000)".to_owned());
+        return Err("--rounds and --secs must be positive, and --keys at least 1000".to_owned());
     }
-    let mut document = match flags.resume || flags.render {
-        true => Document::load(&flags.json)?,
-        false => Document::default(),
+    let mut results = match flags.resume || flags.render {
+        true => Results::load(&flags.json)?,
+        false => Results::default(),
     };
     if !flags.render {
         std::fs::create_dir_all(&flags.dir).map_err(|e| format!("{}: {e}", flags.dir.display()))?;
-        document.begin(&flags.dir, flags.rounds, flags.secs);
-        for row in &rows {
-            if flags.resume && document.has(row.name) {
+        results.record_run(&flags.dir, flags.rounds, flags.secs);
+        for workload in &workloads {
+            if flags.resume && results.contains(workload.name) {
                 continue;
             }
-            run_row(flags, row, &mut document);
-            document.save(&flags.json)?;
-            println!("{}", report::terminal::line(row, &document));
+            run_workload(flags, workload, &mut results);
+            results.save(&flags.json)?;
+            println!("{}", report::terminal::line(workload, &results));
         }
         if !flags.keep {
-            for setting in [Setting::Tuned, Setting::Cold, Setting::Defaults] {
+            for config in [Config::Tuned, Config::Cold, Config::Defaults] {
                 for engine in flags.engines.iter().map(String::as_str).chain(["device"]) {
-                    for changing in [false, true] {
-                        let directory = data_directory(flags, engine, setting, changing);
-                        measure::remove(&directory);
-                        // There is none where nothing was loaded.
-                        let _mark = std::fs::remove_file(mark_of(&directory));
+                    for modified in [false, true] {
+                        let directory = data_directory(flags, engine, config, modified);
+                        measure::remove_directory(&directory);
+                        // The marker does not exist if no data was loaded.
+                        let _missing = std::fs::remove_file(marker_path(&directory));
                     }
                 }
             }
-            // Gone if nothing else is in it.
+            // This fails, as intended, if the directory contains other files.
             let _not_empty = std::fs::remove_dir(&flags.dir);
         }
     }
-    let earlier = Document::load_all(&flags.earlier)?;
-    report::markdown::write(&document, &earlier, &flags.out, &flags.charts)?;
-    report::chart::write(&document, &flags.charts)?;
-    println!("written: {}, {}", flags.out.display(), flags.charts.display());
+    report::markdown::write(&results, &flags.out, &flags.charts)?;
+    report::chart::write(&results, &flags.charts)?;
+    println!("wrote {} and {}", flags.out.display(), flags.charts.display());
     Ok(())
 }
 
-/// How much longer than others the row with a given load runs: its tail is what counts.
-const STEADY_TIMES: f64 = 10.0;
+/// Multiplier of `--secs` for workloads that measure tail latency, which needs more samples.
+const TAIL_LATENCY_SECS_FACTOR: f64 = 10.0;
 
-fn data_directory(flags: &Flags, engine: &str, setting: Setting, changing: bool) -> PathBuf {
-    let kind = if changing { "-changing" } else { "" };
-    flags.dir.join(format!("{engine}-{}{kind}", setting.name()))
+fn data_directory(flags: &Flags, engine: &str, config: Config, modified: bool) -> PathBuf {
+    let suffix = if modified { "-changing" } else { "" };
+    flags.dir.join(format!("{engine}-{}{suffix}", config.name()))
 }
 
-fn keys_of(flags: &Flags, setting: Setting) -> u64 {
-    match setting {
-        Setting::Tuned => flags.keys,
-        Setting::Cold => flags.cold_keys,
-        Setting::Defaults => flags.default_keys,
+fn key_count(flags: &Flags, config: Config) -> u64 {
+    match config {
+        Config::Tuned => flags.keys,
+        Config::Cold => flags.cold_keys,
+        Config::Defaults => flags.default_keys,
     }
 }
 
-/// All rounds of a row. An engine that fails is out of the row, and the report says so.
-fn run_row(flags: &Flags, row: &Row, document: &mut Document) {
-    document.forget(row.name);
+/// Runs all rounds of `workload`. If an engine fails, its error is recorded for the report and its
+/// remaining rounds are skipped.
+fn run_workload(flags: &Flags, workload: &Workload, results: &mut Results) {
+    results.remove(workload.name);
     let names = flags.engines.iter().map(String::as_str).chain(["device"]);
-    let mut names: Vec<&str> = names.filter(|name| row.can_run(name)).collect();
-    let is_long = row.work == Work::OverwriteLong;
+    let mut names: Vec<&str> = names.filter(|name| workload.can_run(name)).collect();
+    let is_long = workload.kind == Kind::OverwriteLong;
     let rounds = if is_long { flags.long_rounds } else { flags.rounds };
     let bar = ProgressBar::new((rounds * names.len()) as u64);
     let style = ProgressStyle::with_template("{spinner} {msg} {bar:30} {pos}/{len} {elapsed}");
@@ -193,16 +192,16 @@ fn run_row(flags: &Flags, row: &Row, document: &mut Document) {
     bar.enable_steady_tick(Duration::from_millis(200));
     for round in 0..rounds {
         names.retain(|engine| {
-            bar.set_message(format!("{} {engine}", row.name));
-            let measured = run_one(flags, row, engine, round);
+            bar.set_message(format!("{} {engine}", workload.name));
+            let outcome = run_round(flags, workload, engine, round);
             bar.inc(1);
-            match measured {
+            match outcome {
                 Ok(measurement) => {
-                    document.add(row.name, engine, measurement);
+                    results.add(workload.name, engine, measurement);
                     true
                 }
                 Err(error) => {
-                    document.fail(row.name, engine, error);
+                    results.add_failure(workload.name, engine, error);
                     false
                 }
             }
@@ -211,59 +210,62 @@ fn run_row(flags: &Flags, row: &Row, document: &mut Document) {
     bar.finish_and_clear();
 }
 
-fn run_one(
+fn run_round(
     flags: &Flags,
-    row: &Row,
+    workload: &Workload,
     engine: &str,
     round: usize,
 ) -> Result<measure::Measurement, String> {
-    let keys = keys_of(flags, row.setting);
-    let is_shared = row.work.needs_data() || row.is_device();
+    let keys = key_count(flags, workload.config);
+    let is_shared = workload.kind.needs_data() || workload.is_device();
     let directory = match is_shared {
-        true => data_directory(flags, engine, row.setting, row.work.changes_data()),
+        true => data_directory(flags, engine, workload.config, workload.kind.modifies_data()),
         false => flags.dir.join(format!("{engine}-new")),
     };
-    let order = Order {
+    let job = Job {
         engine: engine.to_owned(),
-        setting: row.setting,
-        work: row.work,
-        threads: row.threads,
+        config: workload.config,
+        kind: workload.kind,
+        threads: workload.threads,
         directory: directory.clone(),
         keys,
-        secs: match row.work {
-            Work::OverwriteLong => flags.long_secs,
-            Work::OverwriteSteady { .. } | Work::DevicePauses => STEADY_TIMES * flags.secs,
+        secs: match workload.kind {
+            Kind::OverwriteLong => flags.long_secs,
+            Kind::OverwriteFixedRate { .. } | Kind::DevicePauses => {
+                TAIL_LATENCY_SECS_FACTOR * flags.secs
+            }
             _ => flags.secs,
         },
         seed: 1000 * round as u64 + 17,
     };
-    if row.work.needs_data() {
-        load_once(&order, &directory)?;
+    if workload.kind.needs_data() {
+        load_once(&job, &directory)?;
     }
     if !is_shared {
-        measure::remove(&directory);
+        measure::remove_directory(&directory);
     }
-    let measured = in_child(&order);
+    let outcome = run_in_child(&job);
     if !is_shared {
-        measure::remove(&directory);
+        measure::remove_directory(&directory);
     }
-    measured
+    outcome
 }
 
-/// The file that says that the data in a directory is whole.
-fn mark_of(directory: &Path) -> PathBuf {
+/// Returns the path of the marker file, which records that `directory` was loaded completely.
+fn marker_path(directory: &Path) -> PathBuf {
     directory.with_extension("loaded")
 }
 
-/// Makes the data of the reading rows, unless it is there. A mark beside the directory says that it is whole.
-fn load_once(order: &Order, directory: &Path) -> Result<(), String> {
-    let mark = mark_of(directory);
-    let wanted = format!("{} keys\n", order.keys);
-    if std::fs::read_to_string(&mark).is_ok_and(|found| found == wanted) && directory.exists() {
+/// Loads the shared data set into `directory`, unless the marker file shows that it is already
+/// there.
+fn load_once(job: &Job, directory: &Path) -> Result<(), String> {
+    let marker = marker_path(directory);
+    let expected = format!("{} keys\n", job.keys);
+    if std::fs::read_to_string(&marker).is_ok_and(|found| found == expected) && directory.exists() {
         return Ok(());
     }
-    measure::remove(directory);
-    let load = Order { work: Work::Load, threads: 1, seed: 5, ..order.clone() };
-    in_child(&load).map_err(|error| format!("filling the data: {error}"))?;
-    std::fs::write(&mark, wanted).map_err(|error| format!("{}: {error}", mark.display()))
+    measure::remove_directory(directory);
+    let load = Job { kind: Kind::Load, threads: 1, seed: 5, ..job.clone() };
+    run_in_child(&load).map_err(|error| format!("failed to load the data set: {error}"))?;
+    std::fs::write(&marker, expected).map_err(|error| format!("{}: {error}", marker.display()))
 }

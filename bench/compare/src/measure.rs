@@ -1,32 +1,36 @@
-//! The child's part: runs one row on one engine in a process of its own, and says what came of it.
+//! Takes one measurement: one round of one workload on one engine.
+//!
+//! The parent calls `run_in_child`, which starts this program again with `--child`. The child calls
+//! `run_job` and prints the resulting `Measurement` as JSON.
 
 use crate::allocator;
-use crate::data::{KEY_BYTES, Random, Sink, Values, key_of, missing_key_of};
+use crate::data::{KEY_BYTES, Random, Sink, Values, key_for, missing_key_for};
 use crate::device;
-use crate::engines::{self, Engine, Outcome};
+use crate::engines::{self, BenchResult, Engine};
 use crate::machine;
-use crate::row::{Deleted, Setting, Work};
+use crate::workload::{Config, Deletion, Kind};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// In rows of fast operations, one of so many is timed: reading the clock twice costs 50 ns.
-const STRIDE: u64 = 16;
-/// Longest time of a row that counts operations.
-const COUNTED_MAX: Duration = Duration::from_secs(60);
-/// Keys of the rows that seek to the first one.
+/// Workloads with fast operations time only one operation in this many, because reading the clock
+/// twice costs 50 ns.
+const SAMPLE_INTERVAL: u64 = 16;
+/// Time limit of workloads that otherwise run a fixed number of operations.
+const FIXED_COUNT_DURATION_MAX: Duration = Duration::from_secs(60);
+/// Number of keys in the `seekfirst*` workloads.
 const SEEK_FIRST_KEYS: u64 = 2_000_000;
-/// Latencies above this are recorded as this.
+/// Higher latencies are clamped to this value.
 const LATENCY_MAX_NANOS: u64 = 60_000_000_000;
 
-/// What a child is told.
+/// The parameters of one measurement, passed to the child process as JSON.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) struct Order {
+pub(crate) struct Job {
     pub(crate) engine: String,
-    pub(crate) setting: Setting,
-    pub(crate) work: Work,
+    pub(crate) config: Config,
+    pub(crate) kind: Kind,
     pub(crate) threads: usize,
     pub(crate) directory: PathBuf,
     pub(crate) keys: u64,
@@ -34,7 +38,7 @@ pub(crate) struct Order {
     pub(crate) seed: u64,
 }
 
-/// Nanoseconds.
+/// Latency percentiles in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub(crate) struct Latency {
     pub(crate) p50: u64,
@@ -42,26 +46,30 @@ pub(crate) struct Latency {
     pub(crate) p999: u64,
     pub(crate) p9999: u64,
     pub(crate) max: u64,
-    /// One of so many operations was timed.
+    /// The sampling interval: one operation in `stride` was timed.
     pub(crate) stride: u64,
 }
 
-/// What one run of a row gave.
+/// The result of one round. It is stored in the results file, so the JSON names must not change.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Measurement {
     pub(crate) ops: u64,
     pub(crate) secs: f64,
     pub(crate) found: u64,
-    /// Writes of the thread beside the readers.
-    pub(crate) writes_beside: u64,
+    /// Number of puts by the background writer in `readwhilewriting`.
+    #[serde(rename = "writes_beside")]
+    pub(crate) background_writes: u64,
     pub(crate) latency: Latency,
     pub(crate) cpu_secs: f64,
-    /// Bytes that the process had the system write during the row, and bytes of keys and values that it was given.
+    /// Bytes that the process wrote to storage during the workload.
     pub(crate) written_bytes: u64,
+    /// Bytes of keys and values passed to the engine.
     pub(crate) user_bytes: u64,
-    /// Bytes of the files after closing, and of the keys and values in them; only where both are measured.
+    /// Disk usage after closing the database. Measured only in `overwrite_long`, otherwise 0.
     pub(crate) disk_bytes: u64,
+    /// Uncompressed size of the live keys and values. Measured together with `disk_bytes`.
     pub(crate) live_bytes: u64,
+    /// Peak resident set size of the process.
     pub(crate) rss_bytes: u64,
 }
 
@@ -71,8 +79,8 @@ impl Measurement {
     }
 }
 
-/// What one thread has done.
-struct Part {
+/// The counters and latency histogram of one benchmark thread.
+struct ThreadStats {
     ops: u64,
     found: u64,
     latency: Histogram<u64>,
@@ -80,24 +88,24 @@ struct Part {
     sink: Sink,
 }
 
-impl Part {
-    fn new(stride: u64) -> Part {
+impl ThreadStats {
+    fn new(stride: u64) -> ThreadStats {
         let latency = Histogram::new_with_bounds(1, LATENCY_MAX_NANOS, 3);
-        Part {
+        ThreadStats {
             ops: 0,
             found: 0,
-            latency: latency.expect("the bounds and digits are legal"),
+            latency: latency.expect("the histogram bounds and precision are valid"),
             stride,
             sink: Sink::default(),
         }
     }
 
-    /// Runs an operation that counts as `count`, and times it if it is its turn.
+    /// Runs `operation`, counts it as `count` operations, and times it if it is sampled.
     #[inline]
     fn run<T>(&mut self, count: u64, operation: impl FnOnce(&mut Sink) -> T) -> T {
-        let turn = (self.ops / count.max(1)).is_multiple_of(self.stride);
+        let is_sampled = (self.ops / count.max(1)).is_multiple_of(self.stride);
         self.ops += count;
-        if !turn {
+        if !is_sampled {
             return operation(&mut self.sink);
         }
         let started = Instant::now();
@@ -107,88 +115,88 @@ impl Part {
     }
 }
 
-/// Carries an order out.
+/// Runs `job` in the current process.
 ///
 /// # Errors
-/// The first error of the engine, or of the system.
-pub(crate) fn carry_out(order: &Order) -> Outcome<Measurement> {
-    match order.work {
-        Work::DeviceRead { depth } => return device::reads(&order.directory, depth, order.secs),
-        Work::DeviceSync => return device::syncs(&order.directory, order.secs),
-        Work::DevicePauses => return device::pauses(&order.directory, order.secs),
+/// Returns the first engine or system error.
+pub(crate) fn run_job(job: &Job) -> BenchResult<Measurement> {
+    match job.kind {
+        Kind::DeviceRead { depth } => return device::reads(&job.directory, depth, job.secs),
+        Kind::DeviceSync => return device::syncs(&job.directory, job.secs),
+        Kind::DevicePauses => return device::pauses(&job.directory, job.secs),
         _ => {}
     }
-    let engine = engines::open(&order.engine, &order.directory, order.setting)?;
-    prepare(&*engine, order)?;
+    let engine = engines::open(&job.engine, &job.directory, job.config)?;
+    prepare(&*engine, job)?;
     let written_before = machine::written_bytes();
     let cpu_before = machine::cpu_secs();
     let started = Instant::now();
     let stop = AtomicBool::new(false);
-    let beside = AtomicU64::new(0);
-    let (parts, secs) = std::thread::scope(|scope| {
-        let writer = (order.work == Work::ReadWhileWriting)
-            .then(|| scope.spawn(|| write_beside(&*engine, order, &stop, &beside)));
+    let background_writes = AtomicU64::new(0);
+    let (thread_stats, secs) = std::thread::scope(|scope| {
+        let writer = (job.kind == Kind::ReadWhileWriting)
+            .then(|| scope.spawn(|| write_in_background(&*engine, job, &stop, &background_writes)));
         let engine = &*engine;
-        let threads: Vec<_> = (0..order.threads)
-            .map(|thread| scope.spawn(move || run(engine, order, thread)))
+        let threads: Vec<_> = (0..job.threads)
+            .map(|thread| scope.spawn(move || run_thread(engine, job, thread)))
             .collect();
-        let parts: Vec<Outcome<Part>> = threads.into_iter().map(join).collect();
+        let thread_stats: Vec<BenchResult<ThreadStats>> = threads.into_iter().map(join).collect();
         let secs = started.elapsed().as_secs_f64();
         stop.store(true, Ordering::Relaxed);
-        let wrote = writer.map_or(Ok(()), join);
-        let parts: Outcome<Vec<Part>> = parts.into_iter().collect();
-        wrote.and(parts).map(|parts| (parts, secs))
+        let writer_result = writer.map_or(Ok(()), join);
+        let thread_stats: BenchResult<Vec<ThreadStats>> = thread_stats.into_iter().collect();
+        writer_result.and(thread_stats).map(|thread_stats| (thread_stats, secs))
     })?;
-    let mut result = gather(parts, secs);
+    let mut result = merge_stats(thread_stats, secs);
     result.cpu_secs = machine::cpu_secs() - cpu_before;
-    result.writes_beside = beside.load(Ordering::Relaxed);
-    let entry_bytes = (KEY_BYTES + order.setting.value_bytes()) as u64;
+    result.background_writes = background_writes.load(Ordering::Relaxed);
+    let entry_bytes = (KEY_BYTES + job.config.value_bytes()) as u64;
     if matches!(
-        order.work,
-        Work::Fill { .. }
-            | Work::Overwrite
-            | Work::OverwriteLong
-            | Work::OverwriteSteady { .. }
-            | Work::OverwriteSync
+        job.kind,
+        Kind::Fill { .. }
+            | Kind::Overwrite
+            | Kind::OverwriteLong
+            | Kind::OverwriteFixedRate { .. }
+            | Kind::OverwriteSync
     ) {
         result.user_bytes = result.ops * entry_bytes;
     }
     result.rss_bytes = machine::peak_rss_bytes();
-    let is_long = order.work == Work::OverwriteLong;
+    let is_long = job.kind == Kind::OverwriteLong;
     if is_long {
-        engine.settle()?;
+        engine.flush_and_wait()?;
     }
     result.written_bytes = machine::written_bytes() - written_before;
     if is_long {
         result.rss_bytes = machine::peak_rss_bytes();
         let mut sink = Sink::default();
         result.live_bytes = engine.scan(false, &mut sink, &mut || true)? * entry_bytes;
-        sink.close();
+        sink.finish();
     }
-    if order.work == Work::Load {
-        engine.settle()?;
+    if job.kind == Kind::Load {
+        engine.flush_and_wait()?;
     }
     engine.close()?;
     if is_long {
-        result.disk_bytes = machine::allocated_bytes(&order.directory);
+        result.disk_bytes = machine::allocated_bytes(&job.directory);
     }
     Ok(result)
 }
 
-fn join<T>(thread: std::thread::ScopedJoinHandle<'_, Outcome<T>>) -> Outcome<T> {
+fn join<T>(thread: std::thread::ScopedJoinHandle<'_, BenchResult<T>>) -> BenchResult<T> {
     thread.join().unwrap_or_else(|_| Err("a thread panicked".to_owned()))
 }
 
-fn gather(parts: Vec<Part>, secs: f64) -> Measurement {
+fn merge_stats(thread_stats: Vec<ThreadStats>, secs: f64) -> Measurement {
     let mut result = Measurement { secs, ..Measurement::default() };
-    let mut all = Part::new(1).latency;
-    for part in parts {
-        result.ops += part.ops;
-        result.found += part.found;
-        result.latency.stride = part.stride;
-        // Same bounds, so nothing is refused.
-        let _ = all.add(&part.latency);
-        part.sink.close();
+    let mut all = ThreadStats::new(1).latency;
+    for stats in thread_stats {
+        result.ops += stats.ops;
+        result.found += stats.found;
+        result.latency.stride = stats.stride;
+        // This cannot fail, because all histograms have the same bounds.
+        let _ = all.add(&stats.latency);
+        stats.sink.finish();
     }
     let at = |quantile: f64| all.value_at_quantile(quantile);
     result.latency = Latency {
@@ -202,195 +210,198 @@ fn gather(parts: Vec<Part>, secs: f64) -> Measurement {
     result
 }
 
-/// What comes before the clock starts.
-fn prepare(engine: &dyn Engine, order: &Order) -> Outcome<()> {
+/// Loads data or warms up the engine before the measurement starts.
+fn prepare(engine: &dyn Engine, job: &Job) -> BenchResult<()> {
     let mut sink = Sink::default();
-    match order.work {
-        Work::OverwriteLong => {
-            let load = Order { work: Work::Load, ..order.clone() };
-            run(engine, &load, 0)?;
+    match job.kind {
+        Kind::OverwriteLong => {
+            let load = Job { kind: Kind::Load, ..job.clone() };
+            run_thread(engine, &load, 0)?;
         }
-        Work::Overwrite | Work::OverwriteSteady { .. } => {}
-        Work::SeekFirst { deleted } => delete_half(engine, order, deleted)?,
-        _ if !order.work.needs_data() => {}
-        _ if order.setting == Setting::Cold => {
-            // Opens the tables.
-            let mut random = Random::scrambled(order.seed ^ 0xc01d);
+        Kind::Overwrite | Kind::OverwriteFixedRate { .. } => {}
+        Kind::SeekFirst { deletion } => delete_half(engine, job, deletion)?,
+        _ if !job.kind.needs_data() => {}
+        _ if job.config == Config::Cold => {
+            // Read for 1 s so that the engine opens its table files.
+            let mut random = Random::scrambled(job.seed ^ 0xc01d);
             let until = Instant::now() + Duration::from_secs(1);
             while Instant::now() < until {
-                engine.get(&key_of(random.below(order.keys)), &mut sink)?;
+                engine.get(&key_for(random.below(job.keys)), &mut sink)?;
             }
         }
         _ => {
-            // Everything into the cache, as far as it goes.
+            // Fill the block cache with as much of the data as fits.
             engine.scan(false, &mut sink, &mut || true)?;
-            let mut random = Random::scrambled(order.seed ^ 0xaa);
-            for _ in 0..order.keys / 5 {
-                engine.get(&key_of(random.below(order.keys)), &mut sink)?;
+            let mut random = Random::scrambled(job.seed ^ 0xaa);
+            for _ in 0..job.keys / 5 {
+                engine.get(&key_for(random.below(job.keys)), &mut sink)?;
             }
         }
     }
-    sink.close();
+    sink.finish();
     Ok(())
 }
 
-/// Fills the keys in order and deletes the first half of them.
-fn delete_half(engine: &dyn Engine, order: &Order, deleted: Deleted) -> Outcome<()> {
-    let mut values = Values::new(order.setting.value_bytes());
+/// Writes `SEEK_FIRST_KEYS` keys in order, then deletes the first half as `deletion` specifies.
+fn delete_half(engine: &dyn Engine, job: &Job, deletion: Deletion) -> BenchResult<()> {
+    let mut values = Values::new(job.config.value_bytes());
     for number in 0..SEEK_FIRST_KEYS {
-        engine.put(&key_of(number), values.next(), false)?;
+        engine.put(&key_for(number), values.next(), false)?;
     }
-    engine.settle()?;
+    engine.flush_and_wait()?;
     let half = SEEK_FIRST_KEYS / 2;
-    match deleted {
-        Deleted::No => {}
-        Deleted::ByRange => engine.delete_range(&key_of(0), &key_of(half))?,
-        Deleted::Singly | Deleted::SinglyAndSettled => {
-            (0..half).try_for_each(|number| engine.delete(&key_of(number)))?;
+    match deletion {
+        Deletion::None => {}
+        Deletion::Range => engine.delete_range(&key_for(0), &key_for(half))?,
+        Deletion::Point | Deletion::PointCompacted => {
+            (0..half).try_for_each(|number| engine.delete(&key_for(number)))?;
         }
     }
-    if deleted == Deleted::SinglyAndSettled {
-        engine.settle()?;
+    if deletion == Deletion::PointCompacted {
+        engine.flush_and_wait()?;
     }
     Ok(())
 }
 
-fn write_beside(
+fn write_in_background(
     engine: &dyn Engine,
-    order: &Order,
+    job: &Job,
     stop: &AtomicBool,
     count: &AtomicU64,
-) -> Outcome<()> {
-    let mut random = Random::scrambled(order.seed ^ 0x77);
-    let mut values = Values::new(order.setting.value_bytes());
+) -> BenchResult<()> {
+    let mut random = Random::scrambled(job.seed ^ 0x77);
+    let mut values = Values::new(job.config.value_bytes());
     while !stop.load(Ordering::Relaxed) {
-        engine.put(&key_of(random.below(order.keys)), values.next(), false)?;
+        engine.put(&key_for(random.below(job.keys)), values.next(), false)?;
         count.fetch_add(1, Ordering::Relaxed);
     }
     Ok(())
 }
 
-/// What one thread does while the clock runs.
-fn run(engine: &dyn Engine, order: &Order, thread: usize) -> Outcome<Part> {
-    let each = order.setting == Setting::Cold
+/// Runs one thread's share of the measured operations.
+fn run_thread(engine: &dyn Engine, job: &Job, thread: usize) -> BenchResult<ThreadStats> {
+    let time_every_op = job.config == Config::Cold
         || matches!(
-            order.work,
-            Work::OverwriteLong
-                | Work::OverwriteSteady { .. }
-                | Work::OverwriteSync
-                | Work::MultiRead { .. }
+            job.kind,
+            Kind::OverwriteLong
+                | Kind::OverwriteFixedRate { .. }
+                | Kind::OverwriteSync
+                | Kind::MultiRead { .. }
         );
-    let mut part = Part::new(if each { 1 } else { STRIDE });
-    let mut random = Random::scrambled(order.seed + 1 + thread as u64);
-    let mut values = Values::new(order.setting.value_bytes());
+    let mut stats = ThreadStats::new(if time_every_op { 1 } else { SAMPLE_INTERVAL });
+    let mut random = Random::scrambled(job.seed + 1 + thread as u64);
+    let mut values = Values::new(job.config.value_bytes());
     let started = Instant::now();
-    let time = Duration::from_secs_f64(order.secs);
-    let keys = order.keys;
-    match order.work {
-        Work::Load | Work::Fill { .. } | Work::Overwrite => {
-            let share = keys / order.threads as u64;
-            let in_order = order.work == Work::Fill { in_order: true };
-            let time_max = if order.work == Work::Load { Duration::MAX } else { COUNTED_MAX };
-            for number in 0..share {
-                let number = if in_order { number } else { random.below(keys) };
+    let duration = Duration::from_secs_f64(job.secs);
+    let keys = job.keys;
+    match job.kind {
+        Kind::Load | Kind::Fill { .. } | Kind::Overwrite => {
+            let keys_per_thread = keys / job.threads as u64;
+            let sequential = job.kind == Kind::Fill { sequential: true };
+            let duration_max =
+                if job.kind == Kind::Load { Duration::MAX } else { FIXED_COUNT_DURATION_MAX };
+            for number in 0..keys_per_thread {
+                let number = if sequential { number } else { random.below(keys) };
                 let value = values.next();
-                part.run(1, |_| engine.put(&key_of(number), value, false))?;
-                if part.ops.is_multiple_of(4096) && started.elapsed() > time_max {
+                stats.run(1, |_| engine.put(&key_for(number), value, false))?;
+                if stats.ops.is_multiple_of(4096) && started.elapsed() > duration_max {
                     break;
                 }
             }
         }
-        Work::OverwriteLong | Work::OverwriteSync => {
-            let sync = order.work == Work::OverwriteSync;
-            while sync || !part.ops.is_multiple_of(32) || started.elapsed() < time {
+        Kind::OverwriteLong | Kind::OverwriteSync => {
+            let sync = job.kind == Kind::OverwriteSync;
+            while sync || !stats.ops.is_multiple_of(32) || started.elapsed() < duration {
                 let number = random.below(keys);
                 let value = values.next();
-                part.run(1, |_| engine.put(&key_of(number), value, sync))?;
-                if sync && started.elapsed() >= time {
+                stats.run(1, |_| engine.put(&key_for(number), value, sync))?;
+                if sync && started.elapsed() >= duration {
                     break;
                 }
             }
         }
-        Work::OverwriteSteady { per_sec } => {
-            let gap = Duration::from_nanos(1_000_000_000 / per_sec);
-            let mut due = started;
-            while due < started + time {
-                while Instant::now() < due {
+        Kind::OverwriteFixedRate { per_sec } => {
+            let interval = Duration::from_nanos(1_000_000_000 / per_sec);
+            let mut scheduled = started;
+            while scheduled < started + duration {
+                while Instant::now() < scheduled {
                     std::hint::spin_loop();
                 }
-                engine.put(&key_of(random.below(keys)), values.next(), false)?;
-                // From when it was due: whoever makes the next one late pays for that too.
-                part.latency.saturating_record(due.elapsed().as_nanos() as u64);
-                part.ops += 1;
-                due += gap;
+                engine.put(&key_for(random.below(keys)), values.next(), false)?;
+                // Measure from the scheduled time to avoid coordinated omission: a stall also
+                // counts against the puts that it delays.
+                stats.latency.saturating_record(scheduled.elapsed().as_nanos() as u64);
+                stats.ops += 1;
+                scheduled += interval;
             }
         }
-        Work::ReadRandom | Work::ReadMissing | Work::ReadWhileWriting => {
-            let missing = order.work == Work::ReadMissing;
-            while !part.ops.is_multiple_of(32) || started.elapsed() < time {
+        Kind::ReadRandom | Kind::ReadMissing | Kind::ReadWhileWriting => {
+            let missing = job.kind == Kind::ReadMissing;
+            while !stats.ops.is_multiple_of(32) || started.elapsed() < duration {
                 let number = random.below(keys);
-                let key = if missing { missing_key_of(number) } else { key_of(number) };
-                let found = part.run(1, |sink| engine.get(&key, sink))?;
-                part.found += u64::from(found);
+                let key = if missing { missing_key_for(number) } else { key_for(number) };
+                let found = stats.run(1, |sink| engine.get(&key, sink))?;
+                stats.found += u64::from(found);
             }
         }
-        Work::MultiRead { keys: count } => {
-            while started.elapsed() < time {
-                let list: Vec<_> = (0..count).map(|_| key_of(random.below(keys))).collect();
+        Kind::MultiRead { keys: count } => {
+            while started.elapsed() < duration {
+                let list: Vec<_> = (0..count).map(|_| key_for(random.below(keys))).collect();
                 let list: Vec<&[u8]> = list.iter().map(|key| &key[..]).collect();
-                part.found += part.run(count as u64, |sink| engine.multi_get(&list, sink))?;
+                stats.found += stats.run(count as u64, |sink| engine.multi_get(&list, sink))?;
             }
         }
-        Work::ReadAsync { in_flight } => {
-            let mut next = || (started.elapsed() < time).then(|| key_of(random.below(keys)));
-            (part.ops, part.found) = engine.read_async(in_flight, &mut next, &mut part.sink)?;
+        Kind::ReadAsync { in_flight } => {
+            let mut next = || (started.elapsed() < duration).then(|| key_for(random.below(keys)));
+            (stats.ops, stats.found) = engine.read_async(in_flight, &mut next, &mut stats.sink)?;
         }
-        Work::Seek { nexts } => {
-            while started.elapsed() < time {
-                let key = key_of(random.below(keys));
-                part.found += part.run(1, |sink| engine.seek(&key, nexts, sink))?;
+        Kind::Seek { nexts } => {
+            while started.elapsed() < duration {
+                let key = key_for(random.below(keys));
+                stats.found += stats.run(1, |sink| engine.seek(&key, nexts, sink))?;
             }
         }
-        Work::SeekFirst { .. } => {
-            while started.elapsed() < time {
-                part.found += part.run(1, |sink| engine.seek(&[0], 0, sink))?;
+        Kind::SeekFirst { .. } => {
+            while started.elapsed() < duration {
+                stats.found += stats.run(1, |sink| engine.seek(&[0], 0, sink))?;
             }
         }
-        Work::Scan { backwards } => {
-            while started.elapsed() < time {
-                let mut go_on = || started.elapsed() < time;
-                part.ops += engine.scan(backwards, &mut part.sink, &mut go_on)?;
+        Kind::Scan { backwards } => {
+            while started.elapsed() < duration {
+                let mut should_continue = || started.elapsed() < duration;
+                stats.ops += engine.scan(backwards, &mut stats.sink, &mut should_continue)?;
             }
         }
-        Work::DeviceRead { .. } | Work::DeviceSync | Work::DevicePauses => {}
+        Kind::DeviceRead { .. } | Kind::DeviceSync | Kind::DevicePauses => {}
     }
-    Ok(part)
+    Ok(stats)
 }
 
-/// Runs an order in a child process.
+/// Runs `job` in a child process.
 ///
 /// # Errors
-/// What the child said on its way out.
-pub(crate) fn in_child(order: &Order) -> Outcome<Measurement> {
-    let say = |error: std::io::Error| format!("the child process: {error}");
-    let program = std::env::current_exe().map_err(say)?;
-    let text = serde_json::to_string(order).map_err(|error| error.to_string())?;
+/// Fails if the child cannot start, exits with an error, or prints invalid JSON.
+pub(crate) fn run_in_child(job: &Job) -> BenchResult<Measurement> {
+    let describe = |error: std::io::Error| format!("failed to start the child process: {error}");
+    let program = std::env::current_exe().map_err(describe)?;
+    let text = serde_json::to_string(job).map_err(|error| error.to_string())?;
     let mut child = std::process::Command::new(program);
-    child.args(["--child", &text]).env_remove(allocator::VARIABLE);
-    if engines::is_faster_with_mimalloc(&order.engine) {
-        child.env(allocator::VARIABLE, "1");
+    child.args(["--child", &text]).env_remove(allocator::MIMALLOC_ENV);
+    if engines::is_faster_with_mimalloc(&job.engine) {
+        child.env(allocator::MIMALLOC_ENV, "1");
     }
-    let output = child.output().map_err(say)?;
-    let printed = String::from_utf8_lossy(&output.stdout);
+    let output = child.output().map_err(describe)?;
+    let stdout = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() {
-        let told = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("{}: {}", output.status, told.trim()));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("{}: {}", output.status, stderr.trim()));
     }
-    serde_json::from_str(printed.trim()).map_err(|error| format!("the child said: {error}"))
+    serde_json::from_str(stdout.trim())
+        .map_err(|error| format!("invalid output from the child process: {error}"))
 }
 
-/// A directory for a measurement that nobody else needs.
-pub(crate) fn remove(directory: &Path) {
-    // What is left behind is found by whoever looks at the directory that they named.
+/// Deletes `directory` and its contents, if it exists.
+pub(crate) fn remove_directory(directory: &Path) {
+    // Errors are ignored: the directory may not exist, and leftovers stay visible under `--dir`.
     let _ = std::fs::remove_dir_all(directory);
 }

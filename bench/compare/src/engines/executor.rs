@@ -1,6 +1,7 @@
-//! Runs a fixed number of futures at once on the calling thread.
+//! A minimal executor that runs a fixed number of futures concurrently on the calling thread.
 //!
-//! Each future has a slot whose waker marks it ready; a thread that finds nothing ready sleeps until a waker calls.
+//! Each future occupies a slot, and its waker queues that slot as ready. The thread sleeps while no
+//! slot is ready.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -8,16 +9,16 @@ use std::pin::Pin;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
-/// Slots whose futures may go on.
+/// The slots whose futures are ready to be polled.
 #[derive(Debug, Default)]
-struct Ready {
+struct ReadyQueue {
     slots: Mutex<VecDeque<usize>>,
-    some: Condvar,
+    not_empty: Condvar,
 }
 
 struct SlotWaker {
     slot: usize,
-    ready: Arc<Ready>,
+    ready: Arc<ReadyQueue>,
 }
 
 impl Wake for SlotWaker {
@@ -25,18 +26,19 @@ impl Wake for SlotWaker {
         let mut slots = self.ready.slots.lock().unwrap_or_else(PoisonError::into_inner);
         slots.push_back(self.slot);
         if slots.len() == 1 {
-            self.ready.some.notify_one();
+            self.ready.not_empty.notify_one();
         }
     }
 }
 
-/// Keeps `count` futures of `next` running until it has no more, and gives each result to `done`.
-pub(crate) fn run_many<F: Future>(
+/// Keeps `count` futures from `next` in flight until it returns `None`, and passes each output to
+/// `done`.
+pub(crate) fn run_concurrently<F: Future>(
     count: usize,
     mut next: impl FnMut() -> Option<F>,
     mut done: impl FnMut(F::Output),
 ) {
-    let ready = Arc::new(Ready::default());
+    let ready = Arc::new(ReadyQueue::default());
     let wakers: Vec<Waker> = (0..count)
         .map(|slot| Waker::from(Arc::new(SlotWaker { slot, ready: Arc::clone(&ready) })))
         .collect();
@@ -45,7 +47,7 @@ pub(crate) fn run_many<F: Future>(
     let mut work: VecDeque<usize> = (0..count).collect();
     loop {
         while let Some(slot) = work.pop_front() {
-            // A slot whose future is done at once takes the next one.
+            // When a future completes, refill its slot immediately.
             loop {
                 if futures[slot].is_none() {
                     let Some(future) = next() else { break };
@@ -68,7 +70,7 @@ pub(crate) fn run_many<F: Future>(
         }
         let mut slots = ready.slots.lock().unwrap_or_else(PoisonError::into_inner);
         while slots.is_empty() {
-            slots = ready.some.wait(slots).unwrap_or_else(PoisonError::into_inner);
+            slots = ready.not_empty.wait(slots).unwrap_or_else(PoisonError::into_inner);
         }
         std::mem::swap(&mut *slots, &mut work);
     }

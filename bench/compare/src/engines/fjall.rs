@@ -1,8 +1,10 @@
-//! fjall.
+//! The `Engine` adapter for fjall.
 
-use super::{BACKGROUND_JOBS, BLOCK_BYTES, Engine, Outcome, SCAN_STEP, WRITE_BUFFER_BYTES};
+use super::{
+    BACKGROUND_JOBS, BLOCK_BYTES, BenchResult, Engine, SCAN_CHECK_INTERVAL, WRITE_BUFFER_BYTES,
+};
 use crate::data::Sink;
-use crate::row::Setting;
+use crate::workload::Config;
 use fjall::config::{
     BlockSizePolicy, BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry,
 };
@@ -11,41 +13,39 @@ use std::path::Path;
 use std::time::Duration;
 
 pub(crate) const SETTINGS: &[(&str, &str)] = &[
-    ("cache", "its block cache"),
-    ("memtables", "64 MiB"),
-    ("background", "2 worker threads"),
-    ("compression", "LZ4"),
-    ("filters", "Bloom, 10 bits; none in the defaults"),
-    ("blocks", "4 KiB, checksums verified (its default)"),
-    ("cold", "has no direct reads: not run"),
-    (
-        "log",
-        "flushed to the system by every write (its default); sync rows: persist(SyncData) after each",
-    ),
-    ("allocator", "mimalloc"),
+    ("Block cache", "built-in"),
+    ("Memtables", "64 MiB"),
+    ("Background work", "2 worker threads"),
+    ("Compression", "LZ4"),
+    ("Filters", "Bloom"),
+    ("Blocks", "4 KiB, checksums verified"),
+    ("`cold_*`", "not run: no direct I/O"),
+    ("Unsynced writes", "journal written to the OS on every write"),
+    ("Synced writes", "`persist(SyncData)` after every write"),
+    ("Allocator", "mimalloc"),
 ];
 
-/// How long `settle` waits for compactions that nobody announces.
-const SETTLE_MAX: Duration = Duration::from_secs(120);
+/// Upper bound on the time that `flush_and_wait` polls for compactions.
+const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// See the head of the file.
+/// An open fjall database with one keyspace.
 pub(crate) struct Fjall {
     db: Database,
     keyspace: Keyspace,
 }
 
-fn say(error: fjall::Error) -> String {
+fn describe(error: fjall::Error) -> String {
     format!("fjall: {error}")
 }
 
 impl Fjall {
-    pub(crate) fn open(path: &Path, setting: Setting) -> Outcome<Fjall> {
+    pub(crate) fn open(path: &Path, config: Config) -> BenchResult<Fjall> {
         let db = Database::builder(path)
-            .cache_size(setting.cache_bytes())
+            .cache_size(config.cache_bytes())
             .worker_threads(BACKGROUND_JOBS)
             .open()
-            .map_err(say)?;
-        let filters = match setting.filter_bits() {
+            .map_err(describe)?;
+        let filters = match config.filter_bits() {
             Some(bits) => FilterPolicy::all(FilterPolicyEntry::Bloom(
                 BloomConstructionPolicy::BitsPerKey(f32::from(bits)),
             )),
@@ -58,85 +58,86 @@ impl Fjall {
                 .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
                 .filter_policy(filters)
         };
-        let keyspace = db.keyspace("default", options).map_err(say)?;
+        let keyspace = db.keyspace("default", options).map_err(describe)?;
         Ok(Fjall { db, keyspace })
     }
 }
 
 impl Engine for Fjall {
-    fn put(&self, key: &[u8], value: &[u8], sync: bool) -> Outcome<()> {
-        self.keyspace.insert(key, value).map_err(say)?;
+    fn put(&self, key: &[u8], value: &[u8], sync: bool) -> BenchResult<()> {
+        self.keyspace.insert(key, value).map_err(describe)?;
         match sync {
             false => Ok(()),
-            true => self.db.persist(PersistMode::SyncData).map_err(say),
+            true => self.db.persist(PersistMode::SyncData).map_err(describe),
         }
     }
 
-    fn delete(&self, key: &[u8]) -> Outcome<()> {
-        self.keyspace.remove(key).map_err(say)
+    fn delete(&self, key: &[u8]) -> BenchResult<()> {
+        self.keyspace.remove(key).map_err(describe)
     }
 
-    fn delete_range(&self, _from: &[u8], _to: &[u8]) -> Outcome<()> {
-        Err("fjall has no range deletes".to_owned())
+    fn delete_range(&self, _from: &[u8], _to: &[u8]) -> BenchResult<()> {
+        Err("fjall does not support range deletes".to_owned())
     }
 
-    fn get(&self, key: &[u8], sink: &mut Sink) -> Outcome<bool> {
-        let value = self.keyspace.get(key).map_err(say)?;
-        Ok(value.inspect(|value| sink.take(value)).is_some())
+    fn get(&self, key: &[u8], sink: &mut Sink) -> BenchResult<bool> {
+        let value = self.keyspace.get(key).map_err(describe)?;
+        Ok(value.inspect(|value| sink.consume(value)).is_some())
     }
 
-    /// It has no such call: one get after the other.
-    fn multi_get(&self, keys: &[&[u8]], sink: &mut Sink) -> Outcome<u64> {
+    /// Issues one get per key, because fjall has no multi-get.
+    fn multi_get(&self, keys: &[&[u8]], sink: &mut Sink) -> BenchResult<u64> {
         keys.iter().try_fold(0, |found, key| Ok(found + u64::from(self.get(key, sink)?)))
     }
 
-    fn seek(&self, key: &[u8], nexts: usize, sink: &mut Sink) -> Outcome<u64> {
-        let mut met = 0;
+    fn seek(&self, key: &[u8], nexts: usize, sink: &mut Sink) -> BenchResult<u64> {
+        let mut count = 0;
         for entry in self.keyspace.range(key..).take(nexts + 1) {
-            let (key, value) = entry.into_inner().map_err(say)?;
-            sink.take(&key);
-            sink.take(&value);
-            met += 1;
+            let (key, value) = entry.into_inner().map_err(describe)?;
+            sink.consume(&key);
+            sink.consume(&value);
+            count += 1;
         }
-        Ok(met)
+        Ok(count)
     }
 
     fn scan(
         &self,
         backwards: bool,
         sink: &mut Sink,
-        go_on: &mut dyn FnMut() -> bool,
-    ) -> Outcome<u64> {
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> BenchResult<u64> {
         let mut entries = self.keyspace.iter();
-        let mut met = 0;
+        let mut count = 0;
         while let Some(entry) = if backwards { entries.next_back() } else { entries.next() } {
-            let (key, value) = entry.into_inner().map_err(say)?;
-            sink.take(&key);
-            sink.take(&value);
-            met += 1;
-            if met % SCAN_STEP == 0 && !go_on() {
+            let (key, value) = entry.into_inner().map_err(describe)?;
+            sink.consume(&key);
+            sink.consume(&value);
+            count += 1;
+            if count % SCAN_CHECK_INTERVAL == 0 && !should_continue() {
                 break;
             }
         }
-        Ok(met)
+        Ok(count)
     }
 
-    fn settle(&self) -> Outcome<()> {
-        self.keyspace.rotate_memtable_and_wait().map_err(say)?;
-        // It says how many compactions run, not how many are due: quiet for a while is settled.
-        let mut quiet = Duration::ZERO;
+    fn flush_and_wait(&self) -> BenchResult<()> {
+        self.keyspace.rotate_memtable_and_wait().map_err(describe)?;
+        // fjall reports running compactions but not pending ones, so wait until it has been idle
+        // for 500 ms.
+        let mut idle = Duration::ZERO;
         let mut waited = Duration::ZERO;
         let step = Duration::from_millis(50);
-        while quiet < Duration::from_millis(500) && waited < SETTLE_MAX {
+        while idle < Duration::from_millis(500) && waited < COMPACTION_WAIT_MAX {
             std::thread::sleep(step);
             waited += step;
             let busy = self.db.active_compactions() > 0 || self.db.outstanding_flushes() > 0;
-            quiet = if busy { Duration::ZERO } else { quiet + step };
+            idle = if busy { Duration::ZERO } else { idle + step };
         }
         Ok(())
     }
 
-    fn close(self: Box<Self>) -> Outcome<()> {
-        self.db.persist(PersistMode::SyncData).map_err(say)
+    fn close(self: Box<Self>) -> BenchResult<()> {
+        self.db.persist(PersistMode::SyncData).map_err(describe)
     }
 }

@@ -1,4 +1,4 @@
-//! The engines behind one trait.
+//! The `Engine` trait, which gives the workloads one interface to all storage engines.
 
 mod executor;
 mod fjall;
@@ -6,73 +6,79 @@ mod rocksdb;
 mod treering;
 
 use crate::data::Sink;
-use crate::row::Setting;
+use crate::workload::Config;
 use std::path::Path;
 
-pub(crate) type Outcome<T> = Result<T, String>;
+pub(crate) type BenchResult<T> = Result<T, String>;
 
-/// Names of the engines, ours first.
+/// Engine names. Treering must come first, because the reports treat the rest as its peers.
 pub(crate) const NAMES: [&str; 3] = ["treering", "rocksdb", "fjall"];
 
-/// Bytes of a memtable; Treering's three together take no more.
+/// Memtable size of RocksDB and fjall. Treering's 3 memtables together are no larger.
 pub(crate) const WRITE_BUFFER_BYTES: u64 = 64 << 20;
-/// Background threads or jobs, for all engines.
+/// Number of background threads or jobs in every engine.
 pub(crate) const BACKGROUND_JOBS: usize = 2;
-/// Bytes of a block, for all engines.
+/// Data block size in every engine.
 pub(crate) const BLOCK_BYTES: u32 = 4 << 10;
 
-/// True for an engine that allocates with every operation, and is faster with another allocator than the system's.
+/// Returns true for an engine that allocates on every operation and is faster with mimalloc than
+/// with the system allocator.
 pub(crate) fn is_faster_with_mimalloc(name: &str) -> bool {
     name == "fjall"
 }
 
-/// What the rows need. Every call forwards to the engine's fastest public call for it.
+/// The operations that the workloads use. Each maps to the engine's fastest public call for it.
 pub(crate) trait Engine: Send + Sync {
-    /// Writes; with `sync` it is on the device before the return, else it survives the death of the process.
-    fn put(&self, key: &[u8], value: &[u8], sync: bool) -> Outcome<()>;
-    fn delete(&self, key: &[u8]) -> Outcome<()>;
-    /// Deletes the keys from `from` to before `to`.
-    fn delete_range(&self, from: &[u8], to: &[u8]) -> Outcome<()>;
-    /// Gives the value to `sink`; false if there is none.
-    fn get(&self, key: &[u8], sink: &mut Sink) -> Outcome<bool>;
-    /// As many gets; returns how many were found.
-    fn multi_get(&self, keys: &[&[u8]], sink: &mut Sink) -> Outcome<u64>;
-    /// A new cursor, a seek and up to `nexts` steps; returns the entries met.
-    fn seek(&self, key: &[u8], nexts: usize, sink: &mut Sink) -> Outcome<u64>;
-    /// Reads on from one end until `go_on`, asked now and then, says no; returns the entries met.
+    /// Writes a key. With `sync` the write is on disk when the call returns. Otherwise it only
+    /// survives a process crash.
+    fn put(&self, key: &[u8], value: &[u8], sync: bool) -> BenchResult<()>;
+    fn delete(&self, key: &[u8]) -> BenchResult<()>;
+    /// Deletes the keys in `from..to`.
+    fn delete_range(&self, from: &[u8], to: &[u8]) -> BenchResult<()>;
+    /// Passes the key's value to `sink`. Returns false if the key does not exist.
+    fn get(&self, key: &[u8], sink: &mut Sink) -> BenchResult<bool>;
+    /// Reads all `keys` and returns the number found.
+    fn multi_get(&self, keys: &[&[u8]], sink: &mut Sink) -> BenchResult<u64>;
+    /// Creates a cursor, seeks to `key` and advances up to `nexts` times. Returns the number of
+    /// entries read.
+    fn seek(&self, key: &[u8], nexts: usize, sink: &mut Sink) -> BenchResult<u64>;
+    /// Scans the database until it ends or `should_continue` returns false. Returns the number of
+    /// entries read.
     fn scan(
         &self,
         backwards: bool,
         sink: &mut Sink,
-        go_on: &mut dyn FnMut() -> bool,
-    ) -> Outcome<u64>;
-    /// Gets of one thread with so many in flight until `next_key` has no more; returns gets and found ones.
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> BenchResult<u64>;
+    /// Keeps `in_flight` gets running on this thread until `next_key` returns `None`. Returns the
+    /// number of gets and the number of keys found.
     fn read_async(
         &self,
         in_flight: usize,
         next_key: &mut dyn FnMut() -> Option<[u8; 16]>,
         sink: &mut Sink,
-    ) -> Outcome<(u64, u64)> {
+    ) -> BenchResult<(u64, u64)> {
         let _ = (in_flight, next_key, sink);
-        Err("this engine has no asynchronous reads".to_owned())
+        Err("this engine does not support asynchronous reads".to_owned())
     }
-    /// Writes the memtables out and waits for the compactions that are due.
-    fn settle(&self) -> Outcome<()>;
-    fn close(self: Box<Self>) -> Outcome<()>;
+    /// Flushes the memtables and waits for pending compactions. It does not force a compaction.
+    fn flush_and_wait(&self) -> BenchResult<()>;
+    fn close(self: Box<Self>) -> BenchResult<()>;
 }
 
-/// Opens or makes a database.
-pub(crate) fn open(name: &str, path: &Path, setting: Setting) -> Outcome<Box<dyn Engine>> {
+/// Opens the database at `path` with the engine `name`, creating it if necessary.
+pub(crate) fn open(name: &str, path: &Path, config: Config) -> BenchResult<Box<dyn Engine>> {
     std::fs::create_dir_all(path).map_err(|error| format!("{}: {error}", path.display()))?;
     match name {
-        "treering" => Ok(Box::new(treering::Treering::open(path, setting)?)),
-        "rocksdb" => Ok(Box::new(rocksdb::Rocks::open(path, setting)?)),
-        "fjall" => Ok(Box::new(fjall::Fjall::open(path, setting)?)),
-        other => Err(format!("no engine is named {other:?}; there are {}", NAMES.join(", "))),
+        "treering" => Ok(Box::new(treering::Treering::open(path, config)?)),
+        "rocksdb" => Ok(Box::new(rocksdb::Rocks::open(path, config)?)),
+        "fjall" => Ok(Box::new(fjall::Fjall::open(path, config)?)),
+        other => Err(format!("unknown engine {other:?}; choose from {}", NAMES.join(", "))),
     }
 }
 
-/// What an engine is set to, as the report shows it.
+/// Returns the engine's settings for the report, as (name, description) pairs. All engines list the
+/// same names in the same order.
 pub(crate) fn settings(name: &str) -> Vec<(&'static str, &'static str)> {
     match name {
         "treering" => treering::SETTINGS.to_vec(),
@@ -81,5 +87,5 @@ pub(crate) fn settings(name: &str) -> Vec<(&'static str, &'static str)> {
     }
 }
 
-/// Asks `go_on` once per so many entries.
-pub(crate) const SCAN_STEP: u64 = 4096;
+/// Number of entries that a scan reads between calls to `should_continue`.
+pub(crate) const SCAN_CHECK_INTERVAL: u64 = 4096;

@@ -1,8 +1,12 @@
-//! RocksDB, built as its own Makefile builds it where it is found: for the processor at hand, and with io_uring.
+//! The `Engine` adapter for RocksDB.
+//!
+//! RocksDB is compiled as its own Makefile would compile it: for the host CPU and with io_uring.
 
-use super::{BACKGROUND_JOBS, BLOCK_BYTES, Engine, Outcome, SCAN_STEP, WRITE_BUFFER_BYTES};
+use super::{
+    BACKGROUND_JOBS, BLOCK_BYTES, BenchResult, Engine, SCAN_CHECK_INTERVAL, WRITE_BUFFER_BYTES,
+};
 use crate::data::Sink;
-use crate::row::Setting;
+use crate::workload::Config;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator,
     Options, ReadOptions, WaitForCompactOptions, WriteOptions,
@@ -10,30 +14,31 @@ use rocksdb::{
 use std::path::Path;
 
 pub(crate) const SETTINGS: &[(&str, &str)] = &[
-    ("cache", "LRU block cache"),
-    ("memtables", "64 MiB each, at most 2 (its default)"),
-    ("background", "max_background_jobs = 2"),
-    ("compression", "LZ4; dynamic level sizes (its default)"),
-    ("filters", "full Bloom, 10 bits; none in the defaults"),
-    ("blocks", "4 KiB, checksums verified (its default)"),
-    ("cold", "use_direct_reads, use_direct_io_for_flush_and_compaction; async_io, with io_uring"),
-    ("log", "WAL on, not synced: survives the death of the process; sync rows: sync = true"),
-    ("allocator", "glibc's"),
+    ("Block cache", "LRU"),
+    ("Memtables", "64 MiB each, at most 2"),
+    ("Background work", "`max_background_jobs = 2`"),
+    ("Compression", "LZ4, with dynamic level sizes"),
+    ("Filters", "full Bloom"),
+    ("Blocks", "4 KiB, checksums verified"),
+    ("`cold_*`", "direct I/O for reads, flushes and compactions; `async_io`"),
+    ("Unsynced writes", "WAL enabled"),
+    ("Synced writes", "`sync = true`"),
+    ("Allocator", "glibc"),
 ];
 
-/// See the head of the file.
+/// An open RocksDB database.
 pub(crate) struct Rocks {
     db: DB,
-    setting: Setting,
-    many: ReadOptions,
+    config: Config,
+    multi_get_options: ReadOptions,
 }
 
-fn say(error: rocksdb::Error) -> String {
+fn describe(error: rocksdb::Error) -> String {
     format!("rocksdb: {error}")
 }
 
 impl Rocks {
-    pub(crate) fn open(path: &Path, setting: Setting) -> Outcome<Rocks> {
+    pub(crate) fn open(path: &Path, config: Config) -> BenchResult<Rocks> {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.set_write_buffer_size(WRITE_BUFFER_BYTES as usize);
@@ -41,45 +46,47 @@ impl Rocks {
         options.set_compression_type(DBCompressionType::Lz4);
         let mut blocks = BlockBasedOptions::default();
         blocks.set_block_size(BLOCK_BYTES as usize);
-        blocks.set_block_cache(&Cache::new_lru_cache(setting.cache_bytes() as usize));
-        if let Some(bits) = setting.filter_bits() {
+        blocks.set_block_cache(&Cache::new_lru_cache(config.cache_bytes() as usize));
+        if let Some(bits) = config.filter_bits() {
             blocks.set_bloom_filter(f64::from(bits), false);
         }
         options.set_block_based_table_factory(&blocks);
-        options.set_use_direct_reads(setting.direct());
-        options.set_use_direct_io_for_flush_and_compaction(setting.direct());
-        // With its options given by name: a plain open of a database that has column families takes the defaults for them.
+        options.set_use_direct_reads(config.direct_io());
+        options.set_use_direct_io_for_flush_and_compaction(config.direct_io());
+        // Pass the column family's options explicitly. Otherwise it would be opened with the
+        // defaults.
         let family = ColumnFamilyDescriptor::new("default", options.clone());
-        let db = DB::open_cf_descriptors(&options, path, [family]).map_err(say)?;
+        let db = DB::open_cf_descriptors(&options, path, [family]).map_err(describe)?;
         check_build(path)?;
-        Ok(Rocks { db, setting, many: read_options(setting) })
+        Ok(Rocks { db, config, multi_get_options: read_options(config) })
     }
 
     fn cursor(&self) -> DBRawIterator<'_> {
-        self.db.raw_iterator_opt(read_options(self.setting))
+        self.db.raw_iterator_opt(read_options(self.config))
     }
 }
 
-fn read_options(setting: Setting) -> ReadOptions {
+fn read_options(config: Config) -> ReadOptions {
     let mut options = ReadOptions::default();
-    options.set_async_io(setting.direct());
+    options.set_async_io(config.direct_io());
     options
 }
 
-/// Refuses a RocksDB that was built without the processor's instructions for CRC32C: it would look slower than it is.
-fn check_build(path: &Path) -> Outcome<()> {
+/// Rejects a RocksDB built without hardware CRC32C, which would make the comparison unfair.
+fn check_build(path: &Path) -> BenchResult<()> {
     let log = path.join("LOG");
     let log = std::fs::read(&log).map_err(|error| format!("{}: {error}", log.display()))?;
     if String::from_utf8_lossy(&log).contains("Fast CRC32 supported: Not") {
-        return Err("RocksDB was built without the processor's CRC32C, and would look slower than it is: run cargo from the \
-                    repository's root, where .cargo/config.toml asks for it, or with CXXFLAGS=-march=native"
+        return Err("RocksDB was built without hardware CRC32C, which would slow it down; run \
+                    cargo from the repository root so that .cargo/config.toml applies, or set \
+                    CXXFLAGS=-march=native"
             .to_owned());
     }
     Ok(())
 }
 
 impl Engine for Rocks {
-    fn put(&self, key: &[u8], value: &[u8], sync: bool) -> Outcome<()> {
+    fn put(&self, key: &[u8], value: &[u8], sync: bool) -> BenchResult<()> {
         match sync {
             false => self.db.put(key, value),
             true => {
@@ -88,86 +95,90 @@ impl Engine for Rocks {
                 self.db.put_opt(key, value, &options)
             }
         }
-        .map_err(say)
+        .map_err(describe)
     }
 
-    fn delete(&self, key: &[u8]) -> Outcome<()> {
-        self.db.delete(key).map_err(say)
+    fn delete(&self, key: &[u8]) -> BenchResult<()> {
+        self.db.delete(key).map_err(describe)
     }
 
-    fn delete_range(&self, from: &[u8], to: &[u8]) -> Outcome<()> {
+    fn delete_range(&self, from: &[u8], to: &[u8]) -> BenchResult<()> {
         let family = self.db.cf_handle("default").ok_or("rocksdb: no default column family")?;
-        self.db.delete_range_cf(family, from, to).map_err(say)
+        self.db.delete_range_cf(family, from, to).map_err(describe)
     }
 
-    fn get(&self, key: &[u8], sink: &mut Sink) -> Outcome<bool> {
-        let value = self.db.get_pinned(key).map_err(say)?;
-        Ok(value.inspect(|value| sink.take(value)).is_some())
+    fn get(&self, key: &[u8], sink: &mut Sink) -> BenchResult<bool> {
+        let value = self.db.get_pinned(key).map_err(describe)?;
+        Ok(value.inspect(|value| sink.consume(value)).is_some())
     }
 
-    fn multi_get(&self, keys: &[&[u8]], sink: &mut Sink) -> Outcome<u64> {
+    fn multi_get(&self, keys: &[&[u8]], sink: &mut Sink) -> BenchResult<u64> {
         let family = self.db.cf_handle("default").ok_or("rocksdb: no default column family")?;
         let mut found = 0;
-        let values =
-            self.db.batched_multi_get_cf_opt(family, keys.iter().copied(), false, &self.many);
+        let values = self.db.batched_multi_get_cf_opt(
+            family,
+            keys.iter().copied(),
+            false,
+            &self.multi_get_options,
+        );
         for value in values {
-            if let Some(value) = value.map_err(say)? {
-                sink.take(&value);
+            if let Some(value) = value.map_err(describe)? {
+                sink.consume(&value);
                 found += 1;
             }
         }
         Ok(found)
     }
 
-    fn seek(&self, key: &[u8], nexts: usize, sink: &mut Sink) -> Outcome<u64> {
+    fn seek(&self, key: &[u8], nexts: usize, sink: &mut Sink) -> BenchResult<u64> {
         let mut cursor = self.cursor();
         cursor.seek(key);
-        let mut met = 0;
-        while met <= nexts as u64 {
+        let mut count = 0;
+        while count <= nexts as u64 {
             let Some((key, value)) = cursor.item() else { break };
-            sink.take(key);
-            sink.take(value);
-            met += 1;
-            if met <= nexts as u64 {
+            sink.consume(key);
+            sink.consume(value);
+            count += 1;
+            if count <= nexts as u64 {
                 cursor.next();
             }
         }
-        cursor.status().map_err(say)?;
-        Ok(met)
+        cursor.status().map_err(describe)?;
+        Ok(count)
     }
 
     fn scan(
         &self,
         backwards: bool,
         sink: &mut Sink,
-        go_on: &mut dyn FnMut() -> bool,
-    ) -> Outcome<u64> {
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> BenchResult<u64> {
         let mut cursor = self.cursor();
         if backwards {
             cursor.seek_to_last()
         } else {
             cursor.seek_to_first()
         }
-        let mut met = 0;
+        let mut count = 0;
         while let Some((key, value)) = cursor.item() {
-            sink.take(key);
-            sink.take(value);
-            met += 1;
-            if met % SCAN_STEP == 0 && !go_on() {
+            sink.consume(key);
+            sink.consume(value);
+            count += 1;
+            if count % SCAN_CHECK_INTERVAL == 0 && !should_continue() {
                 break;
             }
             if backwards { cursor.prev() } else { cursor.next() }
         }
-        cursor.status().map_err(say)?;
-        Ok(met)
+        cursor.status().map_err(describe)?;
+        Ok(count)
     }
 
-    fn settle(&self) -> Outcome<()> {
-        self.db.flush().map_err(say)?;
-        self.db.wait_for_compact(&WaitForCompactOptions::default()).map_err(say)
+    fn flush_and_wait(&self) -> BenchResult<()> {
+        self.db.flush().map_err(describe)?;
+        self.db.wait_for_compact(&WaitForCompactOptions::default()).map_err(describe)
     }
 
-    fn close(self: Box<Self>) -> Outcome<()> {
+    fn close(self: Box<Self>) -> BenchResult<()> {
         self.db.cancel_all_background_work(true);
         Ok(())
     }

@@ -1,132 +1,130 @@
-//! Treering.
+//! The `Engine` adapter for Treering.
 
-use super::executor::run_many;
-use super::{BACKGROUND_JOBS, BLOCK_BYTES, Engine, Outcome, SCAN_STEP};
+use super::executor::run_concurrently;
+use super::{BACKGROUND_JOBS, BLOCK_BYTES, BenchResult, Engine, SCAN_CHECK_INTERVAL};
 use crate::data::Sink;
-use crate::row::Setting;
+use crate::workload::Config;
 use std::path::Path;
 use treering_lsm as lsm;
 
 pub(crate) const SETTINGS: &[(&str, &str)] = &[
-    (
-        "cache",
-        "what memory_limit leaves (cache + 128 MiB, at the defaults + 96): a run that ends with more bytes of blocks than the others may have is refused",
-    ),
-    ("memtables", "16 MiB each, at most 3"),
-    ("background", "2 jobs, and a thread that drains the log"),
-    ("compression", "LZ4"),
-    ("filters", "blocked Bloom, 10 bits; none in the defaults"),
-    ("blocks", "4 KiB, checksums verified"),
-    ("cold", "direct_io for reads, flushes and compactions"),
-    ("log", "Buffered: survives the death of the process; sync rows: Sync"),
-    ("allocator", "glibc's"),
+    ("Block cache", "the unused part of `memory_limit`"),
+    ("Memtables", "16 MiB each, at most 3"),
+    ("Background work", "2 jobs and the WAL writer thread"),
+    ("Compression", "LZ4"),
+    ("Filters", "blocked Bloom"),
+    ("Blocks", "4 KiB, checksums verified"),
+    ("`cold_*`", "direct I/O for reads, flushes and compactions"),
+    ("Unsynced writes", "`Buffered`"),
+    ("Synced writes", "`Sync`"),
+    ("Allocator", "glibc"),
 ];
 
-/// Three of them are less than one of the others'.
+/// Treering keeps up to 3 memtables, which together are smaller than one memtable of a peer.
 const MEMTABLE_BYTES: u64 = 16 << 20;
 
-/// See the head of the file.
+/// An open Treering database and its default keyspace.
 pub(crate) struct Treering {
     db: lsm::Db,
     keyspace: lsm::Keyspace,
-    setting: Setting,
+    config: Config,
 }
 
-fn say(error: lsm::Error) -> String {
+fn describe(error: lsm::Error) -> String {
     format!("treering: {error}")
 }
 
 impl Treering {
-    pub(crate) fn open(path: &Path, setting: Setting) -> Outcome<Treering> {
+    pub(crate) fn open(path: &Path, config: Config) -> BenchResult<Treering> {
         let mut options = lsm::Options::default();
-        options.memory_limit = setting.memory_limit();
+        options.memory_limit = config.memory_limit();
         options.write_buffer_bytes = Some(MEMTABLE_BYTES);
         options.background_jobs = Some(BACKGROUND_JOBS);
-        options.direct_io = setting.direct();
+        options.direct_io = config.direct_io();
         options.default_keyspace.block_bytes = BLOCK_BYTES;
-        options.default_keyspace.filter = match setting.filter_bits() {
+        options.default_keyspace.filter = match config.filter_bits() {
             Some(bits) => lsm::FilterPolicy::Blocked { bits },
             None => lsm::FilterPolicy::None,
         };
-        let db = lsm::Db::open(path, options).map_err(say)?;
+        let db = lsm::Db::open(path, options).map_err(describe)?;
         let keyspace = db.default_keyspace().clone();
-        Ok(Treering { db, keyspace, setting })
+        Ok(Treering { db, keyspace, config })
     }
 }
 
 impl Engine for Treering {
-    fn put(&self, key: &[u8], value: &[u8], sync: bool) -> Outcome<()> {
+    fn put(&self, key: &[u8], value: &[u8], sync: bool) -> BenchResult<()> {
         match sync {
             false => self.keyspace.put(key, value),
             true => self.keyspace.put_with(key, value, &lsm::WriteOptions::sync()),
         }
-        .map_err(say)
+        .map_err(describe)
     }
 
-    fn delete(&self, key: &[u8]) -> Outcome<()> {
-        self.keyspace.delete(key).map_err(say)
+    fn delete(&self, key: &[u8]) -> BenchResult<()> {
+        self.keyspace.delete(key).map_err(describe)
     }
 
-    fn delete_range(&self, from: &[u8], to: &[u8]) -> Outcome<()> {
-        self.keyspace.delete_range(from..to).map_err(say)
+    fn delete_range(&self, from: &[u8], to: &[u8]) -> BenchResult<()> {
+        self.keyspace.delete_range(from..to).map_err(describe)
     }
 
-    fn get(&self, key: &[u8], sink: &mut Sink) -> Outcome<bool> {
-        let value = self.keyspace.get(key).map_err(say)?;
-        Ok(value.inspect(|value| sink.take(value)).is_some())
+    fn get(&self, key: &[u8], sink: &mut Sink) -> BenchResult<bool> {
+        let value = self.keyspace.get(key).map_err(describe)?;
+        Ok(value.inspect(|value| sink.consume(value)).is_some())
     }
 
-    fn multi_get(&self, keys: &[&[u8]], sink: &mut Sink) -> Outcome<u64> {
+    fn multi_get(&self, keys: &[&[u8]], sink: &mut Sink) -> BenchResult<u64> {
         let mut found = 0;
         for value in self.keyspace.multi_get(keys, &lsm::ReadOptions::default()) {
-            if let Some(value) = value.map_err(say)? {
-                sink.take(&value);
+            if let Some(value) = value.map_err(describe)? {
+                sink.consume(&value);
                 found += 1;
             }
         }
         Ok(found)
     }
 
-    fn seek(&self, key: &[u8], nexts: usize, sink: &mut Sink) -> Outcome<u64> {
-        let mut cursor = self.keyspace.cursor(&lsm::ReadOptions::default()).map_err(say)?;
-        cursor.seek(key).map_err(say)?;
-        let mut met = 0;
-        while cursor.valid() && met <= nexts as u64 {
-            sink.take(cursor.key());
-            sink.take(cursor.value());
-            met += 1;
-            if met <= nexts as u64 {
-                cursor.next().map_err(say)?;
+    fn seek(&self, key: &[u8], nexts: usize, sink: &mut Sink) -> BenchResult<u64> {
+        let mut cursor = self.keyspace.cursor(&lsm::ReadOptions::default()).map_err(describe)?;
+        cursor.seek(key).map_err(describe)?;
+        let mut count = 0;
+        while cursor.valid() && count <= nexts as u64 {
+            sink.consume(cursor.key());
+            sink.consume(cursor.value());
+            count += 1;
+            if count <= nexts as u64 {
+                cursor.next().map_err(describe)?;
             }
         }
-        Ok(met)
+        Ok(count)
     }
 
     fn scan(
         &self,
         backwards: bool,
         sink: &mut Sink,
-        go_on: &mut dyn FnMut() -> bool,
-    ) -> Outcome<u64> {
-        let mut cursor = self.keyspace.cursor(&lsm::ReadOptions::default()).map_err(say)?;
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> BenchResult<u64> {
+        let mut cursor = self.keyspace.cursor(&lsm::ReadOptions::default()).map_err(describe)?;
         match backwards {
-            false => cursor.seek_to_first().map_err(say)?,
-            true => cursor.seek_to_last().map_err(say)?,
+            false => cursor.seek_to_first().map_err(describe)?,
+            true => cursor.seek_to_last().map_err(describe)?,
         };
-        let mut met = 0;
+        let mut count = 0;
         while cursor.valid() {
-            sink.take(cursor.key());
-            sink.take(cursor.value());
-            met += 1;
-            if met % SCAN_STEP == 0 && !go_on() {
+            sink.consume(cursor.key());
+            sink.consume(cursor.value());
+            count += 1;
+            if count % SCAN_CHECK_INTERVAL == 0 && !should_continue() {
                 break;
             }
             match backwards {
-                false => cursor.next().map_err(say)?,
-                true => cursor.prev().map_err(say)?,
+                false => cursor.next().map_err(describe)?,
+                true => cursor.prev().map_err(describe)?,
             };
         }
-        Ok(met)
+        Ok(count)
     }
 
     fn read_async(
@@ -134,41 +132,43 @@ impl Engine for Treering {
         in_flight: usize,
         next_key: &mut dyn FnMut() -> Option<[u8; 16]>,
         sink: &mut Sink,
-    ) -> Outcome<(u64, u64)> {
+    ) -> BenchResult<(u64, u64)> {
         let options = lsm::ReadOptions::default();
         let (mut gets, mut found) = (0, 0);
-        let mut failed = Ok(());
-        run_many(
+        let mut status = Ok(());
+        run_concurrently(
             in_flight,
             || next_key().map(|key| self.keyspace.get_async(&key, &options)),
-            |answer| {
+            |result| {
                 gets += 1;
-                match answer {
+                match result {
                     Ok(Some(value)) => {
-                        sink.take(&value);
+                        sink.consume(&value);
                         found += 1;
                     }
                     Ok(None) => {}
-                    Err(error) => failed = Err(say(error)),
+                    Err(error) => status = Err(describe(error)),
                 }
             },
         );
-        failed.map(|()| (gets, found))
+        status.map(|()| (gets, found))
     }
 
-    fn settle(&self) -> Outcome<()> {
-        self.db.flush().and_then(|()| self.db.wait_for_compactions()).map_err(say)
+    fn flush_and_wait(&self) -> BenchResult<()> {
+        self.db.flush().and_then(|()| self.db.wait_for_compactions()).map_err(describe)
     }
 
-    fn close(self: Box<Self>) -> Outcome<()> {
-        // It counts an eighth on top of each block, for the allocator; the others do not.
+    fn close(self: Box<Self>) -> BenchResult<()> {
+        // Treering charges each cached block an extra 12.5% for allocator overhead. The peers do
+        // not, so remove it before comparing.
         let cached_bytes = self.db.stats().block_cache_bytes / 9 * 8;
         drop(self.keyspace);
-        self.db.close().map_err(say)?;
-        match cached_bytes <= self.setting.cache_bytes() {
+        self.db.close().map_err(describe)?;
+        match cached_bytes <= self.config.cache_bytes() {
             true => Ok(()),
             false => Err(format!(
-                "treering: {cached_bytes} bytes of blocks are more cache than the others have; lower its memory limit"
+                "treering: the block cache holds {cached_bytes} bytes, more than the peers may \
+                 use; lower Config::memory_limit"
             )),
         }
     }

@@ -1,6 +1,6 @@
-//! The charts: ratios by row, and the latency of the long overwrite.
+//! Draws the SVG charts: relative throughput per workload, and put latency in `overwrite_long`.
 
-use super::{Document, rows_of};
+use super::{Results, recorded_workloads};
 use crate::engines;
 use plotters::prelude::*;
 use std::path::Path;
@@ -8,45 +8,45 @@ use std::path::Path;
 const COLOURS: [RGBColor; 3] =
     [RGBColor(46, 125, 50), RGBColor(69, 90, 160), RGBColor(200, 120, 40)];
 
-/// Writes `ratios.svg` and, if the row was run, `latency.svg`.
+/// Writes `ratios.svg` to `directory`, and `latency.svg` if `overwrite_long` was run.
 ///
 /// # Errors
-/// A file cannot be written.
-pub(crate) fn write(document: &Document, directory: &Path) -> Result<(), String> {
-    let say = |error: &dyn std::fmt::Display| format!("{}: {error}", directory.display());
-    std::fs::create_dir_all(directory).map_err(|error| say(&error))?;
-    ratios(document, &directory.join("ratios.svg")).map_err(|error| say(&error))?;
-    if !document.rounds_of("overwrite_long", "treering").is_empty() {
-        latency(document, &directory.join("latency.svg")).map_err(|error| say(&error))?;
+/// Fails if a file cannot be written.
+pub(crate) fn write(results: &Results, directory: &Path) -> Result<(), String> {
+    let describe = |error: &dyn std::fmt::Display| format!("{}: {error}", directory.display());
+    std::fs::create_dir_all(directory).map_err(|error| describe(&error))?;
+    draw_ratios(results, &directory.join("ratios.svg")).map_err(|error| describe(&error))?;
+    if !results.rounds("overwrite_long", "treering").is_empty() {
+        draw_latency(results, &directory.join("latency.svg")).map_err(|error| describe(&error))?;
     }
     Ok(())
 }
 
-type Drawn = Result<(), Box<dyn std::error::Error>>;
+type DrawResult = Result<(), Box<dyn std::error::Error>>;
 
-fn ratios(document: &Document, path: &Path) -> Drawn {
-    let rows = rows_of(document);
-    let bars: Vec<(&str, f64, Option<f64>)> = rows
+fn draw_ratios(results: &Results, path: &Path) -> DrawResult {
+    let workloads = recorded_workloads(results);
+    let bars: Vec<(&str, f64, Option<f64>)> = workloads
         .iter()
-        .filter(|row| row.measures_throughput())
-        .filter_map(|row| {
-            let ratio = document.ratio(row.name, "rocksdb")?;
-            let fjall = document.throughput(row.name, "fjall");
-            let rocks = document.throughput(row.name, "rocksdb")?;
-            Some((row.name, ratio, fjall.map(|fjall| fjall.median / rocks.median)))
+        .filter(|workload| workload.measures_throughput())
+        .filter_map(|workload| {
+            let ratio = results.ratio(workload.name, "rocksdb")?;
+            let fjall = results.throughput(workload.name, "fjall");
+            let rocks = results.throughput(workload.name, "rocksdb")?;
+            Some((workload.name, ratio, fjall.map(|fjall| fjall.median / rocks.median)))
         })
         .collect();
     let height = 90 + 26 * bars.len() as u32;
     let area = SVGBackend::new(path, (900, height)).into_drawing_area();
     area.fill(&WHITE)?;
-    let most = bars.iter().map(|(_, ratio, _)| *ratio).fold(4.0, f64::max) * 1.3;
-    let least = bars.iter().filter_map(|(_, _, fjall)| *fjall).fold(0.5, f64::min) * 0.8;
+    let max = bars.iter().map(|(_, ratio, _)| *ratio).fold(4.0, f64::max) * 1.3;
+    let min = bars.iter().filter_map(|(_, _, fjall)| *fjall).fold(0.5, f64::min) * 0.8;
     let mut chart = ChartBuilder::on(&area)
-        .caption("Operations per second, as a multiple of RocksDB's", ("sans-serif", 20))
+        .caption("Throughput relative to RocksDB", ("sans-serif", 20))
         .margin(10)
         .x_label_area_size(30)
         .y_label_area_size(210)
-        .build_cartesian_2d((least..most).log_scale(), 0.0..bars.len() as f64)?;
+        .build_cartesian_2d((min..max).log_scale(), 0.0..bars.len() as f64)?;
     let label = |at: &f64| {
         let index = bars.len() as f64 - at - 0.5;
         let is_middle = (index - index.round()).abs() < 0.01 && index >= -0.01;
@@ -73,7 +73,7 @@ fn ratios(document: &Document, path: &Path) -> Drawn {
         }
         let text = Text::new(format!("{ratio:.1}"), (ratio * 1.02, top - 0.15), name_style.clone());
         chart.draw_series([text])?;
-        let (x, y) = chart.backend_coord(&(least, top - 0.2));
+        let (x, y) = chart.backend_coord(&(min, top - 0.2));
         area.draw(&Text::new((*name).to_owned(), (x - 205, y), name_style.clone()))?;
     }
     chart.draw_series(LineSeries::new([(1.0, 0.0), (1.0, bars.len() as f64)], &COLOURS[1]))?;
@@ -83,31 +83,36 @@ fn ratios(document: &Document, path: &Path) -> Drawn {
     Ok(())
 }
 
-fn latency(document: &Document, path: &Path) -> Drawn {
+fn draw_latency(results: &Results, path: &Path) -> DrawResult {
     let area = SVGBackend::new(path, (900, 420)).into_drawing_area();
     area.fill(&WHITE)?;
-    let names = ["p50", "p99", "p99.9", "p99.99", "longest"];
+    let names = ["p50", "p99", "p99.9", "p99.99", "max"];
     let lines: Vec<(usize, Vec<f64>)> = engines::NAMES
         .iter()
         .enumerate()
         .filter_map(|(index, engine)| {
-            let of = |figure: fn(&crate::measure::Latency) -> u64| {
-                let spread =
-                    document.spread("overwrite_long", engine, |m| figure(&m.latency) as f64 / 1e3);
-                spread.map(|spread| spread.median.max(0.1))
+            let median_us = |metric: fn(&crate::measure::Latency) -> u64| {
+                let summary =
+                    results.summary("overwrite_long", engine, |m| metric(&m.latency) as f64 / 1e3);
+                summary.map(|summary| summary.median.max(0.1))
             };
-            let points =
-                [of(|l| l.p50), of(|l| l.p99), of(|l| l.p999), of(|l| l.p9999), of(|l| l.max)];
+            let points = [
+                median_us(|l| l.p50),
+                median_us(|l| l.p99),
+                median_us(|l| l.p999),
+                median_us(|l| l.p9999),
+                median_us(|l| l.max),
+            ];
             Some((index, points.into_iter().collect::<Option<Vec<f64>>>()?))
         })
         .collect();
-    let most = lines.iter().flat_map(|(_, line)| line).fold(10.0_f64, |a, b| a.max(*b)) * 2.0;
+    let max = lines.iter().flat_map(|(_, line)| line).fold(10.0_f64, |a, b| a.max(*b)) * 2.0;
     let mut chart = ChartBuilder::on(&area)
-        .caption("Latency of puts while overwriting at full speed, us", ("sans-serif", 20))
+        .caption("Put latency during sustained overwrite (µs)", ("sans-serif", 20))
         .margin(10)
         .x_label_area_size(30)
         .y_label_area_size(70)
-        .build_cartesian_2d(-0.2..4.2, (0.1..most).log_scale())?;
+        .build_cartesian_2d(-0.2..4.2, (0.1..max).log_scale())?;
     chart
         .configure_mesh()
         .x_labels(5)
@@ -134,12 +139,12 @@ fn latency(document: &Document, path: &Path) -> Drawn {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::tests::canned;
+    use crate::report::tests::sample_results;
 
     #[test]
-    fn charts_are_drawn_from_few_results() {
+    fn charts_are_drawn_from_partial_results() {
         let directory = std::env::temp_dir().join(format!("compare-chart-{}", std::process::id()));
-        write(&canned(), &directory).unwrap();
+        write(&sample_results(), &directory).unwrap();
         let text = std::fs::read_to_string(directory.join("ratios.svg")).unwrap();
         assert!(text.contains("fillrandom"), "{text}");
         std::fs::remove_dir_all(directory).unwrap();

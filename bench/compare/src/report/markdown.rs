@@ -1,368 +1,458 @@
-//! The report.
+//! Generates the Markdown report, docs/benchmarks-engine.md, from the recorded results.
+//!
+//! Prose and commands are wrapped at `WIDTH` columns. Tables are not wrapped.
 
-use super::{Document, Spread, rows_of, short, space_amplification, write_amplification};
+use super::{
+    Results, Summary, abbreviate, recorded_workloads, space_amplification, write_amplification,
+};
 use crate::engines;
 use crate::measure::Measurement;
-use crate::row::{Row, Target};
-use std::fmt::Write as _;
-use std::path::Path;
+use crate::workload::{Config, Kind, Workload};
+use std::path::{Component, Path, PathBuf};
 
-/// Writes the report beside the charts that it shows.
+const WIDTH: usize = 100;
+const MIB: f64 = (1 << 20) as f64;
+
+/// A cost or latency derived from a measurement. Lower is better, and 0 means not measured.
+#[derive(Clone, Copy)]
+struct Metric {
+    name: &'static str,
+    value: fn(&Measurement) -> f64,
+}
+
+const LATENCIES: [Metric; 5] = [
+    Metric { name: "p50 (µs)", value: |m| m.latency.p50 as f64 / 1e3 },
+    Metric { name: "p99 (µs)", value: |m| m.latency.p99 as f64 / 1e3 },
+    Metric { name: "p99.9 (µs)", value: |m| m.latency.p999 as f64 / 1e3 },
+    Metric { name: "p99.99 (µs)", value: |m| m.latency.p9999 as f64 / 1e3 },
+    Metric { name: "Max (µs)", value: |m| m.latency.max as f64 / 1e3 },
+];
+const CPU: Metric =
+    Metric { name: "CPU (µs/op)", value: |m| m.cpu_secs * 1e6 / m.ops.max(1) as f64 };
+const WRITE_AMPLIFICATION: Metric = Metric {
+    name: "Write amplification",
+    value: |m| if m.user_bytes > 0 { write_amplification(m) } else { 0.0 },
+};
+const SPACE_AMPLIFICATION: Metric =
+    Metric { name: "Space amplification", value: space_amplification };
+const PEAK_RSS: Metric = Metric { name: "Peak RSS (MiB)", value: |m| m.rss_bytes as f64 / MIB };
+
+/// Writes the report to `path`, with relative links to the images in the directory `charts`.
 ///
 /// # Errors
-/// The file cannot be written.
-pub(crate) fn write(
-    document: &Document,
-    earlier: &[Document],
-    path: &Path,
-    charts: &Path,
-) -> Result<(), String> {
-    let beside = path.parent().and_then(|parent| charts.strip_prefix(parent).ok());
-    let charts = beside.unwrap_or(charts).display().to_string();
-    super::write(path, &text(document, earlier, &charts))
+/// Fails if the file cannot be written.
+pub(crate) fn write(results: &Results, path: &Path, charts: &Path) -> Result<(), String> {
+    let absolute = |path: &Path| {
+        std::path::absolute(path).map_err(|error| format!("{}: {error}", path.display()))
+    };
+    let mut directory = absolute(path)?;
+    directory.pop();
+    let charts = relative_path(&directory, &absolute(charts)?);
+    super::write(path, &render(results, &charts))
 }
 
-fn text(document: &Document, earlier: &[Document], charts: &str) -> String {
-    let mut out = String::new();
-    let rows = rows_of(document);
-    head(&mut out, document, &rows, charts);
-    throughput(&mut out, document, &rows);
-    tail(&mut out, document, &rows, "##");
-    for earlier in earlier {
-        both_runs(&mut out, document, earlier, &rows);
-        tail(&mut out, earlier, &rows, "###");
+/// Returns the path that leads from the directory `from` to `to`. Both must be absolute.
+fn relative_path(from: &Path, to: &Path) -> PathBuf {
+    let shared = from.components().zip(to.components()).take_while(|(a, b)| a == b).count();
+    let up = from.components().skip(shared).map(|_| Component::ParentDir);
+    up.chain(to.components().skip(shared)).collect()
+}
+
+fn render(results: &Results, charts: &Path) -> String {
+    let all = recorded_workloads(results);
+    let (baselines, workloads): (Vec<_>, Vec<_>) = all.into_iter().partition(Workload::is_device);
+    // The sustained overwrite has its own section, so the other tables omit it.
+    let short: Vec<Workload> =
+        workloads.iter().copied().filter(|workload| workload.kind != Kind::OverwriteLong).collect();
+    let mut page = Page::default();
+    introduction(&mut page, results);
+    throughput(&mut page, results, &short, charts);
+    if let Some(long) = workloads.iter().find(|workload| workload.kind == Kind::OverwriteLong) {
+        sustained_overwrite(&mut page, results, long, charts);
     }
-    latencies(&mut out, document, &rows);
-    costs(&mut out, document, &rows);
-    settings(&mut out);
-    failures(&mut out, document);
-    out
+    latency(&mut page, results, &short);
+    resource_usage(&mut page, results, &short);
+    memory_limit(&mut page, results, &workloads);
+    machine_baselines(&mut page, results, &baselines);
+    workload_definitions(&mut page, results, &workloads);
+    settings(&mut page);
+    failures(&mut page, results);
+    page.blocks.join("\n\n") + "\n"
 }
 
-/// `write!` to a string does not fail.
-macro_rules! say {
-    ($out:expr, $($text:tt)*) => { { let _ = writeln!($out, $($text)*); } };
-}
-
-fn head(out: &mut String, document: &Document, rows: &[Row], charts: &str) {
-    let machine = &document.machine;
-    say!(out, "# Treering, RocksDB and fjall side by side\n");
-    say!(
-        out,
-        "{}, {} cores, {:.0} GiB of memory, Linux {}, {}. Treering commit {}, {}; RocksDB 11.8.1 (crate `rocksdb` 0.25), fjall 3.1.",
+fn introduction(page: &mut Page, results: &Results) {
+    let machine = &results.machine;
+    page.paragraph("# Storage engine benchmarks");
+    page.paragraph(
+        "This page compares Treering's storage engine with RocksDB 11.8.1 (crate `rocksdb` 0.25) \
+         and fjall 3.1. `bench/compare` generates it from `bench/results.json`; do not edit it. \
+         [Benchmarks](benchmarks.md) explains how to run the comparison, and covers known \
+         weaknesses and cluster performance.",
+    );
+    page.paragraph(&format!(
+        "Measured on {} at commit {}: {}, {} cores, {:.0} GiB of memory, Linux {}, {}.",
+        results.date,
+        results.commit,
         machine.cpu,
         machine.cores,
-        machine.memory_bytes as f64 / f64::from(1 << 30),
+        machine.memory_bytes as f64 / (1024.0 * MIB),
         machine.kernel,
         machine.file_system,
-        document.commit,
-        document.date
+    ));
+    let commands: Vec<String> = results.command.lines().map(wrap_command).collect();
+    page.blocks.push(format!("```sh\n{}\n```", commands.join("\n")));
+    page.paragraph(&format!(
+        "Figures are medians of {} interleaved rounds, with the range in parentheses. Each \
+         measurement runs in its own process. **Bold** marks a result in which a peer beats \
+         Treering, and a dash one that was not measured. The [workloads](#workloads) and \
+         [settings](#settings) are defined at the end.",
+        results.rounds,
+    ));
+}
+
+fn throughput(page: &mut Page, results: &Results, workloads: &[Workload], charts: &Path) {
+    page.paragraph("## Throughput");
+    page.image("Throughput relative to RocksDB", &charts.join("ratios.svg"));
+    page.paragraph("Operations per second. The last two columns are ratios of the medians.");
+    let rows = workloads.iter().map(|workload| {
+        let mut row = vec![format!("`{}`", workload.name)];
+        for engine in engines::NAMES {
+            row.push(with_range(results.throughput(workload.name, engine), abbreviate));
+        }
+        for peer in &engines::NAMES[1..] {
+            let ratio = results.ratio(workload.name, peer);
+            row.push(match ratio.filter(|_| workload.measures_throughput()) {
+                Some(ratio) => bold_if(ratio < 1.0, format!("{ratio:.2}x")),
+                None => "-".to_owned(),
+            });
+        }
+        row
+    });
+    page.table(&["Workload", "Treering", "RocksDB", "fjall", "vs. RocksDB", "vs. fjall"], rows);
+}
+
+fn sustained_overwrite(page: &mut Page, results: &Results, workload: &Workload, charts: &Path) {
+    let name = workload.name;
+    let Some(secs) = results.summary(name, "treering", |m| m.secs) else { return };
+    page.paragraph("## Sustained overwrite");
+    page.paragraph(&format!(
+        "`{name}` overwrites random keys in a loaded database for {:.0} s and times every put \
+         ({} rounds). Each engine writes as fast as it can, so a faster engine puts more load on \
+         the machine. Amplification is measured after pending compactions finish. Space \
+         amplification is bytes on disk per uncompressed byte of live keys and values.",
+        secs.median,
+        results.rounds(name, "treering").len(),
+    ));
+    let mut puts = vec!["Puts per second".to_owned()];
+    puts.extend(engines::NAMES.map(|engine| {
+        let is_faster = results.ratio(name, engine).is_some_and(|ratio| ratio < 1.0);
+        bold_if(is_faster, with_range(results.throughput(name, engine), abbreviate))
+    }));
+    let costs = [CPU, WRITE_AMPLIFICATION, SPACE_AMPLIFICATION, PEAK_RSS];
+    let rows = LATENCIES.into_iter().chain(costs).map(|metric| {
+        let cells = compare(results, name, metric, |summary| with_range(Some(summary), decimal));
+        [metric.name.to_owned()].into_iter().chain(cells).collect()
+    });
+    page.table(&["Metric", "Treering", "RocksDB", "fjall"], [puts].into_iter().chain(rows));
+    page.image("Put latency during sustained overwrite", &charts.join("latency.svg"));
+}
+
+fn latency(page: &mut Page, results: &Results, workloads: &[Workload]) {
+    page.paragraph("## Latency");
+    page.paragraph(
+        "Each cell lists Treering / RocksDB / fjall. Cold, synced, fixed-rate and multi-get \
+         workloads time every operation, and the others time 1 in 16. A multi-get counts as one \
+         operation here. Scans and asynchronous gets are not timed.",
     );
-    say!(
-        out,
-        "{} rounds, engines interleaved in each, every measurement in a process of its own; {} s for rows that are timed. Medians, with least and most.\n",
-        document.rounds,
-        document.secs
+    metric_table(page, results, workloads, &LATENCIES);
+}
+
+fn resource_usage(page: &mut Page, results: &Results, workloads: &[Workload]) {
+    page.paragraph("## Resource usage");
+    page.paragraph(
+        "Each cell lists Treering / RocksDB / fjall. CPU time covers all threads. Write \
+         amplification is bytes written to storage per byte of keys and values. It includes the \
+         WAL, because Linux counts a page as written when it becomes dirty.",
     );
-    say!(out, "```text\n{}\n```\n", document.command);
-    let judged = rows.iter().filter_map(|row| document.verdict(row)).collect::<Vec<_>>();
-    let reached = judged.iter().filter(|(reached, _)| *reached).count();
-    say!(out, "**{reached} of {} targets reached.**", judged.len());
-    let behind = rows.iter().filter(|row| row.measures_throughput()).flat_map(|row| {
-        engines::NAMES[1..].iter().filter_map(|peer| {
-            let ratio = document.ratio(row.name, peer)?;
-            (ratio < 1.0).then(|| format!("{} ({peer}, {ratio:.2}x)", row.name))
+    metric_table(page, results, workloads, &[CPU, WRITE_AMPLIFICATION, PEAK_RSS]);
+}
+
+/// Lists the workloads in which Treering's peak RSS exceeded its memory limit in any round.
+fn memory_limit(page: &mut Page, results: &Results, workloads: &[Workload]) {
+    let exceeded = workloads.iter().filter_map(|workload| {
+        let peak = results.summary(workload.name, "treering", PEAK_RSS.value)?.max;
+        let limit = workload.config.memory_limit() as f64 / MIB;
+        (peak > limit).then(|| format!("`{}` ({peak:.0} MiB, limit {limit:.0} MiB)", workload.name))
+    });
+    let exceeded: Vec<String> = exceeded.collect();
+    if !exceeded.is_empty() {
+        page.paragraph(&format!(
+            "Treering's peak RSS exceeded its memory limit in the worst round of {}.",
+            exceeded.join(", ")
+        ));
+    }
+}
+
+fn machine_baselines(page: &mut Page, results: &Results, baselines: &[Workload]) {
+    if baselines.is_empty() {
+        return;
+    }
+    page.paragraph("## Machine baselines");
+    page.paragraph(
+        "These workloads use no engine. `device_sync` issues synced 4 KiB writes, and \
+         `device_qdN` issues random 4 KiB direct reads at queue depth N. `device_pauses` measures \
+         scheduling delays: one thread spins in 1 µs steps while a second computes and a third \
+         writes and syncs.",
+    );
+    let rows = baselines.iter().map(|workload| {
+        let throughput = with_range(results.throughput(workload.name, "device"), abbreviate);
+        let latencies = LATENCIES.map(|metric| {
+            let summary = results.summary(workload.name, "device", metric.value);
+            summary.map_or("-".to_owned(), |summary| decimal(summary.median))
+        });
+        [format!("`{}`", workload.name), throughput].into_iter().chain(latencies).collect()
+    });
+    let mut header = vec!["Workload", "Operations per second"];
+    header.extend(LATENCIES.map(|metric| metric.name));
+    page.table(&header, rows);
+}
+
+/// Workload descriptions, as (substring of the workload names, label, description).
+const DEFINITIONS: &[(&str, &str, &str)] = &[
+    ("fill", "`fillrandom`, `fillseq`", "Fill a new database in random or sequential order."),
+    ("overwrite", "`overwrite`", "Writes random keys to a loaded database."),
+    ("_sync", "`overwrite_sync`", "Writes random keys to a new database and syncs every put."),
+    ("_per_s", "`overwrite_100k_per_s`", "Writes at a fixed rate, timed from the scheduled time."),
+    ("readrandom", "`readrandom`, `readmissing`", "Get random keys, or keys that do not exist."),
+    ("multiread", "`multireadrandom_N`", "Gets N keys per call. Throughput counts keys."),
+    ("get_async", "`get_async_N`", "Keeps N gets in flight on one thread."),
+    ("seekrandom", "`seekrandom_N`", "Creates a cursor, seeks, and advances N times."),
+    ("seekfirst", "`seekfirst*`", "Seeks to the first of 2 M keys, with none or 1 M deleted."),
+    ("readseq", "`readseq`, `readreverse`", "Scan the database. Throughput counts entries."),
+    ("whilewriting", "`readwhilewriting`", "Counts one thread's gets while another overwrites."),
+];
+
+fn workload_definitions(page: &mut Page, results: &Results, workloads: &[Workload]) {
+    page.paragraph("## Workloads");
+    let rows = DEFINITIONS
+        .iter()
+        .filter(|(pattern, ..)| workloads.iter().any(|workload| workload.name.contains(pattern)))
+        .map(|(_, label, description)| vec![(*label).to_owned(), (*description).to_owned()]);
+    page.table(&["Workload", "Description"], rows);
+    page.paragraph(&format!(
+        "Only the `*_threads` workloads measure more than one thread. Fills and `overwrite` issue \
+         as many puts as there are keys, and the other short workloads run for {} s. Keys are 16 \
+         bytes long. The name's prefix selects the data set; the key counts below apply unless \
+         the command overrides them.",
+        results.secs,
+    ));
+    let data_sets = [
+        ("none", "5 M", Config::Tuned),
+        ("`cold_`", "10 M", Config::Cold),
+        ("`default_`", "1 M", Config::Defaults),
+    ];
+    let rows = data_sets.map(|(prefix, keys, config)| {
+        vec![
+            prefix.to_owned(),
+            keys.to_owned(),
+            format!("{} bytes", config.value_bytes()),
+            format!("{} MiB", config.cache_bytes() >> 20),
+            config.filter_bits().map_or("none".to_owned(), |bits| format!("{bits} bits per key")),
+            format!("{} MiB", config.memory_limit() >> 20),
+        ]
+    });
+    page.table(
+        &["Prefix", "Keys", "Values", "Block cache", "Filters", "Treering's `memory_limit`"],
+        rows,
+    );
+    page.paragraph(
+        "The data is loaded in random order with repetition, so 63% of the requested keys exist. \
+         It is then flushed, and pending compactions finish. Read workloads other than `cold_*` \
+         warm the cache with a full scan. Filters and the cache serve some `cold_*` reads in \
+         every engine, so throughput can exceed the disk's baseline.",
+    );
+}
+
+fn settings(page: &mut Page) {
+    page.paragraph("## Settings");
+    let by_engine = engines::NAMES.map(engines::settings);
+    let rows = by_engine[0].iter().enumerate().map(|(index, (name, _))| {
+        let values = by_engine.iter().map(|all| all.get(index).map_or("-", |(_, value)| value));
+        [*name].into_iter().chain(values).map(str::to_owned).collect()
+    });
+    page.table(&["Setting", "Treering", "RocksDB", "fjall"], rows);
+    page.paragraph(
+        "All engines receive the same keys, values and order of operations. Unsynced writes \
+         survive a process crash in all three. A Treering round is rejected if it ends with more \
+         cached blocks than the peers' caches can hold.",
+    );
+    page.paragraph(
+        "Reads use each engine's fastest public call, without copying, and touch the first and \
+         last byte of every returned key and value. fjall has no multi-get, so it issues one get \
+         per key.",
+    );
+    page.paragraph(
+        "RocksDB is built as its own Makefile builds it, with `-O3 -march=native` and io_uring. \
+         There is no link-time optimization across C++ and Rust. Treering and fjall are built for \
+         generic x86-64, and Treering detects CPU features at run time.",
+    );
+}
+
+fn failures(page: &mut Page, results: &Results) {
+    if results.failures.is_empty() {
+        return;
+    }
+    page.paragraph("## Failures");
+    let rows = results.failures.iter().flat_map(|(workload, by_engine)| {
+        by_engine.iter().map(move |(engine, error)| {
+            let error = error.replace('|', "\\|").replace('\n', " ");
+            vec![format!("`{workload}`"), engine.clone(), error]
         })
     });
-    let behind: Vec<String> = behind.collect();
-    match behind.is_empty() {
-        true => say!(out, "No peer is faster in any row.\n"),
-        false => say!(out, "Where a peer is faster: {}.\n", behind.join(", ")),
-    }
-    memory(out, document, rows);
-    say!(
-        out,
-        "This is the engine alone; the server, also beside etcd and Redis, is in `bench/CLUSTER.md`.\n"
-    );
-    say!(out, "![Throughput as a multiple of RocksDB's]({charts}/ratios.svg)\n");
-    if !document.rounds_of("overwrite_long", "treering").is_empty() {
-        say!(out, "![Latency of puts at full speed]({charts}/latency.svg)\n");
-    }
+    page.table(&["Workload", "Engine", "Error"], rows);
 }
 
-/// The rows in which Treering's peak memory is above its limit, and above RocksDB's.
-fn memory(out: &mut String, document: &Document, rows: &[Row]) {
-    let mib =
-        |row: &Row, engine| document.spread(row.name, engine, |m| m.rss_bytes as f64 / 1048576.0);
-    let list = |pair: &dyn Fn(&Row) -> Option<(f64, f64)>| {
-        let above = rows.iter().filter_map(|row| {
-            let (ours, bound) = pair(row)?;
-            (ours > bound).then(|| format!("{} ({ours:.0} against {bound:.0} MiB)", row.name))
+/// Adds a table with one column per metric, in which each cell lists the medians of all engines.
+/// Workloads that measured none of the metrics are omitted.
+fn metric_table(page: &mut Page, results: &Results, workloads: &[Workload], metrics: &[Metric]) {
+    let rows = workloads.iter().filter_map(|workload| {
+        let cells = metrics.iter().map(|metric| {
+            let cells = compare(results, workload.name, *metric, |it| decimal(it.median));
+            if cells.iter().all(|cell| cell == "-") { "-".to_owned() } else { cells.join(" / ") }
         });
-        let above: Vec<String> = above.collect();
-        if above.is_empty() { "no row".to_owned() } else { above.join(", ") }
-    };
-    let limit = |row: &Row| (row.setting.memory_limit() >> 20) as f64;
-    say!(
-        out,
-        "Peak memory of the process is above Treering's limit, in its worst round, in {}. By the medians it is above RocksDB's in {}.\n",
-        list(&|row| Some((mib(row, "treering")?.most, limit(row)))),
-        list(&|row| Some((mib(row, "treering")?.median, mib(row, "rocksdb")?.median)))
-    );
+        let row: Vec<String> = [format!("`{}`", workload.name)].into_iter().chain(cells).collect();
+        row[1..].iter().any(|cell| cell != "-").then_some(row)
+    });
+    let mut header = vec!["Workload"];
+    header.extend(metrics.iter().map(|metric| metric.name));
+    page.table(&header, rows);
 }
 
-fn cell(spread: Option<Spread>) -> String {
-    match spread {
-        Some(Spread { median, least, most }) => {
-            format!("{} ({} to {})", short(median), short(least), short(most))
-        }
-        None => "-".to_owned(),
-    }
-}
-
-fn times(ratio: Option<f64>) -> String {
-    ratio.map_or("-".to_owned(), |ratio| match ratio < 1.0 {
-        true => format!("**{ratio:.2}x**"),
-        false => format!("{ratio:.2}x"),
+/// Formats `metric` for every engine. A peer's cell is bold if its median is lower than Treering's
+/// and the difference survives rounding.
+fn compare(
+    results: &Results,
+    workload: &str,
+    metric: Metric,
+    format: impl Fn(Summary) -> String,
+) -> [String; 3] {
+    let summaries = engines::NAMES.map(|engine| {
+        results.summary(workload, engine, metric.value).filter(|summary| summary.max > 0.0)
+    });
+    summaries.map(|summary| {
+        let Some(summary) = summary else { return "-".to_owned() };
+        let is_better = summaries[0].is_some_and(|treering| {
+            summary.median < treering.median && decimal(summary.median) != decimal(treering.median)
+        });
+        bold_if(is_better, format(summary))
     })
 }
 
-fn throughput(out: &mut String, document: &Document, rows: &[Row]) {
-    say!(out, "## Operations per second\n");
-    say!(out, "| row | Treering | RocksDB | fjall | to RocksDB | to fjall | target | reached |");
-    say!(out, "| --- | --- | --- | --- | --- | --- | --- | --- |");
-    for row in rows.iter().filter(|row| !row.is_device()) {
-        let of = |engine| cell(document.throughput(row.name, engine));
-        let to = |peer| times(document.ratio(row.name, peer).filter(|_| row.measures_throughput()));
-        let (target, reached) = match (row.target, document.verdict(row)) {
-            (Target::Tail, _) => ("see below".to_owned(), ""),
-            (_, Some((reached, text))) => (text, if reached { "yes" } else { "**no**" }),
-            _ => ("-".to_owned(), "-"),
-        };
-        say!(
-            out,
-            "| {} | {} | {} | {} | {} | {} | {target} | {reached} |",
-            row.name,
-            of("treering"),
-            of("rocksdb"),
-            of("fjall"),
-            to("rocksdb"),
-            to("fjall")
-        );
-    }
-    say!(out, "\nThe device alone, without an engine:\n");
-    say!(out, "| row | operations per second | p50 | p99 |");
-    say!(out, "| --- | --- | --- | --- |");
-    for row in rows.iter().filter(|row| row.is_device()) {
-        let p = |figure: fn(&Measurement) -> f64| {
-            document.spread(row.name, "device", figure).map_or(0.0, |spread| spread.median)
-        };
-        say!(
-            out,
-            "| {} | {} | {:.0} us | {:.0} us |",
-            row.name,
-            cell(document.throughput(row.name, "device")),
-            p(|m| m.latency.p50 as f64 / 1e3),
-            p(|m| m.latency.p99 as f64 / 1e3)
-        );
-    }
-    say!(
-        out,
-        "\nRows: `fill*` and `overwrite` count keys (5 M, defaults 1 M), the log is on and not synced; `read*` and `seek*` are timed over data \
-         filled in random order with repetition (63 % of the keys drawn exist), cached rows after one scan of everything; `multireadrandom` counts keys; \
-         `seekrandom_N` makes a cursor, seeks and takes N nexts; `overwrite_100k_per_s` is the same load for every engine, timed from the moment when a put was due, so the latencies below are what counts; \
-         `readwhilewriting` counts the reads of one thread beside one that overwrites without limit; \
-         `cold_*` have 10 M keys of 400 bytes, 64 MiB of cache and direct reads. Point reads count the keys that a filter or the cache answers \
-         without a read of the device, for every engine, so they can be more than the device alone gives.\n"
-    );
+fn with_range(summary: Option<Summary>, format: fn(f64) -> String) -> String {
+    summary.map_or("-".to_owned(), |Summary { median, min, max }| {
+        format!("{} ({} to {})", format(median), format(min), format(max))
+    })
 }
 
-fn tail(out: &mut String, document: &Document, rows: &[Row], heading: &str) {
-    let Some(row) = rows.iter().find(|row| row.target == Target::Tail) else { return };
-    let Some(figures) = document.tail(row.name) else { return };
-    say!(out, "{heading} Overwriting at full speed\n");
-    let secs = document.spread(row.name, "treering", |m| m.secs).map_or(0.0, |secs| secs.median);
-    say!(
-        out,
-        "All keys are there, then puts of random keys without pause for {secs:.0} s; every put is timed. Rounds: {}. \
-         Each engine writes as fast as it can, so the faster one asks more of the device and of the machine below it.\n",
-        document.rounds_of(row.name, "treering").len()
-    );
-    say!(out, "| | Treering | RocksDB | ratio | target | reached |");
-    say!(out, "| --- | --- | --- | --- | --- | --- |");
-    for (what, reached, ours, peer, unit) in figures {
-        let is_latency = matches!(what, "p99.9" | "longest put");
-        let target = if is_latency { "a third" } else { "no higher" };
-        let reached = if reached { "yes" } else { "**no**" };
-        let cell =
-            |it: Spread| format!("{:.2} {unit} ({:.2} to {:.2})", it.median, it.least, it.most);
-        let ratio = ours.median / peer.median;
-        say!(
-            out,
-            "| {what} | {} | {} | {ratio:.2} | {target} | {reached} |",
-            cell(ours),
-            cell(peer)
-        );
-    }
-    say!(out, "");
-    let pause = |figure: fn(&Measurement) -> u64| {
-        let spread = document.spread("device_pauses", "device", |m| figure(m) as f64)?;
-        Some(spread.median)
-    };
-    if let (Some(p999), Some(longest)) = (pause(|m| m.latency.p999), pause(|m| m.latency.max)) {
-        say!(
-            out,
-            "What the machine itself gives: a thread that only reads the clock, a microsecond at a time, beside one that computes and one that writes \
-             and syncs (`device_pauses`), has steps of {:.2} us at p99.9, and its longest takes {:.2} ms.\n",
-            p999 / 1e3,
-            longest / 1e6
-        );
-    }
+fn bold_if(is_bold: bool, text: String) -> String {
+    if is_bold { format!("**{text}**") } else { text }
 }
 
-/// Whether the targets hold in two runs made at different times.
-fn both_runs(out: &mut String, document: &Document, earlier: &Document, rows: &[Row]) {
-    say!(out, "## And at another time\n");
-    say!(
-        out,
-        "A run of commit {}, {}, {}, {} cores, as far as it went.\n",
-        earlier.commit,
-        earlier.date,
-        earlier.machine.cpu,
-        earlier.machine.cores
-    );
-    say!(out, "| row | to RocksDB then | to RocksDB now | target | reached in both |");
-    say!(out, "| --- | --- | --- | --- | --- |");
-    for row in rows {
-        let (Some(then), Some(now)) = (earlier.verdict(row), document.verdict(row)) else {
-            continue;
-        };
-        let both = if then.0 && now.0 { "yes" } else { "**no**" };
-        let of = |document: &Document| match row.target {
-            Target::ShareOf(other, _) => {
-                let share = document.share(row.name, other).unwrap_or_default();
-                format!("{:.0} % of {other}", share * 100.0)
-            }
-            _ => times(document.ratio(row.name, "rocksdb")),
-        };
-        let target = match row.target {
-            Target::Ratio(least) => format!("at least {least:.1}x"),
-            Target::ShareOf(_, least) => format!("at least {:.0} %", least * 100.0),
-            Target::Tail | Target::None => "latency, space, memory".to_owned(),
-        };
-        say!(out, "| {} | {} | {} | {target} | {both} |", row.name, of(earlier), of(document));
-    }
-    say!(out, "");
+/// Formats `value` with 2 decimals below 10, 1 below 100, and none otherwise.
+fn decimal(value: f64) -> String {
+    let decimals = usize::from(value < 10.0) + usize::from(value < 100.0);
+    format!("{value:.decimals$}")
 }
 
-fn latencies(out: &mut String, document: &Document, rows: &[Row]) {
-    say!(out, "## Latency\n");
-    say!(
-        out,
-        "Microseconds, medians over the rounds. In rows of fast operations one of 16 is timed; in cold, synced, steady and long rows all are. A multi_get is one operation here.\n"
-    );
-    say!(out, "| row | engine | p50 | p99 | p99.9 | p99.99 | longest |");
-    say!(out, "| --- | --- | --- | --- | --- | --- | --- |");
-    for row in rows.iter().filter(|row| !row.is_device()) {
-        for engine in engines::NAMES {
-            let p = |figure: fn(&Measurement) -> u64| {
-                let spread = document.spread(row.name, engine, |m| figure(m) as f64 / 1e3);
-                spread.map_or("-".to_owned(), |spread| short(spread.median))
-            };
-            let rounds = document.rounds_of(row.name, engine);
-            if rounds.iter().any(|round| round.latency.max > 0) {
-                say!(
-                    out,
-                    "| {} | {engine} | {} | {} | {} | {} | {} |",
-                    row.name,
-                    p(|m| m.latency.p50),
-                    p(|m| m.latency.p99),
-                    p(|m| m.latency.p999),
-                    p(|m| m.latency.p9999),
-                    p(|m| m.latency.max)
-                );
-            }
+/// Wraps a shell command with line continuations, after a space or a comma. Continuation lines are
+/// not indented, because indentation would split a comma-separated argument.
+fn wrap_command(command: &str) -> String {
+    wrap(command.split_inclusive([' ', ',']), WIDTH - 1).join("\\\n")
+}
+
+/// Concatenates `pieces` into lines of at most `width` characters. A piece is never split.
+fn wrap<'a>(pieces: impl Iterator<Item = &'a str>, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for piece in pieces {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + piece.chars().count() <= width => *line += piece,
+            _ => lines.push(piece.to_owned()),
         }
     }
-    say!(out, "");
+    lines
 }
 
-fn costs(out: &mut String, document: &Document, rows: &[Row]) {
-    say!(out, "## What it costs\n");
-    say!(
-        out,
-        "CPU seconds of all threads per million operations; bytes written to storage per byte of keys and values while the row ran (the long row: until compaction was done); \
-         bytes of files per byte of live keys and values; peak resident memory of the process.\n"
-    );
-    say!(out, "| row | engine | CPU s per M | write amp. | space amp. | peak MiB |");
-    say!(out, "| --- | --- | --- | --- | --- | --- |");
-    for row in rows.iter().filter(|row| !row.is_device()) {
-        for engine in engines::NAMES {
-            let of = |figure: fn(&Measurement) -> f64| {
-                document.spread(row.name, engine, figure).map_or(0.0, |spread| spread.median)
-            };
-            let Some(first) = document.rounds_of(row.name, engine).first() else { continue };
-            let optional = |there: bool, value: f64| match there {
-                true => format!("{value:.2}"),
-                false => "-".to_owned(),
-            };
-            say!(
-                out,
-                "| {} | {engine} | {:.2} | {} | {} | {:.0} |",
-                row.name,
-                of(|m| m.cpu_secs * 1e6 / m.ops.max(1) as f64),
-                optional(first.user_bytes > 0, of(write_amplification)),
-                optional(first.disk_bytes > 0, of(space_amplification)),
-                of(|m| m.rss_bytes as f64 / 1048576.0)
-            );
-        }
-    }
-    say!(out, "");
+/// A Markdown page under construction, as blocks that will be separated by blank lines.
+#[derive(Default)]
+struct Page {
+    blocks: Vec<String>,
 }
 
-fn settings(out: &mut String) {
-    say!(out, "## Settings\n");
-    say!(out, "| | Treering | RocksDB | fjall |");
-    say!(out, "| --- | --- | --- | --- |");
-    let all = engines::NAMES.map(engines::settings);
-    for (line, (what, ours)) in all[0].iter().enumerate() {
-        let of = |engine: usize| all[engine].get(line).map_or("-", |(_, text)| text);
-        say!(out, "| {what} | {ours} | {} | {} |", of(1), of(2));
+impl Page {
+    fn paragraph(&mut self, text: &str) {
+        let lines = wrap(text.split_inclusive(' '), WIDTH);
+        self.blocks.push(lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n"));
     }
-    say!(
-        out,
-        "\nRocksDB is built with -O3 for the processor at hand (-march=native, as its own Makefile does), without link-time optimisation across C++ and Rust. Treering and fjall are built for generic x86-64; Treering finds the CPU's features at run time. \
-         Values are taken where each engine pins them (Treering and RocksDB) or gives a reference-counted slice (fjall); first and last byte of every key and value are read.\n"
-    );
-}
 
-fn failures(out: &mut String, document: &Document) {
-    if document.failures.is_empty() {
-        return;
+    fn image(&mut self, description: &str, path: &Path) {
+        self.blocks.push(format!("![{description}]({})", path.display()));
     }
-    say!(out, "## What did not come to an end\n");
-    for (row, engines) in &document.failures {
-        for (engine, error) in engines {
-            say!(out, "- {row}, {engine}: {}", error.replace('|', "\\|"));
-        }
+
+    fn table(&mut self, header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
+        let mut lines = vec![header.join(" | "), vec!["---"; header.len()].join(" | ")];
+        lines.extend(rows.into_iter().map(|row| row.join(" | ")));
+        self.blocks.push(format!("| {} |", lines.join(" |\n| ")));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::tests::canned;
+    use crate::report::tests::sample_results;
+
+    fn assert_contains(text: &str, expected: &str) {
+        assert!(text.contains(expected), "{expected:?} is missing from:\n{text}");
+    }
 
     #[test]
-    fn the_report_shows_medians_ratios_and_failures() {
-        let text = text(&canned(), &[canned()], "charts");
-        assert!(text.contains(
-            "| fillrandom | 2.00 K (1.00 K to 3.00 K) | 200 (100 to 300) | - | 10.00x | - | at least 2.5x | yes |"
-        ), "{text}");
-        assert!(text.contains("| p99.9 | 1.00 us (1.00 to 1.00) | 1.00 us (1.00 to 1.00) | 1.00 | a third | **no** |"), "{text}");
-        assert!(text.contains("| fillrandom | 10.00x | 10.00x | at least 2.5x | yes |"), "{text}");
-        assert!(text.contains("- fillrandom, fjall: it \\| fell over"));
-        assert!(text.contains("it is above RocksDB's in no row."));
-        assert!(text.contains("**1 of 2 targets reached.**"));
+    fn report_shows_medians_ratios_and_failures() {
+        let text = render(&sample_results(), Path::new("charts"));
+        assert_contains(
+            &text,
+            "| `fillrandom` | 2.00 K (1.00 K to 3.00 K) | 200 (100 to 300) | - | 10.00x | - |",
+        );
+        assert_contains(&text, "| p99.9 (µs) | 1.00 (1.00 to 1.00) | 1.00 (1.00 to 1.00) | - |");
+        assert_contains(&text, "| `fillrandom` | fjall | open \\| failed |");
+    }
+
+    #[test]
+    fn results_in_which_a_peer_wins_are_bold() {
+        let mut results = sample_results();
+        for (engine, ops, rss_mib) in [("treering", 100, 30), ("rocksdb", 200, 17)] {
+            let rss_bytes = rss_mib << 20;
+            let measurement = Measurement { ops, secs: 1.0, rss_bytes, ..Measurement::default() };
+            results.add("readseq", engine, measurement);
+        }
+        let text = render(&results, Path::new("charts"));
+        assert_contains(&text, "| **0.50x** |");
+        assert_contains(&text, "| 30.0 / **17.0** / - |");
+    }
+
+    #[test]
+    fn prose_and_commands_are_wrapped() {
+        let mut results = sample_results();
+        results.command = format!("compare --workloads {}", ["fillrandom"; 30].join(","));
+        let text = render(&results, Path::new("charts"));
+        for line in text.lines().filter(|line| !line.starts_with('|')) {
+            assert!(line.chars().count() <= WIDTH, "{line}");
+        }
+        assert_contains(&text.replace("\\\n", ""), &results.command);
+    }
+
+    #[test]
+    fn chart_links_are_relative_to_the_report() {
+        let relative = |from, to| relative_path(Path::new(from), Path::new(to));
+        assert_eq!(relative("/a/docs", "/a/bench/charts"), Path::new("../bench/charts"));
+        assert_eq!(relative("/a", "/a/charts"), Path::new("charts"));
     }
 }

@@ -1,26 +1,25 @@
-//! The table on the screen, a line when a row is done.
+//! Formats the progress line that is printed after each workload.
 
-use super::{Document, short};
+use super::{Results, abbreviate};
 use crate::engines;
-use crate::row::Row;
+use crate::workload::Workload;
 
-/// A row's line: medians, ratios, and whether its target is reached.
-pub(crate) fn line(row: &Row, document: &Document) -> String {
-    let mut line = format!("{:<26}", row.name);
+/// Returns the median throughput of each engine, Treering's ratio to each peer, and any failures.
+pub(crate) fn line(workload: &Workload, results: &Results) -> String {
+    let mut line = format!("{:<26}", workload.name);
     for engine in engines::NAMES.iter().chain(&["device"]) {
-        if let Some(spread) = document.throughput(row.name, engine) {
-            line += &format!(" {engine} {:>7}/s", short(spread.median));
+        if let Some(summary) = results.throughput(workload.name, engine) {
+            line += &format!(" {engine} {:>7}/s", abbreviate(summary.median));
         }
     }
     for peer in &engines::NAMES[1..] {
-        if let Some(ratio) = document.ratio(row.name, peer).filter(|_| row.measures_throughput()) {
+        if let Some(ratio) =
+            results.ratio(workload.name, peer).filter(|_| workload.measures_throughput())
+        {
             line += &format!("  {ratio:.2}x {peer}");
         }
     }
-    if let Some((reached, text)) = document.verdict(row) {
-        line += &format!("  [{} {text}]", if reached { "ok:" } else { "MISSED:" });
-    }
-    for (engine, error) in document.failures.get(row.name).into_iter().flatten() {
+    for (engine, error) in results.failures.get(workload.name).into_iter().flatten() {
         line += &format!("\n  {engine} failed: {error}");
     }
     line
