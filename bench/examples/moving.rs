@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use treering_lsm::io::{AlignedBuffer, OpenMode, Operation, Request, choose};
 use treering_lsm::{Db, IngestOptions, IoChoice, Options, ReadOptions};
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type AnyResult<T> = Result<T, Box<dyn Error>>;
 
 const KEY_BYTES: usize = 16;
 const MIB: f64 = (1 << 20) as f64;
@@ -29,7 +29,7 @@ fn key(number: u64) -> [u8; KEY_BYTES] {
 }
 
 /// Fills `out` with incompressible bytes derived from `number`.
-fn value(number: u64, out: &mut [u8]) {
+fn fill_value(number: u64, out: &mut [u8]) {
     let mut state = number.wrapping_add(1);
     for chunk in out.chunks_mut(8) {
         state = state.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (state >> 29);
@@ -39,16 +39,16 @@ fn value(number: u64, out: &mut [u8]) {
 
 /// Writes `bytes` zeros with the I/O pattern that the engine uses for tables: direct I/O, 512 KiB
 /// requests, 4 in flight and one final sync. Returns the elapsed seconds.
-fn device(directory: &Path, bytes: u64) -> Outcome<f64> {
+fn measure_raw_write(directory: &Path, bytes: u64) -> AnyResult<f64> {
     const REQUEST_BYTES: usize = 512 << 10;
     let (disk, _) = choose(IoChoice::Auto)?;
     let path = directory.join("device.bin");
     let file = disk.open(&path, OpenMode::CREATE_DIRECT)?;
     let mut queue = disk.queue(4);
-    let mut spare: Vec<_> = (0..4).map(|_| AlignedBuffer::zeroed(REQUEST_BYTES)).collect();
+    let mut free_buffers: Vec<_> = (0..4).map(|_| AlignedBuffer::zeroed(REQUEST_BYTES)).collect();
     let started = Instant::now();
     for request in 0..bytes.div_ceil(REQUEST_BYTES as u64) {
-        let buffer = match spare.pop() {
+        let buffer = match free_buffers.pop() {
             Some(buffer) => buffer,
             None => {
                 let done = queue.wait().ok_or("the I/O queue returned no completion for a pending write")?;
@@ -72,14 +72,14 @@ fn device(directory: &Path, bytes: u64) -> Outcome<f64> {
 
 /// Takes a checkpoint while one thread writes at full speed, then verifies it. Returns the duration
 /// of the checkpoint and the number of tables that it linked.
-fn checkpoint(db: &Db, copy: &Path, entries: u64, value_bytes: usize) -> Outcome<(Duration, u64)> {
+fn measure_checkpoint(db: &Db, copy: &Path, entries: u64, value_bytes: usize) -> AnyResult<(Duration, u64)> {
     let (written, done) = (AtomicU64::new(entries), AtomicBool::new(false));
-    let (took, sequence) = std::thread::scope(|scope| {
+    let (elapsed, sequence) = std::thread::scope(|scope| {
         let writer = scope.spawn(|| -> treering_lsm::Result<()> {
             let mut bytes = vec![0; value_bytes];
             while !done.load(Ordering::Relaxed) {
                 let number = written.load(Ordering::Relaxed);
-                value(number, &mut bytes);
+                fill_value(number, &mut bytes);
                 db.put(&key(number), &bytes)?;
                 written.store(number + 1, Ordering::SeqCst);
             }
@@ -90,10 +90,10 @@ fn checkpoint(db: &Db, copy: &Path, entries: u64, value_bytes: usize) -> Outcome
         let before = written.load(Ordering::SeqCst);
         let started = Instant::now();
         let sequence = db.checkpoint(copy);
-        let took = started.elapsed();
+        let elapsed = started.elapsed();
         done.store(true, Ordering::Relaxed);
         writer.join().map_err(|_| "the writer thread panicked")??;
-        Ok::<_, Box<dyn Error>>((took, (before, sequence?)))
+        Ok::<_, Box<dyn Error>>((elapsed, (before, sequence?)))
     })?;
     let (before, _sequence) = sequence;
     let copy_db = Db::open(copy, options())?;
@@ -101,13 +101,13 @@ fn checkpoint(db: &Db, copy: &Path, entries: u64, value_bytes: usize) -> Outcome
     let mut count = 0u64;
     let scan = ReadOptions { fill_cache: false, ..ReadOptions::default() };
     let mut cursor = copy_db.default_keyspace().cursor(&scan)?;
-    let mut is_entry = cursor.seek_to_first()?;
-    while is_entry {
+    let mut is_valid = cursor.seek_to_first()?;
+    while is_valid {
         if cursor.key() != key(count) {
             return Err(format!("the checkpoint is missing entry {count} but contains later entries").into());
         }
         count += 1;
-        is_entry = cursor.next()?;
+        is_valid = cursor.next()?;
     }
     if count < before {
         return Err(
@@ -116,7 +116,7 @@ fn checkpoint(db: &Db, copy: &Path, entries: u64, value_bytes: usize) -> Outcome
     }
     let files = copy_db.stats().keyspaces.iter().flat_map(|k| &k.levels).map(|l| l.files).sum();
     copy_db.close()?;
-    Ok((took, files))
+    Ok((elapsed, files))
 }
 
 fn options() -> Options {
@@ -128,20 +128,20 @@ fn options() -> Options {
 
 /// Ingests `files` into a new database, checks its entry count and destroys it. Returns the
 /// duration of the ingest in seconds.
-fn ingest(
+fn measure_ingest(
     directory: &Path,
     files: &[PathBuf],
     entries: u64,
-    choice: IngestOptions,
-) -> Outcome<f64> {
+    ingest_options: IngestOptions,
+) -> AnyResult<f64> {
     let path = directory.join("target");
     let target = Db::open(&path, options())?;
     let started = Instant::now();
-    target.default_keyspace().ingest(files, &choice)?;
+    target.default_keyspace().ingest(files, &ingest_options)?;
     let seconds = started.elapsed().as_secs_f64();
-    let found = target.default_keyspace().estimate(..)?;
-    if found.entries != entries {
-        return Err(format!("the ingest target has {} entries, expected {entries}", found.entries).into());
+    let estimate = target.default_keyspace().estimate(..)?;
+    if estimate.entries != entries {
+        return Err(format!("the ingest target has {} entries, expected {entries}", estimate.entries).into());
     }
     target.close()?;
     Db::destroy(&path)?;
@@ -149,15 +149,15 @@ fn ingest(
     Ok(seconds)
 }
 
-fn main() -> Outcome<()> {
+fn main() -> AnyResult<()> {
     let mut arguments = std::env::args().skip(1);
-    let home = arguments
+    let base_directory = arguments
         .next()
         .map_or_else(|| std::env::temp_dir().join("treering-moving"), PathBuf::from);
     let mut number = |default: u64| arguments.next().map_or(Ok(default), |text| text.parse());
     let (mebibytes, value_bytes, rounds) = (number(1024)?, number(100)? as usize, number(3)?);
-    std::fs::create_dir_all(&home)?;
-    let directory = tempfile::tempdir_in(&home)?;
+    std::fs::create_dir_all(&base_directory)?;
+    let directory = tempfile::tempdir_in(&base_directory)?;
     let directory = directory.path();
     let mut entries = (mebibytes << 20) / (KEY_BYTES + value_bytes) as u64;
 
@@ -167,13 +167,13 @@ fn main() -> Outcome<()> {
     let db = Db::open(directory.join("source"), options())?;
     let mut bytes = vec![0; value_bytes];
     for number in 0..entries {
-        value(number, &mut bytes);
+        fill_value(number, &mut bytes);
         db.put(&key(number), &bytes)?;
     }
-    let (took, tables) = checkpoint(&db, &directory.join("copy"), entries, value_bytes)?;
+    let (elapsed, tables) = measure_checkpoint(&db, &directory.join("copy"), entries, value_bytes)?;
     println!(
         "checkpoint under full write load: {:.3} s, {tables} tables linked, none copied",
-        took.as_secs_f64()
+        elapsed.as_secs_f64()
     );
     Db::destroy(directory.join("copy"))?;
     db.default_keyspace().delete_range(&key(entries)[..]..)?;
@@ -184,7 +184,7 @@ fn main() -> Outcome<()> {
         "round", "MiB", "raw write", "export", "link+verify", "link only", "copy+verify"
     );
     for round in 1..=rounds {
-        let write_seconds = device(directory, mebibytes << 20)?;
+        let write_seconds = measure_raw_write(directory, mebibytes << 20)?;
         let started = Instant::now();
         let files =
             db.default_keyspace().export(.., directory.join("files"), &ReadOptions::default())?;
@@ -194,9 +194,9 @@ fn main() -> Outcome<()> {
         entries = files.iter().map(|file| file.entries).sum();
         let mut seconds = Vec::new();
         for (verify, copy) in [(true, false), (false, false), (true, true)] {
-            let mut choice = IngestOptions::default();
-            (choice.verify, choice.copy) = (verify, copy);
-            seconds.push(ingest(directory, &paths, entries, choice)?);
+            let mut ingest_options = IngestOptions::default();
+            (ingest_options.verify, ingest_options.copy) = (verify, copy);
+            seconds.push(measure_ingest(directory, &paths, entries, ingest_options)?);
         }
         let rate = |seconds: f64, mib: f64| format!("{:.0} MiB/s", mib / seconds);
         println!(

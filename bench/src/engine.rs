@@ -4,7 +4,7 @@
 //! and forwards the calls that the workloads measure. Other modules access the database only
 //! through this one.
 
-use crate::flags::{Codec, Filter, Io, Settings, Tuning};
+use crate::flags::{Codec, Filter, IoBackend, Settings, EngineSettings};
 use std::path::Path;
 use std::time::Duration;
 use treering_lsm as lsm;
@@ -16,7 +16,7 @@ pub(crate) type Failure = String;
 
 /// The contents of the `--db` directory.
 #[derive(Debug, Eq, PartialEq)]
-pub(crate) enum Directory {
+pub(crate) enum DirectoryState {
     /// The directory does not exist or contains no database files.
     Empty,
     /// The directory contains a Treering database and no unrelated files.
@@ -28,20 +28,20 @@ pub(crate) enum Directory {
 /// # Errors
 /// Fails if the directory cannot be read or contains a file that does not belong to Treering. A run
 /// must not create or destroy a database in such a directory.
-pub(crate) fn look(path: &Path) -> Result<Directory, Failure> {
-    let cannot =
+pub(crate) fn inspect_directory(path: &Path) -> Result<DirectoryState, Failure> {
+    let read_error =
         |error: std::io::Error| format!("--db={}: cannot read the directory: {error}", path.display());
     let entries = match std::fs::read_dir(path) {
         Ok(entries) => entries,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Directory::Empty),
-        Err(error) => return Err(cannot(error)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(DirectoryState::Empty),
+        Err(error) => return Err(read_error(error)),
     };
-    let mut found = Directory::Empty;
+    let mut found = DirectoryState::Empty;
     for entry in entries {
-        let name = entry.map_err(cannot)?.file_name();
+        let name = entry.map_err(read_error)?.file_name();
         let name = name.to_string_lossy();
         let kind = lsm::file::name::parse(&name);
-        if kind == Some(lsm::file::name::FileKind::Notes) || lsm::file::name::is_ignored(&name) {
+        if kind == Some(lsm::file::name::FileKind::InfoLog) || lsm::file::name::is_ignored(&name) {
             continue;
         }
         if kind.is_none() {
@@ -50,7 +50,7 @@ pub(crate) fn look(path: &Path) -> Result<Directory, Failure> {
                 path.display()
             ));
         }
-        found = Directory::Database;
+        found = DirectoryState::Database;
     }
     Ok(found)
 }
@@ -58,7 +58,7 @@ pub(crate) fn look(path: &Path) -> Result<Directory, Failure> {
 /// Destroys the database in `path`, if any. Fails without deleting anything if the directory
 /// contains unrelated files.
 pub(crate) fn destroy(path: &Path) -> Result<(), Failure> {
-    if look(path)? == Directory::Database {
+    if inspect_directory(path)? == DirectoryState::Database {
         lsm::Db::destroy(path).map_err(|error| error.to_string())?;
     }
     Ok(())
@@ -81,7 +81,7 @@ impl Engine {
         }
         let mut options = options(&settings.tuning);
         options.create_if_missing = settings.create_if_missing;
-        let db = lsm::Db::open(&settings.directory, options).map_err(say)?;
+        let db = lsm::Db::open(&settings.directory, options).map_err(to_failure)?;
         let keyspace = db.default_keyspace().clone();
         Ok(Engine { db, keyspace })
     }
@@ -89,17 +89,17 @@ impl Engine {
     /// Closes the database. On success, its files contain all acknowledged writes.
     pub(crate) fn close(self) -> Result<(), Failure> {
         drop(self.keyspace);
-        self.db.close().map_err(say)
+        self.db.close().map_err(to_failure)
     }
 
     #[inline]
-    pub(crate) fn put(&self, key: &[u8], value: &[u8], writes: &Writes) -> Result<(), Failure> {
-        self.keyspace.put_with(key, value, &writes.0).map_err(say)
+    pub(crate) fn put(&self, key: &[u8], value: &[u8], write_options: &WriteOptions) -> Result<(), Failure> {
+        self.keyspace.put_with(key, value, &write_options.0).map_err(to_failure)
     }
 
     #[inline]
-    pub(crate) fn delete(&self, key: &[u8], writes: &Writes) -> Result<(), Failure> {
-        self.keyspace.delete_with(key, &writes.0).map_err(say)
+    pub(crate) fn delete(&self, key: &[u8], write_options: &WriteOptions) -> Result<(), Failure> {
+        self.keyspace.delete_with(key, &write_options.0).map_err(to_failure)
     }
 
     #[inline]
@@ -109,22 +109,22 @@ impl Engine {
         key: &[u8],
         value: &[u8],
     ) -> Result<(), Failure> {
-        batch.put(&self.keyspace, key, value).map_err(say)
+        batch.put(&self.keyspace, key, value).map_err(to_failure)
     }
 
     #[inline]
     pub(crate) fn batch_delete(&self, batch: &mut WriteBatch, key: &[u8]) -> Result<(), Failure> {
-        batch.delete(&self.keyspace, key).map_err(say)
+        batch.delete(&self.keyspace, key).map_err(to_failure)
     }
 
     #[inline]
-    pub(crate) fn write(&self, batch: &WriteBatch, writes: &Writes) -> Result<(), Failure> {
-        self.db.write(batch, &writes.0).map_err(say)
+    pub(crate) fn write(&self, batch: &WriteBatch, write_options: &WriteOptions) -> Result<(), Failure> {
+        self.db.write(batch, &write_options.0).map_err(to_failure)
     }
 
     #[inline]
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<PinnedSlice>, Failure> {
-        self.keyspace.get(key).map_err(say)
+        self.keyspace.get(key).map_err(to_failure)
     }
 
     /// Looks up `keys` in one batch and calls `found` with each key that exists and its value.
@@ -137,7 +137,7 @@ impl Engine {
     ) -> Result<(), Failure> {
         let values = self.keyspace.multi_get(keys, options);
         for (key, value) in keys.iter().zip(values) {
-            if let Some(value) = value.map_err(say)? {
+            if let Some(value) = value.map_err(to_failure)? {
                 found(key, &value);
             }
         }
@@ -146,7 +146,7 @@ impl Engine {
 
     #[inline]
     pub(crate) fn cursor(&self, options: &ReadOptions) -> Result<Cursor, Failure> {
-        self.keyspace.cursor(options).map_err(say)
+        self.keyspace.cursor(options).map_err(to_failure)
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {
@@ -154,20 +154,20 @@ impl Engine {
     }
 
     pub(crate) fn flush(&self) -> Result<(), Failure> {
-        self.db.flush().map_err(say)
+        self.db.flush().map_err(to_failure)
     }
 
     pub(crate) fn compact(&self) -> Result<(), Failure> {
-        self.db.compact().map_err(say)
+        self.db.compact().map_err(to_failure)
     }
 
     pub(crate) fn wait_for_compactions(&self) -> Result<(), Failure> {
-        self.db.wait_for_compactions().map_err(say)
+        self.db.wait_for_compactions().map_err(to_failure)
     }
 
     /// Reads every table from disk and verifies all checksums.
     pub(crate) fn verify_tables(&self) -> Result<(), Failure> {
-        self.db.verify().map_err(say)
+        self.db.verify().map_err(to_failure)
     }
 
     pub(crate) fn stats(&self) -> Stats {
@@ -284,32 +284,32 @@ impl From<lsm::Stats> for Stats {
 
 /// Converts an engine error to a one-line message.
 #[cold]
-pub(crate) fn say(error: lsm::Error) -> Failure {
+pub(crate) fn to_failure(error: lsm::Error) -> Failure {
     error.to_string()
 }
 
 /// The write options of a benchmark.
-pub(crate) struct Writes(lsm::WriteOptions);
+pub(crate) struct WriteOptions(lsm::WriteOptions);
 
-impl Writes {
+impl WriteOptions {
     /// Selects the durability mode from `--sync` and `--disable_wal`. `disable_wal` takes
     /// precedence.
-    pub(crate) fn new(sync: bool, disable_wal: bool) -> Writes {
+    pub(crate) fn new(sync: bool, disable_wal: bool) -> WriteOptions {
         let durability = match (sync, disable_wal) {
             (_, true) => lsm::Durability::None,
             (true, false) => lsm::Durability::Sync,
             (false, false) => lsm::Durability::Buffered,
         };
-        Writes(lsm::WriteOptions { durability: Some(durability) })
+        WriteOptions(lsm::WriteOptions { durability: Some(durability) })
     }
 }
 
 /// Validates the engine options without accessing any file.
-pub(crate) fn check(tuning: &Tuning) -> Result<(), Failure> {
-    options(tuning).validate().map_err(say)
+pub(crate) fn validate_options(tuning: &EngineSettings) -> Result<(), Failure> {
+    options(tuning).validate().map_err(to_failure)
 }
 
-fn options(tuning: &Tuning) -> lsm::Options {
+fn options(tuning: &EngineSettings) -> lsm::Options {
     let mut keyspace = lsm::KeyspaceOptions::default();
     keyspace.block_bytes = tuning.block_bytes;
     let codec = match tuning.codec {
@@ -335,9 +335,9 @@ fn options(tuning: &Tuning) -> lsm::Options {
     options.write_buffer_bytes = Some(tuning.write_buffer_bytes);
     options.background_jobs = Some(tuning.jobs);
     options.io = match tuning.io {
-        Io::Auto => lsm::IoChoice::Auto,
-        Io::Uring => lsm::IoChoice::Uring,
-        Io::Posix => lsm::IoChoice::Posix,
+        IoBackend::Auto => lsm::IoChoice::Auto,
+        IoBackend::Uring => lsm::IoChoice::Uring,
+        IoBackend::Posix => lsm::IoChoice::Posix,
     };
     options.direct_io = tuning.direct_io;
     options.max_open_files = tuning.open_files;
@@ -350,15 +350,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_of_somebody_else_is_never_destroyed() {
+    fn destroy_rejects_directory_with_unrelated_files() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        assert_eq!(look(&path.join("missing")), Ok(Directory::Empty));
-        assert_eq!(look(path), Ok(Directory::Empty));
+        assert_eq!(inspect_directory(&path.join("missing")), Ok(DirectoryState::Empty));
+        assert_eq!(inspect_directory(path), Ok(DirectoryState::Empty));
         std::fs::write(path.join("CURRENT"), "").unwrap();
-        assert_eq!(look(path), Ok(Directory::Database));
+        assert_eq!(inspect_directory(path), Ok(DirectoryState::Database));
         std::fs::write(path.join("thesis.tex"), "years of work").unwrap();
-        assert!(look(path).unwrap_err().contains("\"thesis.tex\", which is not a Treering file"));
+        assert!(inspect_directory(path).unwrap_err().contains("\"thesis.tex\", which is not a Treering file"));
         assert!(destroy(path).is_err());
         assert!(path.join("thesis.tex").exists());
     }

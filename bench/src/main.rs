@@ -17,8 +17,8 @@
 mod engine;
 mod flags;
 mod generate;
-mod list;
-mod nearest;
+mod benchmarks;
+mod suggest;
 mod rate;
 mod report;
 mod run;

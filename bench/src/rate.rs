@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The stop condition of a benchmark thread: a duration or an operation count.
-pub(crate) struct Limit<'a> {
+pub(crate) struct RunLimit<'a> {
     seconds: u64,
     operations: u64,
     check_every: u64,
@@ -14,7 +14,7 @@ pub(crate) struct Limit<'a> {
     stop: &'a AtomicBool,
 }
 
-impl<'a> Limit<'a> {
+impl<'a> RunLimit<'a> {
     /// Creates a limit of `seconds`, or of `operations` if `seconds` is 0. The clock is checked
     /// every `check_every` operations. Setting `stop` ends the benchmark early.
     pub(crate) fn new(
@@ -22,14 +22,14 @@ impl<'a> Limit<'a> {
         operations: u64,
         check_every: u64,
         stop: &'a AtomicBool,
-    ) -> Limit<'a> {
-        Limit { seconds, operations, check_every, done: 0, start: Instant::now(), stop }
+    ) -> RunLimit<'a> {
+        RunLimit { seconds, operations, check_every, done: 0, start: Instant::now(), stop }
     }
 
     /// Counts the next `operations` and returns true if the thread must stop instead of running
     /// them.
     #[inline]
-    pub(crate) fn is_over(&mut self, operations: u64) -> bool {
+    pub(crate) fn should_stop(&mut self, operations: u64) -> bool {
         let before = self.done;
         self.done += operations;
         if self.stop.load(Ordering::Relaxed) {
@@ -44,7 +44,7 @@ impl<'a> Limit<'a> {
 }
 
 /// A rate limiter shared by all threads. Requests are scheduled in arrival order.
-pub(crate) struct RateLimit {
+pub(crate) struct RateLimiter {
     state: Mutex<RateState>,
 }
 
@@ -58,14 +58,14 @@ struct RateState {
 /// rate limiter.
 const BURST: Duration = Duration::from_millis(100);
 
-impl RateLimit {
+impl RateLimiter {
     /// Creates a limiter that allows `per_second` units per second.
-    pub(crate) fn new(per_second: f64) -> RateLimit {
-        RateLimit { state: Mutex::new(RateState { per_second, next: Instant::now() }) }
+    pub(crate) fn new(per_second: f64) -> RateLimiter {
+        RateLimiter { state: Mutex::new(RateState { per_second, next: Instant::now() }) }
     }
 
     /// Changes the rate. A rate of zero or less is ignored, as in RocksDB.
-    pub(crate) fn set(&self, per_second: f64) {
+    pub(crate) fn set_rate(&self, per_second: f64) {
         if per_second > 0.0
             && let Ok(mut state) = self.state.lock()
         {
@@ -74,7 +74,7 @@ impl RateLimit {
     }
 
     /// Blocks until the caller may consume `units`.
-    pub(crate) fn take(&self, units: u64) {
+    pub(crate) fn acquire(&self, units: u64) {
         let Ok(mut state) = self.state.lock() else { return };
         let now = Instant::now();
         let from = now.checked_sub(BURST).map_or(now, |earliest| state.next.max(earliest));
@@ -89,20 +89,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_that_would_go_over_the_count_is_not_run() {
+    fn batch_that_exceeds_operation_limit_is_not_run() {
         let stop = AtomicBool::new(false);
-        let mut limit = Limit::new(0, 10, 1000, &stop);
-        let batches = (0..100).take_while(|_| !limit.is_over(3)).count();
+        let mut limit = RunLimit::new(0, 10, 1000, &stop);
+        let batches = (0..100).take_while(|_| !limit.should_stop(3)).count();
         assert_eq!(batches, 3);
         stop.store(true, Ordering::Relaxed);
-        assert!(Limit::new(0, 10, 1000, &stop).is_over(1));
+        assert!(RunLimit::new(0, 10, 1000, &stop).should_stop(1));
     }
 
     #[test]
-    fn a_rate_delays_what_comes_too_early() {
-        let rate = RateLimit::new(1000.0);
+    fn rate_limiter_delays_excess_requests() {
+        let rate = RateLimiter::new(1000.0);
         let start = Instant::now();
-        (0..20).for_each(|_| rate.take(10));
+        (0..20).for_each(|_| rate.acquire(10));
         assert!(start.elapsed() >= Duration::from_millis(80), "200 units at 1000 per second must be delayed, even with a burst of 100");
     }
 }

@@ -1,16 +1,16 @@
 //! The top level of a run. It opens the database, executes the benchmark list and prints the
 //! results in RocksDB's format.
 
-use crate::engine::{self, Directory, Engine, Failure, Writes};
+use crate::engine::{self, DirectoryState, Engine, Failure, WriteOptions};
 use crate::flags::Settings;
 use crate::generate::value::ValueBuffer;
-use crate::list::{Effect, Form, Item, Sizes};
-use crate::rate::RateLimit;
-use crate::report::engine_stats::{self, StatsText};
-use crate::report::json::Document;
+use crate::benchmarks::{Effect, Form, ListEntry, BenchmarkParams};
+use crate::rate::RateLimiter;
+use crate::report::engine_stats::{self, StatsFormatter};
+use crate::report::json::JsonReport;
 use crate::report::repeats::Repeats;
-use crate::report::result::Outcome;
-use crate::report::thread_stats::{SharedCount, ThreadStats, Watch};
+use crate::report::result::BenchmarkResult;
+use crate::report::thread_stats::{SharedCount, ThreadStats, ReportOptions};
 use crate::report::{csv, header, local_time, memory};
 use crate::verify::{self, Run};
 use crate::workload::{self, Context, Shared, Worker};
@@ -31,14 +31,14 @@ struct Session<'a> {
     settings: &'a Settings,
     engine: Option<Engine>,
     threads_started: u64,
-    stats_text: Mutex<StatsText>,
+    stats_text: Mutex<StatsFormatter>,
     /// Number of write calls since the database was opened or its statistics were reset.
     writes: u64,
-    document: Option<Document>,
+    json_report: Option<JsonReport>,
     /// The benchmark runs that this process has completed, for `verify` and `verify_hint`.
     runs: Vec<Run>,
     /// Whether `runs` accounts for all data in the database.
-    knows_data: bool,
+    has_full_history: bool,
 }
 
 /// Runs all benchmarks in `settings`.
@@ -46,7 +46,7 @@ struct Session<'a> {
 /// # Errors
 /// Returns a one-line message that names the flag, benchmark or file that failed.
 pub(crate) fn run(settings: &Settings) -> Result<(), Failure> {
-    engine::check(&settings.tuning)?;
+    engine::validate_options(&settings.tuning)?;
     let json_path = Path::new(&settings.flags.json);
     let json_file = match settings.flags.json.as_str() {
         "" => None,
@@ -55,7 +55,7 @@ pub(crate) fn run(settings: &Settings) -> Result<(), Failure> {
     if settings.flags.seed == 0 {
         println!("Set seed to {} because --seed was 0", settings.seed);
     }
-    let is_empty = prepare(settings)?;
+    let is_empty = prepare_directory(settings)?;
     let date = local_time::date();
     let mut session = Session {
         settings,
@@ -63,9 +63,9 @@ pub(crate) fn run(settings: &Settings) -> Result<(), Failure> {
         threads_started: 0,
         stats_text: Mutex::default(),
         writes: 0,
-        document: json_file.as_ref().map(|_| Document::new()),
+        json_report: json_file.as_ref().map(|_| JsonReport::new()),
         runs: Vec::new(),
-        knows_data: is_empty,
+        has_full_history: is_empty,
     };
     session.open()?;
     eprintln!("{}", header::environment());
@@ -74,23 +74,23 @@ pub(crate) fn run(settings: &Settings) -> Result<(), Failure> {
     }
     let backend = session.engine()?.stats().io_backend;
     println!("{}", header::text(settings, &backend));
-    for item in &settings.items {
-        session.item(item).map_err(|error| format!("{}: {error}", item.name.name))?;
+    for entry in &settings.items {
+        session.run_entry(entry).map_err(|error| format!("{}: {error}", entry.benchmark.name))?;
     }
     session.finish(json_file.map(|file| (file, json_path, date.as_str())))
 }
 
 /// Checks the database directory and destroys an existing database if the settings require it.
 /// Returns true if the directory now contains no database.
-fn prepare(settings: &Settings) -> Result<bool, Failure> {
-    match engine::look(&settings.directory)? {
-        Directory::Empty => Ok(true),
-        Directory::Database if settings.keep_database => Ok(false),
-        Directory::Database if settings.may_destroy => {
+fn prepare_directory(settings: &Settings) -> Result<bool, Failure> {
+    match engine::inspect_directory(&settings.directory)? {
+        DirectoryState::Empty => Ok(true),
+        DirectoryState::Database if settings.keep_database => Ok(false),
+        DirectoryState::Database if settings.may_destroy => {
             engine::destroy(&settings.directory)?;
             Ok(true)
         }
-        Directory::Database => Err(format!(
+        DirectoryState::Database => Err(format!(
             "--db={}: contains a database, and --benchmarks has no fill benchmark; \
              pass --use_existing_db=1 to use it or --use_existing_db=0 to destroy it",
             settings.directory.display()
@@ -106,7 +106,7 @@ impl Session<'_> {
     fn open(&mut self) -> Result<(), Failure> {
         let start = Instant::now();
         self.engine = Some(Engine::open(self.settings)?);
-        crate::report::notes::write(&self.settings.directory)?;
+        crate::report::info_log::write(&self.settings.directory)?;
         if self.settings.flags.report_open_timing {
             println!("OpenDb:     {} milliseconds", start.elapsed().as_secs_f64() * 1e3);
         }
@@ -118,10 +118,10 @@ impl Session<'_> {
     }
 
     /// Runs one entry of the benchmark list, including its warm-ups and repeats.
-    fn item(&mut self, item: &Item) -> Result<(), Failure> {
-        if item.name.effect == Effect::Fills {
+    fn run_entry(&mut self, entry: &ListEntry) -> Result<(), Failure> {
+        if entry.benchmark.effect == Effect::Fills {
             if self.settings.keep_database {
-                println!("{:<12} : skipped (--use_existing_db is true)", item.name.name);
+                println!("{:<12} : skipped (--use_existing_db is true)", entry.benchmark.name);
                 return Ok(());
             }
             if let Some(engine) = self.engine.take() {
@@ -129,37 +129,37 @@ impl Session<'_> {
             }
             engine::destroy(&self.settings.directory)?;
             self.open()?;
-            self.knows_data = true;
+            self.has_full_history = true;
         }
-        if item.name.form == Form::Command {
-            return self.command(item.name.name);
+        if entry.benchmark.form == Form::Command {
+            return self.run_command(entry.benchmark.name);
         }
         println!("DB path: [{}]", self.settings.directory.display());
-        let name = item.name.name;
-        if item.warmups > 0 {
-            println!("Warming up benchmark by running {} times", item.warmups);
+        let name = entry.benchmark.name;
+        if entry.warmups > 0 {
+            println!("Warming up benchmark by running {} times", entry.warmups);
         }
-        for i in 0..item.warmups {
-            self.benchmark(item, i, true)?;
+        for i in 0..entry.warmups {
+            self.run_benchmark(entry, i, true)?;
         }
-        if item.repeats > 1 {
-            println!("Running benchmark for {} times", item.repeats);
+        if entry.repeats > 1 {
+            println!("Running benchmark for {} times", entry.repeats);
         }
         let mut repeats = Repeats::default();
-        for i in 0..item.repeats {
-            let outcome = self.benchmark(item, i, false)?;
-            repeats.add(outcome.operations_per_second(), outcome.megabytes_per_second());
+        for i in 0..entry.repeats {
+            let result = self.run_benchmark(entry, i, false)?;
+            repeats.add(result.operations_per_second(), result.megabytes_per_second());
             let line = match self.settings.flags.confidence_interval_only {
-                true => repeats.confidence(name),
-                false => repeats.running(name),
+                true => repeats.confidence_line(name),
+                false => repeats.running_average_line(name),
             };
-            print_all(line);
+            print_if_some(line);
         }
-        print_all(repeats.last(name));
+        print_if_some(repeats.summary(name));
         Ok(())
     }
 
-    fn command(&mut self, name: &str) -> Result<(), Failure> {
+    fn run_command(&mut self, name: &str) -> Result<(), Failure> {
         let engine = self.engine()?;
         match name {
             "flush" => {
@@ -197,17 +197,17 @@ impl Session<'_> {
     fn stats_text(&self) -> Result<String, Failure> {
         let stats = self.engine()?.stats();
         let mut text = self.stats_text.lock().map_err(|error| error.to_string())?;
-        Ok(text.text(&stats, self.writes))
+        Ok(text.format(&stats, self.writes))
     }
 
     fn verify(&mut self) -> Result<(), Failure> {
         let start = Instant::now();
         let mut runs: Vec<Run> = Vec::new();
-        for items in self.settings.earlier.iter().flatten() {
+        for items in self.settings.previous_lists.iter().flatten() {
             runs.extend(verify::plan(self.settings, items));
         }
         runs.extend(self.runs.iter().cloned());
-        let is_known = self.knows_data || self.settings.earlier.is_some();
+        let is_known = self.has_full_history || self.settings.previous_lists.is_some();
         let report = verify::verify(self.settings, self.engine()?, is_known.then_some(&runs))?;
         let seconds = start.elapsed().as_secs_f64();
         println!(
@@ -217,62 +217,62 @@ impl Session<'_> {
             report.gets,
             report.checked
         );
-        if let Some(document) = &mut self.document {
-            document.add_check("verify", seconds, report.figures());
+        if let Some(json_report) = &mut self.json_report {
+            json_report.add_check("verify", seconds, report.to_json());
         }
         Ok(())
     }
 
     /// Runs a benchmark once and prints its result line.
-    fn benchmark(&mut self, item: &Item, run: u32, is_warmup: bool) -> Result<Outcome, Failure> {
-        let sizes = Sizes::of(&self.settings.flags, item.name);
+    fn run_benchmark(&mut self, entry: &ListEntry, run: u32, is_warmup: bool) -> Result<BenchmarkResult, Failure> {
+        let params = BenchmarkParams::new(&self.settings.flags, entry.benchmark);
         let first_thread = self.threads_started;
-        self.threads_started += sizes.threads as u64;
-        let (outcome, written) = self.threads(item, sizes, first_thread)?;
-        self.writes += outcome.writes;
+        self.threads_started += params.threads as u64;
+        let (result, written) = self.run_threads(entry, params, first_thread)?;
+        self.writes += result.writes;
         self.runs.push(Run {
-            name: item.name,
-            sizes,
+            benchmark: entry.benchmark,
+            params,
             first_thread,
-            is_fresh: item.name.effect == Effect::Fills
+            is_fresh: entry.benchmark.effect == Effect::Fills
                 && run == 0
-                && (is_warmup || item.warmups == 0),
+                && (is_warmup || entry.warmups == 0),
             written,
-            is_cut: false,
+            is_interrupted: false,
         });
-        let name = item.name.name;
-        println!("{}", outcome.text(name, self.settings.flags.histogram));
-        if let Some(document) = &mut self.document {
-            document.add(name, run, is_warmup, sizes.threads, &outcome);
+        let name = entry.benchmark.name;
+        println!("{}", result.text(name, self.settings.flags.histogram));
+        if let Some(json_report) = &mut self.json_report {
+            json_report.add(name, run, is_warmup, params.threads, &result);
         }
-        Ok(outcome)
+        Ok(result)
     }
 
     /// Runs the threads of a benchmark. Returns the merged result and the number of keys that each
     /// thread wrote.
-    fn threads(
+    fn run_threads(
         &self,
-        item: &Item,
-        sizes: Sizes,
+        entry: &ListEntry,
+        params: BenchmarkParams,
         first_thread: u64,
-    ) -> Result<(Outcome, Vec<u64>), Failure> {
+    ) -> Result<(BenchmarkResult, Vec<u64>), Failure> {
         let settings = self.settings;
         let flags = &settings.flags;
-        let has_background = item.name.form == Form::ThreadsAndOne;
+        let has_background = entry.benchmark.form == Form::ThreadsAndOne;
         let shared = Shared {
-            foreground: AtomicUsize::new(sizes.threads - usize::from(has_background)),
+            foreground: AtomicUsize::new(params.threads - usize::from(has_background)),
             stop: AtomicBool::new(false),
-            read_rate: rate(settings, item, flags.benchmark_read_rate_limit),
-            write_rate: rate(settings, item, flags.benchmark_write_rate_limit),
+            read_rate: rate(settings, entry, flags.benchmark_read_rate_limit),
+            write_rate: rate(settings, entry, flags.benchmark_write_rate_limit),
         };
         let context = Context {
             settings,
             engine: self.engine()?,
-            sizes,
-            writes: Writes::new(sizes.sync, flags.disable_wal),
+            params,
+            write_options: WriteOptions::new(params.sync, flags.disable_wal),
             buffer: ValueBuffer::new(
                 flags.compression_ratio,
-                workload::value_size(settings, &sizes).max(),
+                workload::value_size(settings, &params).max(),
             ),
             shared: &shared,
         };
@@ -281,7 +281,7 @@ impl Session<'_> {
                 eprint!("{text}");
             }
         };
-        let watch = self.watch(&print_stats);
+        let report_options = self.report_options(&print_stats);
         let reporter = match flags.report_interval_seconds {
             0 => None,
             seconds => {
@@ -289,16 +289,16 @@ impl Session<'_> {
                 Some((file, Duration::from_secs(seconds as u64)))
             }
         };
-        let counts: Vec<SharedCount> = (0..sizes.threads).map(|_| SharedCount::default()).collect();
+        let counts: Vec<SharedCount> = (0..params.threads).map(|_| SharedCount::default()).collect();
         let is_counted = reporter.is_some();
-        let barrier = Barrier::new(sizes.threads);
+        let barrier = Barrier::new(params.threads);
         let body = |id: usize| {
             barrier.wait();
             let count = is_counted.then(|| &counts[id]);
-            let stats = ThreadStats::start(id, watch, count);
+            let stats = ThreadStats::start(id, report_options, count);
             let seed = settings.seed.wrapping_add(first_thread + 1 + id as u64);
             let mut worker = Worker { id, seed, stats };
-            let result = workload::run(item.name.name, &context, &mut worker);
+            let result = workload::run(entry.benchmark.name, &context, &mut worker);
             worker.stats.stop();
             if result.is_err() {
                 shared.stop.store(true, Ordering::Relaxed);
@@ -316,7 +316,7 @@ impl Session<'_> {
             }
             let body = &body;
             let threads: Vec<_> =
-                (0..sizes.threads).map(|id| scope.spawn(move || body(id))).collect();
+                (0..params.threads).map(|id| scope.spawn(move || body(id))).collect();
             let results = threads.into_iter().map(|thread| {
                 thread.join().unwrap_or_else(|_| Err("a benchmark thread panicked".to_owned()))
             });
@@ -326,19 +326,19 @@ impl Session<'_> {
         });
         let threads = results.into_iter().collect::<Result<Vec<ThreadStats<'_>>, Failure>>()?;
         let written = threads.iter().map(|thread| thread.keys_written).collect();
-        Ok((Outcome::merge(&threads), written))
+        Ok((BenchmarkResult::merge(&threads), written))
     }
 
-    fn watch<'a>(&self, print_stats: &'a (dyn Fn() + Sync)) -> Watch<'a> {
+    fn report_options<'a>(&self, print_stats: &'a (dyn Fn() + Sync)) -> ReportOptions<'a> {
         let flags = &self.settings.flags;
         let interval = match (flags.stats_interval_seconds, flags.stats_interval) {
             (1.., _) => Some(INTERVAL_CHECK_OPERATIONS),
             (_, 0) => None,
             (_, operations) => Some(operations as u64),
         };
-        Watch {
-            latencies: flags.histogram || self.document.is_some(),
-            precise: self.document.is_some(),
+        ReportOptions {
+            latencies: flags.histogram || self.json_report.is_some(),
+            precise: self.json_report.is_some(),
             slow_micros: flags.slow_usecs,
             interval: interval.filter(|_| flags.progress_reports),
             interval_seconds: flags.stats_interval_seconds as u64,
@@ -359,9 +359,9 @@ impl Session<'_> {
         if let Some(engine) = self.engine.take() {
             engine.close()?;
         }
-        if let (Some((mut file, path, date)), Some(document)) = (json, self.document.take()) {
-            let document = document.finish(self.settings, date, &stats);
-            writeln!(file, "{document:#}")
+        if let (Some((mut file, path, date)), Some(json_report)) = (json, self.json_report.take()) {
+            let json_report = json_report.finish(self.settings, date, &stats);
+            writeln!(file, "{json_report:#}")
                 .map_err(|error| format!("--json={}: {error}", path.display()))?;
         }
         Ok(())
@@ -374,11 +374,11 @@ impl Session<'_> {
         let list: Option<Vec<String>> = settings
             .items
             .iter()
-            .filter(|item| item.name.form != Form::Command)
-            .map(|item| self.hint_item(item))
+            .filter(|entry| entry.benchmark.form != Form::Command)
+            .map(|entry| self.hint_entry(entry))
             .collect();
-        let writes = settings.items.iter().any(|item| item.name.effect != Effect::Reads);
-        let list = list.filter(|_| writes && self.knows_data && !settings.keep_database)?;
+        let writes = settings.items.iter().any(|entry| entry.benchmark.effect != Effect::Reads);
+        let list = list.filter(|_| writes && self.has_full_history && !settings.keep_database)?;
         let (seed, list) = (settings.seed, list.join(","));
         Some(format!(
             "To verify every value in a later process, pass the same flags and: \
@@ -386,12 +386,12 @@ impl Session<'_> {
         ))
     }
 
-    fn hint_item(&self, item: &Item) -> Option<String> {
-        let name = item.name.name;
-        let runs = || self.runs.iter().filter(|run| std::ptr::eq(run.name, item.name));
-        let is_open = |run: &Run| Run { written: Vec::new(), ..run.clone() }.is_open(self.settings);
-        let count = item.repeats + item.warmups;
-        if !runs().any(is_open) {
+    fn hint_entry(&self, entry: &ListEntry) -> Option<String> {
+        let name = entry.benchmark.name;
+        let runs = || self.runs.iter().filter(|run| std::ptr::eq(run.benchmark, entry.benchmark));
+        let has_unknown_write_count = |run: &Run| Run { written: Vec::new(), ..run.clone() }.has_unknown_write_count(self.settings);
+        let count = entry.repeats + entry.warmups;
+        if !runs().any(has_unknown_write_count) {
             // Replay depends only on the total number of runs, so warm-ups count as repeats.
             return Some(if count == 1 { name.to_owned() } else { format!("{name}[X{count}]") });
         }
@@ -405,17 +405,17 @@ impl Session<'_> {
     }
 }
 
-fn rate(settings: &Settings, item: &Item, per_second: u64) -> Option<RateLimit> {
+fn rate(settings: &Settings, entry: &ListEntry, per_second: u64) -> Option<RateLimiter> {
     match per_second {
-        0 if settings.sine.is_some() && item.name.name == "mixgraph" => {
-            Some(RateLimit::new(SINE_START_RATE))
+        0 if settings.sine.is_some() && entry.benchmark.name == "mixgraph" => {
+            Some(RateLimiter::new(SINE_START_RATE))
         }
         0 => None,
-        rate => Some(RateLimit::new(rate as f64)),
+        rate => Some(RateLimiter::new(rate as f64)),
     }
 }
 
-fn print_all(line: Option<String>) {
+fn print_if_some(line: Option<String>) {
     if let Some(line) = line {
         println!("{line}");
     }

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 #[test]
-fn open_files_lets_many_tables_work_under_a_low_descriptor_limit() {
+fn open_files_allows_more_tables_than_descriptor_limit() {
     let directory = tempfile::tempdir().unwrap();
     let output = Command::new("sh")
         .args(["-c", r#"ulimit -n 48 && exec "$@""#, "sh", env!("CARGO_BIN_EXE_db_bench")])

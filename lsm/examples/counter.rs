@@ -19,7 +19,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let views = db.create_keyspace("views", options)?;
 
     thread::scope(|scope| {
-        let counting: Vec<_> = (0..THREADS)
+        let workers: Vec<_> = (0..THREADS)
             .map(|thread| {
                 let (db, views) = (&db, &views);
                 scope.spawn(move || -> treering_lsm::Result<()> {
@@ -40,7 +40,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 })
             })
             .collect();
-        counting.into_iter().try_for_each(|thread| thread.join().expect("a counting thread panicked"))
+        workers.into_iter().try_for_each(|thread| thread.join().expect("a counting thread panicked"))
     })?;
     println!("{} views counted by {THREADS} threads", THREADS * VIEWS);
 

@@ -44,7 +44,7 @@ const SEED: u64 = 1;
 /// The database's path on the simulated disk.
 const DIRECTORY: &str = "/db";
 /// The longest value that the text file lists in full.
-const SHOWN_BYTES_MAX: usize = 200;
+const INLINE_VALUE_BYTES_MAX: usize = 200;
 
 type Model = BTreeMap<(String, Vec<u8>), Vec<u8>>;
 
@@ -70,14 +70,14 @@ fn options() -> Options {
 }
 
 /// An open database and the model of its expected contents.
-struct World {
+struct Fixture {
     db: Db,
     keyspaces: Vec<Keyspace>,
     model: Model,
 }
 
-impl World {
-    fn open(disk: &SimDisk, model: Model) -> treering_lsm::Result<World> {
+impl Fixture {
+    fn open(disk: &SimDisk, model: Model) -> treering_lsm::Result<Fixture> {
         let db = Db::open_in(Environment::manual(Arc::new(disk.clone())), DIRECTORY, options())?;
         let mut keyspaces = vec![db.default_keyspace().clone()];
         for (name, compression, filter) in [
@@ -89,7 +89,7 @@ impl World {
                 Err(_) => db.create_keyspace(name, keyspace_options(compression, filter))?,
             });
         }
-        Ok(World { db, keyspaces, model })
+        Ok(Fixture { db, keyspaces, model })
     }
 
     /// Commits one batch. Each operation is a keyspace index, a key, and a value or `None` to
@@ -102,15 +102,15 @@ impl World {
         let mut batch = WriteBatch::new();
         for (keyspace, key, value) in operations {
             let keyspace = &self.keyspaces[*keyspace];
-            let place = (keyspace.name(), key.clone().into_bytes());
+            let model_key = (keyspace.name(), key.clone().into_bytes());
             match value {
                 Some(value) => {
                     batch.put(keyspace, key.as_bytes(), value)?;
-                    self.model.insert(place, value.clone());
+                    self.model.insert(model_key, value.clone());
                 }
                 None => {
                     batch.delete(keyspace, key.as_bytes())?;
-                    self.model.remove(&place);
+                    self.model.remove(&model_key);
                 }
             }
         }
@@ -138,58 +138,58 @@ fn key(number: usize) -> String {
     }
 }
 
-fn make(disk: &SimDisk) -> treering_lsm::Result<(SimDisk, Model)> {
-    let mut world = World::open(disk, Model::new())?;
+fn build_database(disk: &SimDisk) -> treering_lsm::Result<(SimDisk, Model)> {
+    let mut fixture = Fixture::open(disk, Model::new())?;
     for keyspace in 0..3 {
-        world.fill(keyspace, 1, 1)?;
+        fixture.fill(keyspace, 1, 1)?;
         // Create two overlapping tables so that compaction rewrites them. A single table would only
         // be moved.
-        world.db.flush()?;
-        world.fill(keyspace, 7, 1)?;
+        fixture.db.flush()?;
+        fixture.fill(keyspace, 7, 1)?;
     }
-    world.db.compact()?;
-    world.write(&[(0, "first run".into(), Some(b"1".to_vec()))], Durability::Sync)?;
-    let model = world.model;
-    drop(world.keyspaces);
-    world.db.close()?;
+    fixture.db.compact()?;
+    fixture.write(&[(0, "first run".into(), Some(b"1".to_vec()))], Durability::Sync)?;
+    let model = fixture.model;
+    drop(fixture.keyspaces);
+    fixture.db.close()?;
 
-    let mut world = World::open(disk, model)?;
-    world.fill(0, 4, 2)?;
-    world.fill(2, 10, 2)?;
-    let snapshot = world.db.snapshot();
-    world.fill(0, 8, 3)?;
-    world.fill(1, 5, 3)?;
-    world.write(&[(0, key(16), None), (1, key(10), None)], Durability::None)?;
-    world.db.flush()?;
+    let mut fixture = Fixture::open(disk, model)?;
+    fixture.fill(0, 4, 2)?;
+    fixture.fill(2, 10, 2)?;
+    let snapshot = fixture.db.snapshot();
+    fixture.fill(0, 8, 3)?;
+    fixture.fill(1, 5, 3)?;
+    fixture.write(&[(0, key(16), None), (1, key(10), None)], Durability::None)?;
+    fixture.db.flush()?;
 
     let synced: Vec<u8> = (0..4_500u32).map(|i| (i / 50) as u8).collect();
-    world.write(&[(0, "synced".into(), Some(synced))], Durability::Sync)?;
+    fixture.write(&[(0, "synced".into(), Some(synced))], Durability::Sync)?;
     // After a sync, the WAL zero-fills 256 KiB ahead of its end. Simulating a full disk keeps those
     // zeros out of the golden files.
     disk.set_free_bytes(Some(0));
-    world.write(&[(1, "after the mark".into(), Some(Vec::new()))], Durability::Buffered)?;
+    fixture.write(&[(1, "after the mark".into(), Some(Vec::new()))], Durability::Buffered)?;
     disk.set_free_bytes(None);
     let long: Vec<u8> = (0..28_300u32).map(|i| (i / 200) as u8).collect();
-    world.write(&[(2, "long".into(), Some(long))], Durability::Buffered)?;
-    let everywhere = (0..3).map(|keyspace| (keyspace, "batch".to_owned(), Some(b"all".to_vec())));
-    let mut everywhere: Vec<_> = everywhere.collect();
-    everywhere.push((0, key(3), None));
-    world.write(&everywhere, Durability::Buffered)?;
+    fixture.write(&[(2, "long".into(), Some(long))], Durability::Buffered)?;
+    let operations = (0..3).map(|keyspace| (keyspace, "batch".to_owned(), Some(b"all".to_vec())));
+    let mut operations: Vec<_> = operations.collect();
+    operations.push((0, key(3), None));
+    fixture.write(&operations, Durability::Buffered)?;
     let image = disk.after_kill();
     drop(snapshot);
-    Ok((image, world.model))
+    Ok((image, fixture.model))
 }
 
 fn describe(model: &Model) -> String {
     let mut text =
         String::from("# keyspace TAB key TAB value, or #length and CRC-32C of a long one\n");
     for ((keyspace, key), value) in model {
-        let shown = if value.len() <= SHOWN_BYTES_MAX {
+        let rendered = if value.len() <= INLINE_VALUE_BYTES_MAX {
             value.escape_ascii().to_string()
         } else {
             format!("#{} {:08x}", value.len(), crc32c::crc32c(value))
         };
-        let _writing_to_a_string = writeln!(text, "{keyspace}\t{}\t{shown}", key.escape_ascii());
+        let _infallible = writeln!(text, "{keyspace}\t{}\t{rendered}", key.escape_ascii());
     }
     text
 }
@@ -200,7 +200,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     if target.exists() {
         return Err(format!("{} already exists; golden files must not be rewritten, so choose a new directory", target.display()).into());
     }
-    let (image, model) = make(&SimDisk::new(SEED))?;
+    let (image, model) = build_database(&SimDisk::new(SEED))?;
     std::fs::create_dir_all(&target)?;
     let mut total = 0;
     for name in image.list(Path::new(DIRECTORY))? {

@@ -38,8 +38,8 @@ fn push(db: &Db, jobs: &Keyspace, job: &[u8]) -> Result<u64> {
 /// completed the job first, and `None` if the queue is empty.
 fn work_once(db: &Db, jobs: &Keyspace, done: &Keyspace, offset: u64) -> Result<Option<bool>> {
     // Each worker starts at a different offset, which makes conflicts rare.
-    let ahead = jobs.range(offset.to_be_bytes().., &Default::default())?.next();
-    let first = match ahead {
+    let at_offset = jobs.range(offset.to_be_bytes().., &Default::default())?.next();
+    let first = match at_offset {
         Some(entry) => Some(entry),
         None => jobs.range(.., &Default::default())?.next(),
     };
@@ -67,16 +67,16 @@ fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
     for number in 0..JOBS {
         last = push(&db, &jobs, format!("saw log {number}").as_bytes())?;
     }
-    let (finished, collisions) = (AtomicU64::new(0), AtomicU64::new(0));
+    let (finished, conflicts) = (AtomicU64::new(0), AtomicU64::new(0));
     std::thread::scope(|scope| -> Result<()> {
         let workers: Vec<_> = (0..WORKERS)
             .map(|worker| {
                 let (db, jobs, done) = (&db, &jobs, &done);
-                let (finished, collisions) = (&finished, &collisions);
+                let (finished, conflicts) = (&finished, &conflicts);
                 let offset = last.saturating_sub(JOBS) + 1 + worker * JOBS / WORKERS;
                 scope.spawn(move || -> Result<()> {
-                    while let Some(mine) = work_once(db, jobs, done, offset)? {
-                        let count = if mine { finished } else { collisions };
+                    while let Some(completed) = work_once(db, jobs, done, offset)? {
+                        let count = if completed { finished } else { conflicts };
                         count.fetch_add(1, Ordering::Relaxed);
                     }
                     Ok(())
@@ -88,7 +88,7 @@ fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
     println!(
         "{} jobs completed by {WORKERS} workers with {} conflicts; {} results stored in total",
         finished.into_inner(),
-        collisions.into_inner(),
+        conflicts.into_inner(),
         done.range(.., &Default::default())?.count(),
     );
     db.close()?;

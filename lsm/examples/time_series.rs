@@ -41,9 +41,9 @@ fn keyspace(db: &Db) -> Result<Keyspace> {
 }
 
 fn main() -> Result<()> {
-    let given = std::env::args_os().nth(1).map(std::path::PathBuf::from);
-    let unnamed = format!("treering-time-series-{}", std::process::id());
-    let directory = given.clone().unwrap_or_else(|| std::env::temp_dir().join(unnamed));
+    let argument = std::env::args_os().nth(1).map(std::path::PathBuf::from);
+    let temporary_name = format!("treering-time-series-{}", std::process::id());
+    let directory = argument.clone().unwrap_or_else(|| std::env::temp_dir().join(temporary_name));
     let db = Db::open(&directory, Options::default())?;
     let series = keyspace(&db)?;
 
@@ -72,9 +72,9 @@ fn main() -> Result<()> {
         let sensor = format!("sensor-{sensor:02}");
         series.delete_range(key(&sensor, 0)..key(&sensor, 24 * 3_600_000))?;
     }
-    let left = series.range(.., &ReadOptions::default())?.count() as u64;
-    println!("{left} readings remain");
-    assert_eq!(left, (SENSORS - 1) * (READINGS - 24 * 60));
+    let remaining = series.range(.., &ReadOptions::default())?.count() as u64;
+    println!("{remaining} readings remain");
+    assert_eq!(remaining, (SENSORS - 1) * (READINGS - 24 * 60));
 
     db.compact()?;
     println!(
@@ -87,7 +87,7 @@ fn main() -> Result<()> {
     );
     drop(series);
     db.close()?;
-    match given {
+    match argument {
         Some(_) => Ok(()),
         None => Db::destroy(&directory),
     }

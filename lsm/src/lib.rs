@@ -35,7 +35,7 @@
 //! | a stable view | [`Snapshot`] |
 //! | a copy that costs nothing | [`Db::checkpoint`] |
 //! | following what is written | [`Db::changes`], [`ChangeFeed`] |
-//! | a range as files, files as a range | [`Keyspace::export`], [`Keyspace::ingest`], [`SortedFileWriter`] |
+//! | a range as files, files as a range | [`Keyspace::export`], [`Keyspace::ingest`], [`SstFileWriter`] |
 //! | what `Ok` means | [`Durability`] |
 //! | what it is doing | [`Db::stats`] and [`Keyspace::shape`], whose `Display` is made for people |
 //! | how long operations take | [`Options::histograms`], [`Db::histograms`] |

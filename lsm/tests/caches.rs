@@ -4,7 +4,7 @@
 mod common;
 
 use common::Random;
-use common::watched::WatchedDisk;
+use common::recording_disk::RecordingDisk;
 use std::sync::Arc;
 use treering_lsm::io::Advice;
 use treering_lsm::{Db, Environment, Options, ReadOptions};
@@ -12,8 +12,8 @@ use treering_lsm::{Db, Environment, Options, ReadOptions};
 const KEY_COUNT: u32 = 6000;
 
 /// Creates a database with 6 MB of data in overlapping L0 tables that have never been read.
-fn filled(direct_io: bool) -> (WatchedDisk, Db) {
-    let (disk, mut random) = (WatchedDisk::new(1), Random::new(1));
+fn create_filled_db(direct_io: bool) -> (RecordingDisk, Db) {
+    let (disk, mut random) = (RecordingDisk::new(1), Random::new(1));
     let mut options = Options::default();
     options.direct_io = direct_io;
     options.memory_limit = 16 << 20;
@@ -30,11 +30,11 @@ fn filled(direct_io: bool) -> (WatchedDisk, Db) {
 }
 
 #[test]
-fn a_compaction_drops_only_pages_that_nobody_else_reads() {
+fn compaction_evicts_page_cache_only_for_unread_buffered_tables() {
     for (direct_io, is_read, is_dropped) in
         [(false, false, true), (false, true, false), (true, false, false)]
     {
-        let (disk, db) = filled(direct_io);
+        let (disk, db) = create_filled_db(direct_io);
         if is_read {
             db.get(&2_u32.to_be_bytes()).unwrap().unwrap();
         }
@@ -44,9 +44,9 @@ fn a_compaction_drops_only_pages_that_nobody_else_reads() {
 }
 
 #[test]
-fn room_that_a_multi_get_makes_ahead_does_not_wear_the_cache_down() {
-    let (_, db) = filled(true);
-    let (mut random, mut fullest) = (Random::new(2), 0);
+fn multi_get_reservations_do_not_shrink_the_block_cache() {
+    let (_, db) = create_filled_db(true);
+    let (mut random, mut peak_bytes) = (Random::new(2), 0);
     for _ in 0..200 {
         let keys: Vec<_> =
             (0..64).map(|_| (random.next_u64() as u32 % KEY_COUNT).to_be_bytes()).collect();
@@ -54,8 +54,8 @@ fn room_that_a_multi_get_makes_ahead_does_not_wear_the_cache_down() {
         let found = db.default_keyspace().multi_get(&keys, &ReadOptions::default());
         assert!(found.into_iter().all(|value| value.unwrap().is_some()));
         let bytes = db.stats().block_cache_bytes;
-        fullest = bytes.max(fullest);
-        assert!(bytes >= fullest / 10 * 9, "the block cache shrank to {bytes} bytes from a peak of {fullest}");
+        peak_bytes = bytes.max(peak_bytes);
+        assert!(bytes >= peak_bytes / 10 * 9, "the block cache shrank to {bytes} bytes from a peak of {peak_bytes}");
     }
-    assert!((1_000_000..6_000_000).contains(&fullest), "the cache should hold some but not all blocks, but peaked at {fullest} bytes");
+    assert!((1_000_000..6_000_000).contains(&peak_bytes), "the cache should hold some but not all blocks, but peaked at {peak_bytes} bytes");
 }

@@ -19,13 +19,13 @@ use treering_lsm::{
     ReadOptions, WriteBatch, WriteOptions,
 };
 
-fn kept(bytes: u64) -> Options {
+fn options_retaining(bytes: u64) -> Options {
     let mut options = tiny_options();
     options.change_log_bytes = bytes;
     options
 }
 
-const ALL: u64 = 1 << 30;
+const RETAIN_ALL: u64 = 1 << 30;
 
 type Map = BTreeMap<(u32, Vec<u8>), Vec<u8>>;
 
@@ -55,18 +55,18 @@ fn apply(map: &mut Map, set: &ChangeSet, db: &Db) {
             Change::Delete { keyspace, key } => {
                 map.remove(&(keyspace.0, key.to_vec()));
             }
-            Change::DeleteRange { keyspace, start, end } => map.retain(|(of, key), _| {
-                *of != keyspace.0 || &key[..] < start || end.is_some_and(|end| &key[..] >= end)
+            Change::DeleteRange { keyspace, start, end } => map.retain(|(owner, key), _| {
+                *owner != keyspace.0 || &key[..] < start || end.is_some_and(|end| &key[..] >= end)
             }),
             Change::Ingest { keyspace, smallest, largest } => {
-                let of = db.keyspace_names()[keyspace.0 as usize].clone();
-                let of = db.keyspace(&of).unwrap();
+                let owner = db.keyspace_names()[keyspace.0 as usize].clone();
+                let owner = db.keyspace(&owner).unwrap();
                 map.retain(|(id, key), _| {
                     *id != keyspace.0 || &key[..] < smallest || &key[..] > largest
                 });
                 let range =
                     (std::ops::Bound::Included(smallest), std::ops::Bound::Included(largest));
-                for entry in of.range(range, &ReadOptions::default()).unwrap() {
+                for entry in owner.range(range, &ReadOptions::default()).unwrap() {
                     let (key, value) = entry.unwrap();
                     map.insert((keyspace.0, key), value.to_vec());
                 }
@@ -87,7 +87,7 @@ fn drain(feed: &mut ChangeFeed, map: &mut Map, db: &Db) -> u64 {
     count
 }
 
-fn commit(db: &Db, random: &mut Random, number: u64) {
+fn write_random_batch(db: &Db, random: &mut Random, number: u64) {
     let keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
     let mut batch = WriteBatch::new();
     for _ in 0..1 + random.below(4) {
@@ -105,11 +105,11 @@ fn commit(db: &Db, random: &mut Random, number: u64) {
             _ => batch.put(keyspace, &key, &number.to_le_bytes().repeat(10)).unwrap(),
         }
     }
-    let class = [Durability::Buffered, Durability::Sync][random.below(2) as usize];
-    db.write(&batch, &WriteOptions { durability: Some(class) }).unwrap();
+    let durability = [Durability::Buffered, Durability::Sync][random.below(2) as usize];
+    db.write(&batch, &WriteOptions { durability: Some(durability) }).unwrap();
 }
 
-fn started(seed: u64, options: &Options) -> (SimDisk, Db) {
+fn create_db(seed: u64, options: &Options) -> (SimDisk, Db) {
     let disk = SimDisk::new(seed);
     let db = open(&disk, options).unwrap();
     let mut merging = other_options();
@@ -119,21 +119,21 @@ fn started(seed: u64, options: &Options) -> (SimDisk, Db) {
 }
 
 #[test]
-fn a_follower_has_what_the_database_has() {
+fn replaying_the_feed_reproduces_the_database() {
     for seed in 0..16 {
-        let (disk, mut db) = started(seed, &kept(ALL));
+        let (disk, mut db) = create_db(seed, &options_retaining(RETAIN_ALL));
         let mut random = Random::new(seed);
         let mut map = Map::new();
-        let (mut followed, mut seen) = (0, 0);
+        let (mut resume_after, mut commits_read) = (0, 0);
         for round in 0..6 {
-            let mut feed = db.changes(followed).unwrap();
+            let mut feed = db.changes(resume_after).unwrap();
             for number in 0..random.below(400) {
-                commit(&db, &mut random, number);
+                write_random_batch(&db, &mut random, number);
                 match random.below(40) {
                     0 => db.flush().unwrap(),
                     1..8 => drop(db.step().unwrap()),
                     8 => {
-                        seen += drain(&mut feed, &mut map, &db);
+                        commits_read += drain(&mut feed, &mut map, &db);
                         assert_eq!(map, contents(&db, &ReadOptions::default()), "seed {seed}");
                     }
                     9 => {
@@ -143,17 +143,17 @@ fn a_follower_has_what_the_database_has() {
                         let files = db.default_keyspace().export(&key[..].., from, &options);
                         // The ingest restores the exported state, overwriting this commit where
                         // they overlap.
-                        commit(&db, &mut random, number);
-                        seen += drain(&mut feed, &mut map, &db);
+                        write_random_batch(&db, &mut random, number);
+                        commits_read += drain(&mut feed, &mut map, &db);
                         let paths: Vec<_> = files.unwrap().into_iter().map(|f| f.path).collect();
                         db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
-                        seen += drain(&mut feed, &mut map, &db);
+                        commits_read += drain(&mut feed, &mut map, &db);
                     }
                     _ => {}
                 }
             }
             // Remember the position, to resume from it after the database is reopened.
-            followed = feed.position() - 1;
+            resume_after = feed.position() - 1;
             drop(feed);
             db.put(b"round", &[round]).unwrap();
             match random.below(3) {
@@ -162,9 +162,9 @@ fn a_follower_has_what_the_database_has() {
                 _ => db.compact().unwrap(),
             }
             drop(db);
-            db = open(&disk, &kept(ALL)).unwrap();
+            db = open(&disk, &options_retaining(RETAIN_ALL)).unwrap();
         }
-        seen += drain(&mut db.changes(followed).unwrap(), &mut map, &db);
+        commits_read += drain(&mut db.changes(resume_after).unwrap(), &mut map, &db);
         assert_eq!(map, contents(&db, &ReadOptions::default()), "seed {seed}");
         let mut feed = db.changes(0).unwrap();
         let mut count = 0;
@@ -172,18 +172,18 @@ fn a_follower_has_what_the_database_has() {
             assert!(set.changes().all(|change| change.is_ok()));
             count += 1;
         }
-        assert_eq!(count, seen, "seed {seed}");
+        assert_eq!(count, commits_read, "seed {seed}");
     }
 }
 
 #[test]
-fn a_power_cut_takes_from_the_feed_what_it_takes_from_the_database() {
+fn feed_matches_the_database_after_a_power_cut() {
     // After recovery, the feed must return every surviving commit and no lost commit.
     for seed in 0..30 {
-        let (disk, db) = started(seed, &kept(ALL));
+        let (disk, db) = create_db(seed, &options_retaining(RETAIN_ALL));
         let mut random = Random::new(seed);
         for number in 0..300 {
-            commit(&db, &mut random, number);
+            write_random_batch(&db, &mut random, number);
             if random.one_in(10) {
                 db.step().unwrap();
             }
@@ -206,13 +206,13 @@ fn a_power_cut_takes_from_the_feed_what_it_takes_from_the_database() {
         for model in [LossModel::Random, LossModel::DropAll, LossModel::KeepPrefix] {
             let image = disk.after_power_cut(seed, model);
             for _ in 0..2 {
-                let db = open(&image, &kept(ALL)).unwrap();
+                let db = open(&image, &options_retaining(RETAIN_ALL)).unwrap();
                 let mut map = Map::new();
                 drain(&mut db.changes(0).unwrap(), &mut map, &db);
                 assert_eq!(map, contents(&db, &ReadOptions::default()), "seed {seed} {model:?}");
                 // The next iteration checks that the feed continues with these commits.
                 for number in 0..60 {
-                    commit(&db, &mut random, number);
+                    write_random_batch(&db, &mut random, number);
                 }
                 db.flush().unwrap();
             }
@@ -221,14 +221,14 @@ fn a_power_cut_takes_from_the_feed_what_it_takes_from_the_database() {
 }
 
 #[test]
-fn what_is_not_kept_is_told_and_never_passed_over() {
-    let (disk, db) = started(1, &kept(40 << 10));
+fn unavailable_changes_are_reported_and_never_skipped() {
+    let (disk, db) = create_db(1, &options_retaining(40 << 10));
     let mut random = Random::new(1);
     let mut slow = db.changes(0).unwrap();
     let first = slow.next().unwrap();
     assert!(first.is_none());
     for number in 0..3000 {
-        commit(&db, &mut random, number);
+        write_random_batch(&db, &mut random, number);
     }
     db.flush().unwrap();
     while db.step().unwrap() {}
@@ -252,11 +252,11 @@ fn what_is_not_kept_is_told_and_never_passed_over() {
     let last = db.snapshot().sequence();
     assert!(db.changes(last).unwrap().next().unwrap().is_none());
     for after in [last + 1, u64::MAX] {
-        let refused = db.changes(after).unwrap_err();
-        let is_typed = matches!(refused, Error::ChangesGone { oldest, .. } if oldest == last + 1);
-        let text = refused.to_string();
+        let error = db.changes(after).unwrap_err();
+        let is_expected_error = matches!(error, Error::ChangesGone { oldest, .. } if oldest == last + 1);
+        let text = error.to_string();
         assert!(
-            is_typed && text.contains(&format!("latest sequence number {last}, so it belongs to another")),
+            is_expected_error && text.contains(&format!("latest sequence number {last}, so it belongs to another")),
             "{text}"
         );
     }
@@ -273,7 +273,7 @@ fn what_is_not_kept_is_told_and_never_passed_over() {
     ));
     db.put(b"unheard", b"1").unwrap();
     drop(db);
-    let db = open(&disk, &kept(ALL)).unwrap();
+    let db = open(&disk, &options_retaining(RETAIN_ALL)).unwrap();
     let after = db.snapshot().sequence();
     let gone = db.changes(last - 1).unwrap_err();
     assert!(matches!(gone, Error::ChangesGone { .. }), "{gone}");
@@ -282,8 +282,8 @@ fn what_is_not_kept_is_told_and_never_passed_over() {
 }
 
 #[test]
-fn what_a_crash_took_back_is_told_to_whoever_has_seen_it() {
-    let (disk, db) = started(1, &kept(ALL));
+fn commit_lost_in_a_crash_fails_only_consumers_that_saw_it() {
+    let (disk, db) = create_db(1, &options_retaining(RETAIN_ALL));
     let none = WriteOptions { durability: Some(Durability::None) };
     db.put(b"a", b"1").unwrap();
     let before = db.snapshot().sequence();
@@ -293,7 +293,7 @@ fn what_a_crash_took_back_is_told_to_whoever_has_seen_it() {
     assert_eq!(feed.next().unwrap().unwrap().first(), before + 1, "the commit should be in the feed before the crash");
     drop(feed);
     let killed = disk.after_kill();
-    let db = open(&killed, &kept(ALL)).unwrap();
+    let db = open(&killed, &options_retaining(RETAIN_ALL)).unwrap();
     // A consumer that never saw the lost commit resumes after it. A consumer that saw it gets an
     // error.
     let set = db.changes(before).unwrap().next().unwrap().unwrap();
@@ -307,7 +307,7 @@ fn what_a_crash_took_back_is_told_to_whoever_has_seen_it() {
     }
     db.put(b"d", b"1").unwrap();
     drop(db);
-    let db = open(&killed.after_kill(), &kept(ALL)).unwrap();
+    let db = open(&killed.after_kill(), &options_retaining(RETAIN_ALL)).unwrap();
     let set = db.changes(last).unwrap().next().unwrap().unwrap();
     assert_eq!(set.first(), last + 6);
     let gone = db.changes(last + 3).unwrap_err();
@@ -316,11 +316,11 @@ fn what_a_crash_took_back_is_told_to_whoever_has_seen_it() {
 }
 
 #[test]
-fn damage_in_a_change_file_is_told_to_its_reader_and_to_nobody_else() {
-    let (disk, db) = started(1, &kept(ALL));
+fn corrupt_change_file_affects_only_the_feed() {
+    let (disk, db) = create_db(1, &options_retaining(RETAIN_ALL));
     let mut random = Random::new(1);
     for number in 0..200 {
-        commit(&db, &mut random, number);
+        write_random_batch(&db, &mut random, number);
     }
     db.flush().unwrap();
     let names = disk.list(Path::new("/db")).unwrap();
@@ -332,20 +332,20 @@ fn damage_in_a_change_file_is_told_to_its_reader_and_to_nobody_else() {
         while feed.next()?.is_some() {}
         Ok(feed)
     });
-    let Err(Error::Corruption { path: told, .. }) = &mut feed else { panic!("{feed:?}") };
-    assert_eq!(*told, path);
+    let Err(Error::Corruption { path: reported, .. }) = &mut feed else { panic!("{feed:?}") };
+    assert_eq!(*reported, path);
     drop(db);
     let size = disk.open(&path, treering_lsm::io::OpenMode::READ).unwrap().size().unwrap();
     disk.flip_bit(&path, size * 8 - 40).unwrap();
-    let db = open(&disk, &kept(ALL)).unwrap();
+    let db = open(&disk, &options_retaining(RETAIN_ALL)).unwrap();
     assert!(matches!(db.changes(0), Err(Error::ChangesGone { .. })), "the corrupt change file should be discarded at open");
     db.verify().unwrap();
 }
 
 #[test]
-fn one_who_waits_is_told_and_a_racing_feed_misses_nothing() {
+fn waiting_consumer_receives_every_concurrent_commit() {
     let home = tempfile::tempdir().unwrap();
-    let mut options = kept(ALL);
+    let mut options = options_retaining(RETAIN_ALL);
     options.memory_limit = 8 << 20;
     let db = Db::open(home.path().join("db"), options).unwrap();
     let done = AtomicBool::new(false);
@@ -360,7 +360,7 @@ fn one_who_waits_is_told_and_a_racing_feed_misses_nothing() {
                 }
             });
         }
-        let follower = scope.spawn(|| {
+        let consumer = scope.spawn(|| {
             let (mut feed, mut map) = (db.changes(0).unwrap(), Map::new());
             while feed.position() <= last {
                 if let Some(set) = feed.wait(Duration::from_millis(100)).unwrap() {
@@ -371,7 +371,7 @@ fn one_who_waits_is_told_and_a_racing_feed_misses_nothing() {
             done.store(true, Ordering::Relaxed);
             map
         });
-        let map = follower.join().unwrap();
+        let map = consumer.join().unwrap();
         assert_eq!(map, contents(&db, &ReadOptions::default()));
     });
     assert!(done.load(Ordering::Relaxed));

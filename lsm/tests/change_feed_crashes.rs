@@ -23,7 +23,7 @@ use treering_lsm::base::clock::{Clock, ManualClock};
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::file::change_file;
 use treering_lsm::file::manifest::{self, ManifestWriter};
-use treering_lsm::format::change::{FrameHead, FrameKind};
+use treering_lsm::format::change::{FrameHeader, FrameKind};
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 use treering_lsm::{
@@ -32,7 +32,7 @@ use treering_lsm::{
 };
 
 /// Returns options with a change log that is large enough to retain every commit.
-fn followed() -> Options {
+fn feed_options() -> Options {
     let mut options = tiny_options();
     options.change_log_bytes = 1 << 30;
     options
@@ -43,7 +43,7 @@ fn unlogged() -> WriteOptions {
 }
 
 /// Exports an SST file that contains only `key`, and returns the paths to ingest.
-fn sorted(disk: &SimDisk, key: &[u8]) -> Vec<PathBuf> {
+fn export_single_key(disk: &SimDisk, key: &[u8]) -> Vec<PathBuf> {
     let environment = Environment::manual(Arc::new(disk.clone()));
     let other = Db::open_in(environment, "/other", tiny_options()).unwrap();
     other.put(key, b"ingested").unwrap();
@@ -52,7 +52,7 @@ fn sorted(disk: &SimDisk, key: &[u8]) -> Vec<PathBuf> {
 }
 
 /// Returns the first and last sequence number of every commit that the feed returns after `after`.
-fn told(db: &Db, after: u64) -> Result<Vec<(u64, u64)>> {
+fn read_feed(db: &Db, after: u64) -> Result<Vec<(u64, u64)>> {
     let mut feed = db.changes(after)?;
     let mut found = Vec::new();
     while let Some(set) = feed.next()? {
@@ -62,7 +62,7 @@ fn told(db: &Db, after: u64) -> Result<Vec<(u64, u64)>> {
 }
 
 fn assert_gone(db: &Db, after: u64) {
-    let found = told(db, after);
+    let found = read_feed(db, after);
     assert!(matches!(found, Err(Error::ChangesGone { .. })), "{found:?}");
 }
 
@@ -77,10 +77,10 @@ fn is_change_file(path: &Path) -> bool {
 }
 
 #[test]
-fn a_run_without_the_log_is_never_passed_over() {
+fn disabled_change_log_gap_is_reported_after_a_power_cut() {
     // Change files that reappear because their deletion was not durable must be ignored.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     db.put(b"a", b"1").unwrap();
     db.flush().unwrap();
     let after = db.snapshot().sequence();
@@ -90,18 +90,18 @@ fn a_run_without_the_log_is_never_passed_over() {
     // The power cut undoes the deletion of the change files.
     let image = disk.after_power_cut(1, LossModel::DropAll);
     drop(db);
-    let db = open(&image, &followed()).unwrap();
+    let db = open(&image, &feed_options()).unwrap();
     assert!(db.get(b"b").unwrap().is_some());
     db.put(b"c", b"1").unwrap();
     assert_gone(&db, after);
 }
 
 #[test]
-fn a_run_without_the_log_that_could_not_remove_files_is_never_passed_over() {
+fn disabled_change_log_gap_is_reported_if_old_files_remain() {
     // Change files that could not be deleted must be ignored, even after the unrecorded commits
     // have been flushed to tables.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     db.put(b"a", b"1").unwrap();
     db.flush().unwrap();
     let after = db.snapshot().sequence();
@@ -113,31 +113,31 @@ fn a_run_without_the_log_that_could_not_remove_files_is_never_passed_over() {
     db.flush().unwrap();
     db.close().unwrap();
     disk.clear_faults();
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     db.put(b"c", b"1").unwrap();
     assert_gone(&db, after);
 }
 
 #[test]
-fn an_ingest_of_a_run_without_the_log_is_no_crash() {
+fn ingest_with_change_log_disabled_is_reported_as_a_gap() {
     // A gap between the sequence numbers of two WAL records may be a commit that bypassed the WAL.
     // The feed must not skip it as if a crash had rolled it back.
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
-    let paths = sorted(&disk, b"m");
+    let paths = export_single_key(&disk, b"m");
     db.put(b"a", b"1").unwrap();
     let after = db.snapshot().sequence();
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
     db.put(b"z", b"1").unwrap();
     db.close().unwrap();
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     assert!(db.get(b"m").unwrap().is_some());
     db.put(b"more", b"1").unwrap();
     assert_gone(&db, after);
 }
 
 #[test]
-fn a_large_batch_of_a_run_without_the_log_is_no_crash() {
+fn large_batch_with_change_log_disabled_is_reported_as_a_gap() {
     // A large batch bypasses the WAL. The feed must not skip it, even if it was the last commit
     // before the database was closed.
     let disk = SimDisk::new(1);
@@ -150,18 +150,18 @@ fn a_large_batch_of_a_run_without_the_log_is_no_crash() {
     }
     db.write(&batch, &WriteOptions::default()).unwrap();
     db.close().unwrap();
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     db.put(b"z", b"1").unwrap();
     assert_gone(&db, after);
 }
 
 #[test]
-fn a_damaged_file_of_an_ingest_is_no_crash() {
+fn corrupt_ingest_change_file_is_reported_as_a_gap() {
     // The ingest is still in the database, so the feed must report it as unavailable. It must not
     // skip the ingest as if a crash had rolled it back.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
-    let paths = sorted(&disk, b"m");
+    let db = open(&disk, &feed_options()).unwrap();
+    let paths = export_single_key(&disk, b"m");
     db.put(b"a", b"1").unwrap();
     let after = db.snapshot().sequence();
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
@@ -169,18 +169,18 @@ fn a_damaged_file_of_an_ingest_is_no_crash() {
     let disk = disk.after_kill();
     let ingested = format!("/db/{:06}.chg", after + 1);
     disk.flip_bit(Path::new(&ingested), 8 * 9).unwrap();
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     assert!(db.get(b"m").unwrap().is_some());
     assert_gone(&db, after);
 }
 
 #[test]
-fn no_commit_is_told_whose_flush_and_log_a_crash_has_taken() {
+fn feed_omits_an_unlogged_commit_whose_flush_failed() {
     // The ingest is committed before an older memtable is flushed, and that flush then fails. The
     // ingest must not make the change file of the failed flush valid.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
-    let paths = sorted(&disk, b"m");
+    let db = open(&disk, &feed_options()).unwrap();
+    let paths = export_single_key(&disk, b"m");
     let after = db.snapshot().sequence();
     db.default_keyspace().put_with(b"a", b"1", &unlogged()).unwrap();
     db.put(b"b", b"1").unwrap();
@@ -191,33 +191,33 @@ fn no_commit_is_told_whose_flush_and_log_a_crash_has_taken() {
         libc::EIO,
         false,
     );
-    let _it_may_have_nothing_to_flush = db.flush();
+    let _may_succeed = db.flush();
     let disk = disk.after_kill();
-    let db = open(&disk, &followed()).unwrap();
-    let is_told = told(&db, after).unwrap().iter().any(|(first, _)| *first == after + 1);
-    assert_eq!(is_told, db.get(b"a").unwrap().is_some());
+    let db = open(&disk, &feed_options()).unwrap();
+    let is_in_feed = read_feed(&db, after).unwrap().iter().any(|(first, _)| *first == after + 1);
+    assert_eq!(is_in_feed, db.get(b"a").unwrap().is_some());
 }
 
 #[test]
-fn a_file_that_the_log_goes_on_inside_of_does_not_count() {
+fn change_file_that_overlaps_the_wal_is_ignored() {
     // The forged change file covers a commit that is still in the WAL, so it comes from an
     // unfinished flush. It must be ignored even though the manifest includes its sequence numbers.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     let after = db.snapshot().sequence();
     db.default_keyspace().put_with(b"a", b"1", &unlogged()).unwrap();
     db.put(b"b", b"1").unwrap();
     let disk = disk.after_kill();
-    let (door, home): (Arc<dyn Disk>, _) = (Arc::new(disk.clone()), Path::new("/db"));
-    let head = |sequence| FrameHead { kind: FrameKind::Batch, sequence, count: 1, length: 0 };
+    let (handle, home): (Arc<dyn Disk>, _) = (Arc::new(disk.clone()), Path::new("/db"));
+    let head = |sequence| FrameHeader { kind: FrameKind::Batch, sequence, count: 1, length: 0 };
     let frames = [after + 1, after + 2].map(|sequence| (head(sequence), &b""[..]));
-    change_file::write(&door, home, frames.into_iter()).unwrap();
-    let mut edit = manifest::read(&door, home).unwrap().unwrap().edits.remove(0);
+    change_file::write(&handle, home, frames.into_iter()).unwrap();
+    let mut edit = manifest::read(&handle, home).unwrap().unwrap().edits.remove(0);
     let number = FileNumber(edit.next_file.unwrap());
     edit.next_file = Some(number.0 + 1);
     edit.changes = Some(after + 3);
-    ManifestWriter::create(&door, home, number, &edit).unwrap();
-    let db = open(&disk, &followed()).unwrap();
+    ManifestWriter::create(&handle, home, number, &edit).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     assert!(db.get(b"a").unwrap().is_none());
     assert_gone(&db, after);
     let kept = db.changes(after + 1).unwrap().next().unwrap().unwrap();
@@ -225,30 +225,30 @@ fn a_file_that_the_log_goes_on_inside_of_does_not_count() {
 }
 
 #[test]
-fn a_database_that_was_being_made_when_the_power_went_is_made_again() {
+fn database_creation_can_be_retried_after_a_power_cut() {
     // The first change file is written before CURRENT. It must not be mistaken for a foreign file,
     // which would prevent creating the database again.
     let disk = SimDisk::new(1);
-    open(&disk, &followed()).unwrap();
+    open(&disk, &feed_options()).unwrap();
     for index in 0..disk.io_count() {
         let disk = SimDisk::new(1);
         disk.cut_power_at(index);
-        let _cut_somewhere = open(&disk, &followed());
+        let _may_fail = open(&disk, &feed_options());
         for model in [LossModel::AnySubset, LossModel::DropAll] {
             let disk = disk.after_power_cut(index, model);
-            let db = open(&disk, &followed()).unwrap();
+            let db = open(&disk, &feed_options()).unwrap();
             db.put(b"a", b"1").unwrap();
-            assert_eq!(told(&db, 0).unwrap().len(), 1);
+            assert_eq!(read_feed(&db, 0).unwrap().len(), 1);
         }
     }
 }
 
 #[test]
-fn an_ingest_that_failed_leaves_no_hole_in_the_feed() {
+fn failed_ingest_leaves_no_gap_after_reopening() {
     // The sequence number of the failed ingest is marked void, and remains so after reopening.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
-    let paths = sorted(&disk, b"m");
+    let db = open(&disk, &feed_options()).unwrap();
+    let paths = export_single_key(&disk, b"m");
     db.put(b"a", b"1").unwrap();
     let after = db.snapshot().sequence();
     let full = |call, path: &Path| call == Call::Write && path.to_string_lossy().contains(".chg");
@@ -260,20 +260,20 @@ fn an_ingest_that_failed_leaves_no_hole_in_the_feed() {
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
     db.put(b"z", b"1").unwrap();
     db.flush().unwrap();
-    let before = told(&db, after).unwrap();
+    let before = read_feed(&db, after).unwrap();
     assert_eq!(before.len(), 2);
     db.close().unwrap();
-    let db = open(&disk, &followed()).unwrap();
-    assert_eq!(told(&db, after).unwrap(), before);
+    let db = open(&disk, &feed_options()).unwrap();
+    assert_eq!(read_feed(&db, after).unwrap(), before);
 }
 
 #[test]
-fn an_ingest_that_failed_leaves_no_hole_before_one_that_did_not() {
+fn failed_ingest_leaves_no_gap_after_a_crash() {
     // The sequence number of the failed ingest is marked void even if the process crashes before
     // the next flush.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
-    let paths = sorted(&disk, b"m");
+    let db = open(&disk, &feed_options()).unwrap();
+    let paths = export_single_key(&disk, b"m");
     db.put(b"a", b"1").unwrap();
     let after = db.snapshot().sequence();
     db.flush().unwrap();
@@ -283,33 +283,33 @@ fn an_ingest_that_failed_leaves_no_hole_before_one_that_did_not() {
     disk.clear_faults();
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
     db.put(b"z", b"1").unwrap();
-    let before = told(&db, after).unwrap();
+    let before = read_feed(&db, after).unwrap();
     assert_eq!(before.len(), 2);
-    let db = open(&disk.after_kill(), &followed()).unwrap();
-    assert_eq!(told(&db, after).unwrap(), before);
+    let db = open(&disk.after_kill(), &feed_options()).unwrap();
+    assert_eq!(read_feed(&db, after).unwrap(), before);
 }
 
 #[test]
-fn a_damaged_change_file_does_not_stay() {
+fn corrupt_change_file_is_deleted_at_open() {
     // A discarded change file would otherwise use disk space that is not accounted for.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     let after = db.snapshot().sequence();
     db.put(b"a", b"1").unwrap();
     db.flush().unwrap();
     db.close().unwrap();
     let name = format!("{:06}.chg", after + 1);
     disk.flip_bit(&Path::new("/db").join(&name), 8 * 9).unwrap();
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     assert!(!change_files(&disk).contains(&name));
     assert_gone(&db, after);
 }
 
 #[test]
-fn closing_wakes_a_feed_that_waits() {
+fn close_wakes_a_waiting_feed() {
     // If closing did not wake the waiting consumer, this test would block for an hour.
     let home = tempfile::tempdir().unwrap();
-    let mut options = followed();
+    let mut options = feed_options();
     options.memory_limit = 8 << 20;
     let db = Db::open(home.path().join("db"), options).unwrap();
     let mut feed = db.changes(0).unwrap();
@@ -319,7 +319,7 @@ fn closing_wakes_a_feed_that_waits() {
 }
 
 #[test]
-fn a_reader_of_a_new_checkpoint_keeps_writers_out() {
+fn read_only_open_of_a_new_checkpoint_locks_out_writers() {
     // A read-only open must take the lock even if the directory has never been opened before.
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
@@ -334,61 +334,61 @@ fn a_reader_of_a_new_checkpoint_keeps_writers_out() {
 }
 
 #[test]
-fn a_change_file_that_cannot_be_read_keeps_no_database_from_opening() {
+fn unreadable_change_file_does_not_prevent_open() {
     // The change log is auxiliary: the data does not depend on it.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     db.put(b"a", b"1").unwrap();
     db.flush().unwrap();
     db.close().unwrap();
     assert!(!change_files(&disk).is_empty());
     let read = |call, path: &Path| call == Call::Read && is_change_file(path);
     disk.fail_matching(read, libc::EIO, false);
-    for options in [followed(), tiny_options()] {
+    for options in [feed_options(), tiny_options()] {
         assert!(open(&disk, &options).unwrap().get(b"a").unwrap().is_some());
     }
 }
 
 #[test]
-fn a_number_that_was_told_is_never_given_to_another_commit() {
+fn published_sequence_number_is_never_reused() {
     // The consumer has read the latest commit, which is then lost. If a new commit reused its
     // sequence number, the consumer would silently miss the new commit.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     db.default_keyspace().put_with(b"a", b"1", &WriteOptions::sync()).unwrap();
     let kept = db.snapshot().sequence();
     db.default_keyspace().put_with(b"n", b"1", &unlogged()).unwrap();
-    let seen = told(&db, kept).unwrap()[0].1;
+    let seen = read_feed(&db, kept).unwrap()[0].1;
     db.close().unwrap();
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     assert!(db.get(b"n").unwrap().is_none());
     db.put(b"other", b"1").unwrap();
     assert_gone(&db, seen);
-    assert_eq!(told(&db, kept).unwrap().len(), 1, "a consumer that saw only surviving commits should resume");
+    assert_eq!(read_feed(&db, kept).unwrap().len(), 1, "a consumer that saw only surviving commits should resume");
 }
 
 #[test]
-fn who_saw_a_commit_that_a_crash_took_is_told_so() {
+fn resuming_at_a_lost_commit_fails() {
     // The consumer stopped at the lost commit, and later commits survive the crash.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     db.put(b"a", b"1").unwrap();
     db.default_keyspace().put_with(b"phantom", b"1", &unlogged()).unwrap();
     let seen = db.snapshot().sequence();
     db.put(b"c", b"1").unwrap();
-    let db = open(&disk.after_kill(), &followed()).unwrap();
+    let db = open(&disk.after_kill(), &feed_options()).unwrap();
     assert!(db.get(b"phantom").unwrap().is_none());
     assert_gone(&db, seen);
-    assert_eq!(told(&db, seen - 1).unwrap().len(), 1);
+    assert_eq!(read_feed(&db, seen - 1).unwrap().len(), 1);
 }
 
 #[test]
-fn who_saw_what_came_after_a_commit_that_a_crash_took_is_told_so() {
+fn resuming_after_reading_past_a_lost_commit_fails() {
     // The consumer read past the lost commit and stopped at one that survives. With 40 more
     // commits, the two are recovered into different memtables.
     for more in [0, 40] {
         let disk = SimDisk::new(1);
-        let mut large = followed();
+        let mut large = feed_options();
         (large.write_buffer_bytes, large.memory_limit) = (Some(64 << 10), 8 << 20);
         let db = open(&disk, &large).unwrap();
         db.put(b"a", b"1").unwrap();
@@ -397,39 +397,39 @@ fn who_saw_what_came_after_a_commit_that_a_crash_took_is_told_so() {
         for n in 0..=more {
             db.put(&[b'c', n], &[7; 1000]).unwrap();
         }
-        let seen = told(&db, before).unwrap().pop().unwrap().1;
+        let seen = read_feed(&db, before).unwrap().pop().unwrap().1;
         // Recover with smaller memtables than those that received the writes.
-        let db = open(&disk.after_kill(), &followed()).unwrap();
+        let db = open(&disk.after_kill(), &feed_options()).unwrap();
         assert!(db.get(b"phantom").unwrap().is_none());
         assert!(db.get(&[b'c', more]).unwrap().is_some());
         assert_gone(&db, seen);
-        assert_eq!(told(&db, before).unwrap().len(), usize::from(more) + 1);
+        assert_eq!(read_feed(&db, before).unwrap().len(), usize::from(more) + 1);
         let now = db.snapshot().sequence();
         db.put(b"d", b"1").unwrap();
-        assert_eq!(told(&db, now).unwrap().len(), 1, "a consumer that starts after recovery should see new commits");
+        assert_eq!(read_feed(&db, now).unwrap().len(), 1, "a consumer that starts after recovery should see new commits");
     }
 }
 
 #[test]
-fn a_number_that_was_told_is_not_given_out_by_a_run_without_the_log() {
+fn published_sequence_number_is_not_reused_with_change_log_disabled() {
     // The lost commit's sequence number must not be reused while the change log is disabled,
     // whether or not a flush preceded the crash.
     for flushed in [true, false] {
         let disk = SimDisk::new(1);
-        let db = open(&disk, &followed()).unwrap();
+        let db = open(&disk, &feed_options()).unwrap();
         if flushed {
             db.put(b"a", b"1").unwrap();
             db.flush().unwrap();
         }
         let kept = db.snapshot().sequence();
         db.default_keyspace().put_with(b"n", b"1", &unlogged()).unwrap();
-        let seen = told(&db, kept).unwrap()[0].1;
+        let seen = read_feed(&db, kept).unwrap()[0].1;
         let disk = disk.after_kill();
         let db = open(&disk, &tiny_options()).unwrap();
         for key in [b"b", b"c", b"d"] {
             db.put(key, b"1").unwrap();
         }
-        let db = open(&disk.after_kill(), &followed()).unwrap();
+        let db = open(&disk.after_kill(), &feed_options()).unwrap();
         assert!(db.get(b"b").unwrap().is_some());
         assert_gone(&db, seen);
         db.put(b"e", b"1").unwrap();
@@ -438,33 +438,33 @@ fn a_number_that_was_told_is_not_given_out_by_a_run_without_the_log() {
 }
 
 #[test]
-fn a_run_without_the_log_is_followed_by_one_that_keeps_all() {
+fn reenabled_change_log_survives_a_crash_before_the_first_flush() {
     // Commits made after the change log is enabled again must be in the feed, even if the process
     // crashes before the first flush.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     db.put(b"a", b"1").unwrap();
     db.flush().unwrap();
     db.close().unwrap();
     open(&disk, &tiny_options()).unwrap().put(b"b", b"1").unwrap();
     let disk = disk.after_kill();
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     let after = db.snapshot().sequence();
     db.put(b"c", b"1").unwrap();
     db.default_keyspace().put_with(b"n", b"1", &unlogged()).unwrap();
     db.put(b"d", b"1").unwrap();
-    let db = open(&disk.after_kill(), &followed()).unwrap();
-    assert_eq!(told(&db, after).unwrap(), [(after + 1, after + 1), (after + 3, after + 3)]);
+    let db = open(&disk.after_kill(), &feed_options()).unwrap();
+    assert_eq!(read_feed(&db, after).unwrap(), [(after + 1, after + 1), (after + 3, after + 3)]);
 }
 
 #[test]
-fn a_number_that_an_expiry_took_is_no_loss() {
+fn sequence_number_used_by_expiry_is_not_a_gap() {
     // TTL expiry uses a sequence number without making a commit. An up-to-date consumer must still
     // be able to resume after a restart. So must a consumer that starts from a checkpoint taken
     // right after the expiry.
     let (disk, clock) = (SimDisk::new(1), Arc::new(ManualClock::default()));
     let open = |disk: &SimDisk| {
-        let mut options = followed();
+        let mut options = feed_options();
         options.default_keyspace.ttl = Some(Duration::from_secs(32));
         let environment = Environment::manual(Arc::new(disk.clone()));
         Db::open_in(Environment { clock: clock.clone(), ..environment }, "/db", options).unwrap()
@@ -477,50 +477,50 @@ fn a_number_that_an_expiry_took_is_no_loss() {
             clock.sleep(Duration::from_secs(1));
             while db.step().unwrap() {}
         }
-        let copied = db.checkpoint(format!("/copy-{is_killed}")).unwrap();
-        assert_eq!(copied, last + 1, "the expiry should have used one sequence number");
+        let checkpoint_sequence = db.checkpoint(format!("/copy-{is_killed}")).unwrap();
+        assert_eq!(checkpoint_sequence, last + 1, "the expiry should have used one sequence number");
         db.put(b"b", b"1").unwrap();
         db.put(b"c", b"1").unwrap();
-        let seen = told(&db, last).unwrap().pop().unwrap().1;
-        assert_eq!(seen, copied + 2);
+        let seen = read_feed(&db, last).unwrap().pop().unwrap().1;
+        assert_eq!(seen, checkpoint_sequence + 2);
         if is_killed {
             db = open(&disk.after_kill());
         } else {
             db.close().unwrap();
             db = open(&disk);
         }
-        assert_eq!(told(&db, seen).unwrap(), []);
-        assert_eq!(told(&db, copied).unwrap().len(), 2);
-        assert_eq!(told(&db, last).unwrap().len(), 2);
+        assert_eq!(read_feed(&db, seen).unwrap(), []);
+        assert_eq!(read_feed(&db, checkpoint_sequence).unwrap().len(), 2);
+        assert_eq!(read_feed(&db, last).unwrap().len(), 2);
     }
 }
 
 #[test]
-fn a_copy_made_after_a_crash_can_follow() {
+fn feed_starts_from_a_checkpoint_taken_after_a_crash() {
     // The sequence number that a checkpoint returns is always a valid start position for a feed.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     db.put(b"a", b"1").unwrap();
     db.default_keyspace().put_with(b"phantom", b"1", &unlogged()).unwrap();
-    let db = open(&disk.after_kill(), &followed()).unwrap();
+    let db = open(&disk.after_kill(), &feed_options()).unwrap();
     let after = db.checkpoint("/copy").unwrap();
     db.put(b"b", b"1").unwrap();
-    assert_eq!(told(&db, after).unwrap().len(), 1);
+    assert_eq!(read_feed(&db, after).unwrap().len(), 1);
 }
 
 #[test]
-fn a_sync_commit_that_failed_is_not_passed_over() {
+fn resuming_at_a_failed_sync_commit_fails_after_a_power_cut() {
     // The feed returns a commit once it is visible to readers, which may be before it is durable.
     let disk = SimDisk::new(1);
-    let db = open(&disk, &followed()).unwrap();
+    let db = open(&disk, &feed_options()).unwrap();
     db.default_keyspace().put_with(b"a", b"1", &WriteOptions::sync()).unwrap();
     let kept = db.snapshot().sequence();
-    let is_log = |path: &Path| path.extension().is_some_and(|extension| extension == "wal");
-    let to_log = move |call, path: &Path| matches!(call, Call::Write | Call::Sync) && is_log(path);
-    disk.fail_matching(to_log, libc::EIO, false);
+    let is_wal = |path: &Path| path.extension().is_some_and(|extension| extension == "wal");
+    let writes_wal = move |call, path: &Path| matches!(call, Call::Write | Call::Sync) && is_wal(path);
+    disk.fail_matching(writes_wal, libc::EIO, false);
     db.default_keyspace().put_with(b"b", b"1", &WriteOptions::sync()).unwrap_err();
     let seen = db.changes(kept).unwrap().next().unwrap().unwrap().last();
-    let db = open(&disk.after_power_cut(1, LossModel::DropAll), &followed()).unwrap();
+    let db = open(&disk.after_power_cut(1, LossModel::DropAll), &feed_options()).unwrap();
     for key in [b"x", b"y"] {
         db.default_keyspace().put_with(key, b"1", &WriteOptions::sync()).unwrap();
     }
@@ -529,7 +529,7 @@ fn a_sync_commit_that_failed_is_not_passed_over() {
 }
 
 #[test]
-fn a_checkpoint_that_met_a_full_disk_can_be_made_again() {
+fn checkpoint_can_be_retried_after_a_full_disk() {
     // A failed checkpoint removes its files, including the partially written CURRENT.
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();

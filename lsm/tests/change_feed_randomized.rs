@@ -20,34 +20,34 @@ use treering_lsm::io::Disk;
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 use treering_lsm::{
     Change, ChangeFeed, ChangeSet, Db, Durability, Environment, Error, IngestOptions,
-    KeyspaceOptions, Options, ReadOptions, SortedFileWriter, WriteBatch, WriteOptions,
+    KeyspaceOptions, Options, ReadOptions, SstFileWriter, WriteBatch, WriteOptions,
 };
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The simulated environment of one database, and the generator of its random operations.
-struct World {
+struct Scenario {
     random: Random,
     clock: Arc<ManualClock>,
     disk: SimDisk,
     options: Options,
-    files: u64,
+    file_counter: u64,
     /// Enables I/O errors, power cuts, writes that skip the WAL, and a change log that is sometimes
     /// small or disabled.
-    is_harsh: bool,
+    has_faults: bool,
 }
 
-impl World {
+impl Scenario {
     fn open(&self) -> Db {
         let environment = Environment {
             clock: self.clock.clone(),
             ..Environment::manual(Arc::new(self.disk.clone()))
         };
         let db = Db::open_in(environment, "/db", self.options.clone()).unwrap();
-        let mut brief: KeyspaceOptions = tiny_options().default_keyspace;
-        brief.ttl = Some(Duration::from_secs(16));
+        let mut expiring: KeyspaceOptions = tiny_options().default_keyspace;
+        expiring.ttl = Some(Duration::from_secs(16));
         // Expiry in this keyspace uses sequence numbers that belong to no commit.
-        db.open_or_create_keyspace("brief", brief).unwrap();
+        db.open_or_create_keyspace("brief", expiring).unwrap();
         db
     }
 
@@ -56,14 +56,14 @@ impl World {
     }
 
     /// Runs one random operation, which may fail if a fault is injected.
-    fn work(&mut self, db: &Db, number: u64) -> Result<(), Error> {
+    fn run_operation(&mut self, db: &Db, number: u64) -> Result<(), Error> {
         let keyspace = db.default_keyspace().clone();
-        let brief = db.keyspace("brief")?;
+        let expiring = db.keyspace("brief")?;
         let value = number.to_le_bytes().repeat(1 + self.random.below(20) as usize);
         let key = self.key();
-        let classes = [Durability::Buffered, Durability::Sync, Durability::None];
-        let class = classes[self.random.below(if self.is_harsh { 3 } else { 2 }) as usize];
-        let class = WriteOptions { durability: Some(class) };
+        let modes = [Durability::Buffered, Durability::Sync, Durability::None];
+        let mode = modes[self.random.below(if self.has_faults { 3 } else { 2 }) as usize];
+        let mode = WriteOptions { durability: Some(mode) };
         match self.random.below(60) {
             0 => db.flush(),
             1..8 => db.step().map(drop),
@@ -73,12 +73,12 @@ impl World {
             }
             9 if self.random.one_in(4) => db.compact(),
             10 | 11 => {
-                self.files += 1;
+                self.file_counter += 1;
                 let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
                 disk.create_directory(Path::new("/files"))
                     .map_err(|e| Error::io("", Path::new("/files"), e))?;
-                let path = format!("/files/{}", self.files);
-                let mut writer = SortedFileWriter::create_on(
+                let path = format!("/files/{}", self.file_counter);
+                let mut writer = SstFileWriter::create_on(
                     &disk,
                     path.as_ref(),
                     &tiny_options().default_keyspace,
@@ -101,19 +101,19 @@ impl World {
                 for n in 0..60 {
                     batch.put(&keyspace, &self.key(), &vec![n; 400])?;
                 }
-                db.write(&batch, &class)
+                db.write(&batch, &mode)
             }
             13 | 14 => {
                 let end = self.key();
                 if key < end { keyspace.delete_range(&key[..]..&end[..]) } else { Ok(()) }
             }
-            15..20 => keyspace.delete_with(&key, &class),
-            20..26 => brief.put_with(&key, &value, &class),
+            15..20 => keyspace.delete_with(&key, &mode),
+            20..26 => expiring.put_with(&key, &value, &mode),
             26 if self.random.one_in(4) => {
-                self.files += 1;
-                db.checkpoint(format!("/copy-{}", self.files)).map(drop)
+                self.file_counter += 1;
+                db.checkpoint(format!("/copy-{}", self.file_counter)).map(drop)
             }
-            _ => keyspace.put_with(&key, &value, &class),
+            _ => keyspace.put_with(&key, &value, &mode),
         }
     }
 }
@@ -124,19 +124,19 @@ fn contents(db: &Db, at: &ReadOptions) -> Map {
 }
 
 #[derive(Default)]
-struct Follower {
+struct Consumer {
     map: Map,
     last: u64,
     /// The copy may contain changes up to this sequence number, which can be greater than `last`.
     /// This is because ingested ranges are read from the current state of the database.
     read_up_to: u64,
     feed: Option<ChangeFeed>,
-    gone: u64,
-    compared: u64,
+    resyncs: u64,
+    comparisons: u64,
 }
 
-impl Follower {
-    fn begin_again(&mut self, db: &Db) {
+impl Consumer {
+    fn resync(&mut self, db: &Db) {
         let snapshot = db.snapshot();
         self.last = snapshot.sequence();
         self.map =
@@ -178,16 +178,16 @@ impl Follower {
         }
     }
 
-    fn follow(&mut self, db: &Db, commits: u64, place: &str) {
+    fn consume(&mut self, db: &Db, commits: u64, context: &str) {
         if self.feed.is_none() {
             match db.changes(self.last) {
                 Ok(feed) => self.feed = Some(feed),
                 Err(Error::ChangesGone { .. }) => {
-                    self.gone += 1;
-                    return self.begin_again(db);
+                    self.resyncs += 1;
+                    return self.resync(db);
                 }
                 Err(Error::InvalidOption { .. }) => return,
-                Err(error) => panic!("{place}: {error}"),
+                Err(error) => panic!("{context}: {error}"),
             }
         }
         for _ in 0..commits {
@@ -195,15 +195,15 @@ impl Follower {
                 Ok(Some(set)) => self.apply(&set, db),
                 Ok(None) => {
                     let found = contents(db, &ReadOptions::default());
-                    assert!(self.map == found, "{place}: the consumer's copy at sequence number {} differs from the database", self.last);
-                    self.compared += 1;
+                    assert!(self.map == found, "{context}: the consumer's copy at sequence number {} differs from the database", self.last);
+                    self.comparisons += 1;
                     return;
                 }
                 Err(Error::ChangesGone { .. }) => {
-                    self.gone += 1;
-                    return self.begin_again(db);
+                    self.resyncs += 1;
+                    return self.resync(db);
                 }
-                Err(error) => panic!("{place}: {error}"),
+                Err(error) => panic!("{context}: {error}"),
             }
         }
     }
@@ -211,110 +211,110 @@ impl Follower {
 
 /// Runs a database through 12 restarts. Returns how often the consumer had to resynchronize, and
 /// how often its copy was compared with the database.
-fn run(seed: u64, is_harsh: bool) -> (u64, u64) {
+fn run(seed: u64, has_faults: bool) -> (u64, u64) {
     let options = |random: &mut Random| {
         let mut options = tiny_options();
         options.memory_limit = 8 << 20;
         options.change_log_bytes = match random.below(6) {
-            0 if is_harsh => 0,
-            1 if is_harsh => 20 << 10,
+            0 if has_faults => 0,
+            1 if has_faults => 20 << 10,
             _ => 1 << 30,
         };
         options
     };
     let mut random = Random::new(seed);
     let first = options(&mut random);
-    let mut world = World {
+    let mut scenario = Scenario {
         random,
         clock: Arc::default(),
         disk: SimDisk::new(seed),
         options: first,
-        files: 0,
-        is_harsh,
+        file_counter: 0,
+        has_faults,
     };
-    let mut db = world.open();
-    let mut follower = Follower::default();
+    let mut db = scenario.open();
+    let mut consumer = Consumer::default();
     let mut number = 0;
-    for life in 0..12 {
-        for _ in 0..world.random.below(300) {
+    for session in 0..12 {
+        for _ in 0..scenario.random.below(300) {
             number += 1;
-            let place = format!("seed {seed}, session {life}, operation {number}");
-            if is_harsh && world.random.one_in(25) {
-                let code = [libc::ENOSPC, libc::EIO][world.random.below(2) as usize];
-                let left = AtomicU64::new(world.random.below(6));
+            let context = format!("seed {seed}, session {session}, operation {number}");
+            if has_faults && scenario.random.one_in(25) {
+                let code = [libc::ENOSPC, libc::EIO][scenario.random.below(2) as usize];
+                let calls_left = AtomicU64::new(scenario.random.below(6));
                 let at = move |call: Call, _: &Path| {
-                    call != Call::Read && left.fetch_sub(1, Ordering::Relaxed) == 0
+                    call != Call::Read && calls_left.fetch_sub(1, Ordering::Relaxed) == 0
                 };
-                world.disk.fail_matching(at, code, true);
+                scenario.disk.fail_matching(at, code, true);
             }
-            let done = world.work(&db, number);
-            world.disk.clear_faults();
-            if let Err(error) = done {
-                assert!(is_harsh, "{place}: {error}");
-                let _resumes = db.step();
-                if !db.health().takes_writes() {
+            let result = scenario.run_operation(&db, number);
+            scenario.disk.clear_faults();
+            if let Err(error) = result {
+                assert!(has_faults, "{context}: {error}");
+                let _may_fail = db.step();
+                if !db.health().accepts_writes() {
                     break;
                 }
             }
-            if world.random.one_in(6) {
+            if scenario.random.one_in(6) {
                 let commits =
-                    if world.random.one_in(3) { world.random.below(20) } else { u64::MAX };
-                follower.follow(&db, commits, &place);
+                    if scenario.random.one_in(3) { scenario.random.below(20) } else { u64::MAX };
+                consumer.consume(&db, commits, &context);
             }
         }
-        world.disk.clear_faults();
-        follower.feed = None;
-        let is_ahead = follower.last < follower.read_up_to;
-        let model_seed = world.random.next_u64();
-        match world.random.below(if is_harsh { 4 } else { 2 }) {
+        scenario.disk.clear_faults();
+        consumer.feed = None;
+        let is_ahead = consumer.last < consumer.read_up_to;
+        let model_seed = scenario.random.next_u64();
+        match scenario.random.below(if has_faults { 4 } else { 2 }) {
             0 => {
-                let _it_may_be_poisoned = db.clone().close();
+                let _may_be_poisoned = db.clone().close();
             }
-            1 => world.disk = world.disk.after_kill(),
+            1 => scenario.disk = scenario.disk.after_kill(),
             _ => {
-                let model = LossModel::ALL[world.random.below(7) as usize];
-                world.disk = world.disk.after_power_cut(model_seed, model);
+                let model = LossModel::ALL[scenario.random.below(7) as usize];
+                scenario.disk = scenario.disk.after_power_cut(model_seed, model);
             }
         }
         drop(db);
-        if is_harsh {
-            world.options = options(&mut world.random);
+        if has_faults {
+            scenario.options = options(&mut scenario.random);
         }
-        db = world.open();
-        let place = format!("seed {seed}, session {life}, after reopening");
+        db = scenario.open();
+        let context = format!("seed {seed}, session {session}, after reopening");
         if is_ahead {
-            follower.begin_again(&db);
+            consumer.resync(&db);
         }
-        if world.random.one_in(2) {
-            follower.follow(&db, u64::MAX, &place);
+        if scenario.random.one_in(2) {
+            consumer.consume(&db, u64::MAX, &context);
         }
     }
-    (follower.gone, follower.compared)
+    (consumer.resyncs, consumer.comparisons)
 }
 
 /// Returns the seeds to run: 12 by default, or the number in `TREERING_SEEDS`.
 fn seeds() -> std::ops::Range<u64> {
-    let said = std::env::var("TREERING_SEEDS").ok().and_then(|text| text.parse().ok());
-    0..said.unwrap_or(12)
+    let configured = std::env::var("TREERING_SEEDS").ok().and_then(|text| text.parse().ok());
+    0..configured.unwrap_or(12)
 }
 
 #[test]
-fn a_follower_is_right_or_told_so_whatever_happens() {
+fn consumer_never_silently_diverges_under_faults() {
     // The consumer's copy must never silently diverge from the database.
-    let (mut gone, mut compared) = (0, 0);
+    let (mut resyncs, mut comparisons) = (0, 0);
     for seed in seeds() {
         let found = run(seed, true);
-        (gone, compared) = (gone + found.0, compared + found.1);
+        (resyncs, comparisons) = (resyncs + found.0, comparisons + found.1);
     }
-    assert!(gone > 0 && compared > 100, "too little coverage: {gone} resyncs, {compared} comparisons");
+    assert!(resyncs > 0 && comparisons > 100, "too little coverage: {resyncs} resyncs, {comparisons} comparisons");
 }
 
 #[test]
-fn a_follower_of_a_database_that_loses_nothing_is_never_sent_away() {
+fn consumer_never_resyncs_without_data_loss() {
     // A clean close, a process kill and TTL expiry must not force a resynchronization.
     for seed in seeds() {
-        let (gone, compared) = run(seed, false);
-        assert!(compared > 0);
-        assert_eq!(gone, 0, "seed {seed}");
+        let (resyncs, comparisons) = run(seed, false);
+        assert!(comparisons > 0);
+        assert_eq!(resyncs, 0, "seed {seed}");
     }
 }

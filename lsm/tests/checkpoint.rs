@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::world::{History, check_prefix, contents, work};
+use common::workload::{History, check_prefix, contents, run_workload};
 use common::{Random, open, other_options, tiny_options};
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -14,38 +14,38 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{Db, Environment, Error, Options};
 
-const TO: &str = "/copy";
+const CHECKPOINT_PATH: &str = "/copy";
 
 fn open_at(disk: &SimDisk, path: &str) -> treering_lsm::Result<Db> {
     Db::open_in(Environment::manual(Arc::new(disk.clone())), path, tiny_options())
 }
 
 /// Creates a database with random commits in both tables and memtables.
-fn filled(disk: &SimDisk, random: &mut Random) -> (Db, History) {
+fn create_filled_db(disk: &SimDisk, random: &mut Random) -> (Db, History) {
     let db = open(disk, &tiny_options()).unwrap();
     db.create_keyspace("other", other_options()).unwrap();
     let mut history = History::default();
-    work(&db, random, &mut history, 150).unwrap();
+    run_workload(&db, random, &mut history, 150).unwrap();
     (db, history)
 }
 
 #[test]
-fn a_checkpoint_stays_what_it_was_whatever_both_do_afterwards() {
+fn checkpoint_and_source_are_independent() {
     for seed in 0..20 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-        let (db, mut history) = filled(&disk, &mut random);
-        let (then, count) = (contents(&db), history.commits.len());
-        let sequence = db.checkpoint(TO).unwrap();
+        let (db, mut history) = create_filled_db(&disk, &mut random);
+        let (expected, count) = (contents(&db), history.commits.len());
+        let sequence = db.checkpoint(CHECKPOINT_PATH).unwrap();
         assert_eq!(sequence, db.snapshot().sequence());
-        work(&db, &mut random, &mut history, 100).unwrap();
+        run_workload(&db, &mut random, &mut history, 100).unwrap();
         db.compact().unwrap();
-        let copy = open_at(&disk, TO).unwrap();
+        let copy = open_at(&disk, CHECKPOINT_PATH).unwrap();
         copy.verify().unwrap();
-        assert_eq!(contents(&copy), then, "seed {seed}");
+        assert_eq!(contents(&copy), expected, "seed {seed}");
         // The checkpoint is an ordinary database, and writes to it do not affect the source.
         let mut branch =
             History { commits: history.commits[..count].to_vec(), ..History::default() };
-        work(&copy, &mut random, &mut branch, 100).unwrap();
+        run_workload(&copy, &mut random, &mut branch, 100).unwrap();
         copy.compact().unwrap();
         assert_eq!(contents(&copy), branch.state_after(branch.commits.len()));
         assert_eq!(contents(&db), history.state_after(history.commits.len()));
@@ -57,14 +57,14 @@ fn a_checkpoint_stays_what_it_was_whatever_both_do_afterwards() {
 }
 
 #[test]
-fn a_checkpoint_survives_a_power_cut_once_it_is_acknowledged() {
+fn acknowledged_checkpoint_survives_a_power_cut() {
     for seed in 0..20 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-        let (db, history) = filled(&disk, &mut random);
-        db.checkpoint(TO).unwrap();
+        let (db, history) = create_filled_db(&disk, &mut random);
+        db.checkpoint(CHECKPOINT_PATH).unwrap();
         for model in [LossModel::DropAll, LossModel::NamesOnly, LossModel::Random] {
             let image = disk.after_power_cut(seed, model);
-            let found = contents(&open_at(&image, TO).unwrap());
+            let found = contents(&open_at(&image, CHECKPOINT_PATH).unwrap());
             check_prefix("checkpoint", &found, &history, history.commits.len());
             let found = contents(&open(&image, &tiny_options()).unwrap());
             check_prefix("source", &found, &history, history.commits.len());
@@ -73,24 +73,24 @@ fn a_checkpoint_survives_a_power_cut_once_it_is_acknowledged() {
 }
 
 #[test]
-fn a_checkpoint_cut_or_failed_at_any_call_is_whole_or_no_database() {
+fn interrupted_checkpoint_is_complete_or_fails_to_open() {
     // Inject a power cut, and then an error, at every I/O call of a checkpoint. An interrupted
     // checkpoint must either be complete or fail to open, and the source must be unaffected.
     let calls = |disk: &SimDisk| disk.io_count();
-    let (mut whole, mut none, mut failed) = (0, 0, 0);
+    let (mut complete, mut absent, mut failed) = (0, 0, 0);
     for seed in 0..3 {
-        let first = {
+        let io_range = {
             let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-            let (db, _) = filled(&disk, &mut random);
+            let (db, _) = create_filled_db(&disk, &mut random);
             let before = calls(&disk);
-            db.checkpoint(TO).unwrap();
+            db.checkpoint(CHECKPOINT_PATH).unwrap();
             (before, calls(&disk))
         };
-        for at in first.0..first.1 {
+        for at in io_range.0..io_range.1 {
             let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-            let (db, history) = filled(&disk, &mut random);
+            let (db, history) = create_filled_db(&disk, &mut random);
             disk.cut_power_at(at);
-            let result = db.checkpoint(TO);
+            let result = db.checkpoint(CHECKPOINT_PATH);
             drop(db);
             for image in [
                 disk.after_power_cut(seed, LossModel::Random),
@@ -101,56 +101,56 @@ fn a_checkpoint_cut_or_failed_at_any_call_is_whole_or_no_database() {
                 let mut must_exist = tiny_options();
                 must_exist.create_if_missing = false;
                 let environment = Environment::manual(Arc::new(image.clone()));
-                match Db::open_in(environment, TO, must_exist) {
+                match Db::open_in(environment, CHECKPOINT_PATH, must_exist) {
                     Ok(copy) => {
                         check_prefix("checkpoint", &contents(&copy), &history, history.commits.len());
-                        whole += 1;
+                        complete += 1;
                     }
                     Err(Error::NotADatabase { .. }) => {
                         assert!(
                             result.is_err(),
                             "seed {seed} call {at}: the acknowledged checkpoint is missing"
                         );
-                        none += 1;
+                        absent += 1;
                     }
                     Err(other) => panic!("seed {seed} call {at}: {other}"),
                 }
             }
         }
-        for at in first.0..first.1 {
+        for at in io_range.0..io_range.1 {
             let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-            let (db, history) = filled(&disk, &mut random);
+            let (db, history) = create_filled_db(&disk, &mut random);
             disk.fail_at(at, libc::ENOSPC, true);
-            if db.checkpoint(TO).is_err() {
+            if db.checkpoint(CHECKPOINT_PATH).is_err() {
                 failed += 1;
             }
             assert_eq!(contents(&db), history.state_after(history.commits.len()));
         }
     }
-    assert!(whole > 0 && none > 100 && failed > 50, "too little coverage: {whole} complete, {none} absent, {failed} failed");
+    assert!(complete > 0 && absent > 100 && failed > 50, "too little coverage: {complete} complete, {absent} absent, {failed} failed");
 }
 
 #[test]
-fn a_failed_checkpoint_can_be_tried_again_in_the_same_place() {
+fn failed_checkpoint_can_be_retried_in_the_same_directory() {
     let (disk, mut random) = (SimDisk::new(3), Random::new(3));
-    let (db, history) = filled(&disk, &mut random);
+    let (db, history) = create_filled_db(&disk, &mut random);
     db.flush().unwrap();
     let call = treering_lsm::io::sim::Call::Link;
     disk.fail_matching(move |seen, _| seen == call, libc::EMLINK, true);
-    assert!(matches!(db.checkpoint(TO), Err(Error::Io { operation: "link", .. })));
-    db.checkpoint(TO).unwrap();
+    assert!(matches!(db.checkpoint(CHECKPOINT_PATH), Err(Error::Io { operation: "link", .. })));
+    db.checkpoint(CHECKPOINT_PATH).unwrap();
     check_prefix(
         "checkpoint",
-        &contents(&open_at(&disk, TO).unwrap()),
+        &contents(&open_at(&disk, CHECKPOINT_PATH).unwrap()),
         &history,
         history.commits.len(),
     );
-    let occupied = db.checkpoint(TO);
+    let occupied = db.checkpoint(CHECKPOINT_PATH);
     assert!(matches!(occupied, Err(Error::InvalidOption { option: "directory", .. })));
 }
 
 #[test]
-fn a_checkpoint_under_full_load_is_a_prefix_and_copies_nothing() {
+fn checkpoint_under_load_is_a_commit_prefix_and_links_tables() {
     let home = tempfile::tempdir().unwrap();
     let options = || {
         let mut options = Options::default();
@@ -161,7 +161,7 @@ fn a_checkpoint_under_full_load_is_a_prefix_and_copies_nothing() {
     let db = Db::open(&from, options()).unwrap();
     let (acknowledged, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let key = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
-    let (promised, sequence) = std::thread::scope(|scope| {
+    let (acknowledged_before, sequence) = std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut number = 0u64;
             while !stop.load(Ordering::Relaxed) {
@@ -173,30 +173,30 @@ fn a_checkpoint_under_full_load_is_a_prefix_and_copies_nothing() {
         while acknowledged.load(Ordering::Acquire) < 100_000 {
             std::thread::yield_now();
         }
-        let promised = acknowledged.load(Ordering::Acquire);
+        let acknowledged_before = acknowledged.load(Ordering::Acquire);
         let sequence = db.checkpoint(&to).unwrap();
         stop.store(true, Ordering::Relaxed);
-        (promised, sequence)
+        (acknowledged_before, sequence)
     });
     let copy = Db::open(&to, options()).unwrap();
     copy.verify().unwrap();
     let count = copy.default_keyspace().range(.., &Default::default()).unwrap().count() as u64;
     // Each put uses one sequence number. The checkpoint must contain every put acknowledged before
     // the call, and every put up to the sequence number that it returned.
-    assert!(promised <= sequence && sequence <= count, "{promised} puts acknowledged, sequence number {sequence}, {count} keys in the checkpoint");
+    assert!(acknowledged_before <= sequence && sequence <= count, "{acknowledged_before} puts acknowledged, sequence number {sequence}, {count} keys in the checkpoint");
     for number in 0..count {
         assert!(copy.get(&key(number)).unwrap().is_some(), "key {number} of {count} is missing");
     }
     // When the database is idle, every table of a checkpoint is a hard link to a table of the
     // source.
     db.wait_for_compactions().unwrap();
-    let still = home.path().join("still");
-    db.checkpoint(&still).unwrap();
+    let idle_checkpoint = home.path().join("still");
+    db.checkpoint(&idle_checkpoint).unwrap();
     let inodes = |path: &Path| -> BTreeSet<u64> {
         let entries = std::fs::read_dir(path).unwrap().map(Result::unwrap);
         let tables = entries.filter(|entry| entry.path().extension().is_some_and(|e| e == "sst"));
         tables.map(|table| table.metadata().unwrap().ino()).collect()
     };
-    let shared = inodes(&still);
+    let shared = inodes(&idle_checkpoint);
     assert!(!shared.is_empty() && shared.is_subset(&inodes(&from)));
 }

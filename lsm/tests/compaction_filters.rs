@@ -22,14 +22,14 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 /// A filter that acts on the first byte of the value: `x` removes the entry, `c` is replaced with
 /// `d`, and `p` causes a panic.
 #[derive(Debug, Default)]
-struct Rules {
-    asked: AtomicU64,
+struct FirstByteFilter {
+    calls: AtomicU64,
     is_off: AtomicBool,
 }
 
-impl CompactionFilter for Rules {
+impl CompactionFilter for FirstByteFilter {
     fn filter(&self, entry: &FilterEntry<'_>) -> FilterVerdict {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+        self.calls.fetch_add(1, Ordering::Relaxed);
         assert!((1..7).contains(&entry.level));
         match entry.value.first() {
             _ if self.is_off.load(Ordering::Relaxed) => FilterVerdict::Keep,
@@ -41,9 +41,9 @@ impl CompactionFilter for Rules {
     }
 }
 
-fn filtered_options(filter: &Arc<Rules>) -> Options {
+fn filtered_options(filter: &Arc<FirstByteFilter>) -> Options {
     let mut options = tiny_options();
-    let filter: Arc<dyn CompactionFilter> = Arc::<Rules>::clone(filter);
+    let filter: Arc<dyn CompactionFilter> = Arc::<FirstByteFilter>::clone(filter);
     options.compaction_filters.push(("default".to_owned(), filter));
     options
 }
@@ -55,7 +55,7 @@ fn contents(db: &Db, options: &ReadOptions) -> Map {
 
 /// Compares the database with `model`. Each key must have its latest value, either as written or as
 /// changed by the filter. A key may be missing only if the filter removes its latest value.
-fn check(db: &Db, model: &Map, seed: u64) {
+fn assert_matches_model(db: &Db, model: &Map, seed: u64) {
     let found = contents(db, &ReadOptions::default());
     for (key, value) in &found {
         let written =
@@ -69,13 +69,13 @@ fn check(db: &Db, model: &Map, seed: u64) {
 }
 
 #[test]
-fn a_filter_removes_and_changes_and_never_brings_anything_back() {
+fn filter_removes_and_replaces_without_resurrecting_old_versions() {
     for seed in 0..16 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-        let filter = Arc::new(Rules::default());
+        let filter = Arc::new(FirstByteFilter::default());
         let mut db = open(&disk, &filtered_options(&filter)).unwrap();
         let mut model = BTreeMap::new();
-        let mut held: Vec<(ReadOptions, Map)> = Vec::new();
+        let mut snapshots: Vec<(ReadOptions, Map)> = Vec::new();
         for step in 0..3000u64 {
             let key = format!("key{:03}", random.below(200)).into_bytes();
             match random.below(200) {
@@ -85,10 +85,10 @@ fn a_filter_removes_and_changes_and_never_brings_anything_back() {
                 25 => {
                     let at = db.snapshot();
                     let options = ReadOptions { snapshot: Some(at), ..ReadOptions::default() };
-                    let then = contents(&db, &options);
-                    held.push((options, then));
-                    if held.len() > 3 {
-                        held.swap_remove(random.below(3) as usize);
+                    let at_snapshot = contents(&db, &options);
+                    snapshots.push((options, at_snapshot));
+                    if snapshots.len() > 3 {
+                        snapshots.swap_remove(random.below(3) as usize);
                     }
                 }
                 26..50 => {
@@ -107,45 +107,45 @@ fn a_filter_removes_and_changes_and_never_brings_anything_back() {
                 }
             }
             if step % 300 == 299 {
-                check(&db, &model, seed);
-                for (options, then) in &held {
+                assert_matches_model(&db, &model, seed);
+                for (options, at_snapshot) in &snapshots {
                     assert_eq!(
                         &contents(&db, options),
-                        then,
+                        at_snapshot,
                         "seed {seed}: the contents of a snapshot changed"
                     );
                 }
             }
             if step % 1000 == 999 {
-                held.clear();
+                snapshots.clear();
                 drop(db);
                 let image = disk.after_power_cut(seed, LossModel::KeepPrefix);
-                check(&open(&image, &filtered_options(&filter)).unwrap(), &model, seed);
+                assert_matches_model(&open(&image, &filtered_options(&filter)).unwrap(), &model, seed);
                 db = open(&disk, &filtered_options(&filter)).unwrap();
             }
         }
-        held.clear();
+        snapshots.clear();
         db.compact().unwrap();
         db.verify().unwrap();
         let found = contents(&db, &ReadOptions::default());
         assert!(found.values().all(|value| !matches!(value[0], b'x' | b'c')), "seed {seed}");
         let expected = model.iter().filter(|(_, value)| value[0] != b'x').map(|(key, _)| key);
         assert!(found.keys().eq(expected), "seed {seed}");
-        assert!(filter.asked.load(Ordering::Relaxed) > 0);
+        assert!(filter.calls.load(Ordering::Relaxed) > 0);
         let last = db.stats().keyspaces[0].levels.iter().map(|l| l.filter_removed).sum::<u64>();
         assert!(last > 0, "seed {seed}");
     }
 }
 
 #[test]
-fn what_a_snapshot_sees_is_not_asked_about() {
-    let (disk, filter) = (SimDisk::new(1), Arc::new(Rules::default()));
+fn filter_skips_entries_visible_to_a_snapshot() {
+    let (disk, filter) = (SimDisk::new(1), Arc::new(FirstByteFilter::default()));
     let db = open(&disk, &filtered_options(&filter)).unwrap();
     db.put(b"a", b"x old").unwrap();
     let snapshot = db.snapshot();
     db.put(b"b", b"x new").unwrap();
     db.compact().unwrap();
-    assert_eq!(filter.asked.load(Ordering::Relaxed), 1);
+    assert_eq!(filter.calls.load(Ordering::Relaxed), 1);
     assert!(db.get(b"a").unwrap().is_some() && db.get(b"b").unwrap().is_none());
     // A transaction that starts after the removal can write the removed key without a conflict.
     let mut transaction = db.transaction(Isolation::Snapshot);
@@ -158,9 +158,9 @@ fn what_a_snapshot_sees_is_not_asked_about() {
 }
 
 #[test]
-fn a_value_that_is_merged_again_and_again_comes_before_the_filter() {
+fn merged_values_are_passed_to_the_filter() {
     // When a compaction merges operands into a value, it passes the result to the filter.
-    let (disk, filter) = (SimDisk::new(1), Arc::new(Rules::default()));
+    let (disk, filter) = (SimDisk::new(1), Arc::new(FirstByteFilter::default()));
     let mut options = filtered_options(&filter);
     options.default_keyspace.merge_operator = Some("append".to_owned());
     let db = open(&disk, &options).unwrap();
@@ -187,7 +187,7 @@ fn a_value_that_is_merged_again_and_again_comes_before_the_filter() {
 }
 
 #[test]
-fn a_snapshot_taken_while_the_filter_runs_keeps_what_it_saw() {
+fn snapshot_taken_during_filtering_stays_consistent() {
     // The compaction is repeated without the filter.
     #[derive(Debug, Default)]
     struct TakesSnapshots {
@@ -204,8 +204,8 @@ fn a_snapshot_taken_while_the_filter_runs_keeps_what_it_saw() {
     }
     let (disk, filter) = (SimDisk::new(1), Arc::new(TakesSnapshots::default()));
     let mut options = tiny_options();
-    let given: Arc<dyn CompactionFilter> = Arc::<TakesSnapshots>::clone(&filter);
-    options.compaction_filters.push(("default".to_owned(), given));
+    let dyn_filter: Arc<dyn CompactionFilter> = Arc::<TakesSnapshots>::clone(&filter);
+    options.compaction_filters.push(("default".to_owned(), dyn_filter));
     let db = open(&disk, &options).unwrap();
     db.put(b"a", b"1").unwrap();
     *filter.taken.lock().unwrap() = Some((db.clone(), None));
@@ -219,34 +219,34 @@ fn a_snapshot_taken_while_the_filter_runs_keeps_what_it_saw() {
     db.put(b"b", b"1").unwrap();
     db.compact().unwrap();
     assert!(db.get(b"a").unwrap().is_none() && db.get(b"b").unwrap().is_none());
-    let files = disk_tables(&disk);
+    let files = table_count(&disk);
     let known: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
     while db.step().unwrap() {}
-    assert!(files as u64 >= known && disk_tables(&disk) as u64 == known, "an orphaned table remains");
+    assert!(files as u64 >= known && table_count(&disk) as u64 == known, "an orphaned table remains");
 }
 
-fn disk_tables(disk: &SimDisk) -> usize {
+fn table_count(disk: &SimDisk) -> usize {
     let names = disk.list(Path::new("/db")).unwrap();
     names.iter().filter(|name| name.ends_with(".sst")).count()
 }
 
 #[test]
-fn a_filter_that_fails_keeps_the_entry_and_stops_nothing() {
-    let (disk, filter) = (SimDisk::new(1), Arc::new(Rules::default()));
+fn filter_panic_keeps_the_entry_and_compaction_continues() {
+    let (disk, filter) = (SimDisk::new(1), Arc::new(FirstByteFilter::default()));
     let db = open(&disk, &filtered_options(&filter)).unwrap();
     db.put(b"a", b"panics").unwrap();
     db.put(b"b", b"x").unwrap();
     std::panic::set_hook(Box::new(|_| {}));
     db.compact().unwrap();
-    let _usual = std::panic::take_hook();
+    let _silent_hook = std::panic::take_hook();
     assert_eq!(db.get(b"a").unwrap().as_deref(), Some(&b"panics"[..]));
     assert!(db.get(b"b").unwrap().is_none());
     assert_eq!(db.stats().filter_failures, 1);
 }
 
 #[test]
-fn two_filters_of_one_keyspace_are_refused_and_other_keyspaces_are_not_asked() {
-    let (disk, filter) = (SimDisk::new(1), Arc::new(Rules::default()));
+fn filters_are_per_keyspace_and_duplicates_are_rejected() {
+    let (disk, filter) = (SimDisk::new(1), Arc::new(FirstByteFilter::default()));
     let mut options = filtered_options(&filter);
     let db = open(&disk, &options).unwrap();
     let other = db.create_keyspace("other", tiny_options().default_keyspace).unwrap();
@@ -255,11 +255,11 @@ fn two_filters_of_one_keyspace_are_refused_and_other_keyspaces_are_not_asked() {
     assert!(other.get(b"a").unwrap().is_some());
     drop((db, other));
     options.compaction_filters.push(options.compaction_filters[0].clone());
-    let refused = open(&disk, &options).unwrap_err();
-    assert!(matches!(refused, Error::InvalidOption { option: "compaction_filters", .. }));
+    let error = open(&disk, &options).unwrap_err();
+    assert!(matches!(error, Error::InvalidOption { option: "compaction_filters", .. }));
     // Register a filter for a keyspace that does not exist yet, and none for the default keyspace.
-    let given: Arc<dyn CompactionFilter> = Arc::<Rules>::clone(&filter);
-    options.compaction_filters = vec![("late".to_owned(), given)];
+    let dyn_filter: Arc<dyn CompactionFilter> = Arc::<FirstByteFilter>::clone(&filter);
+    options.compaction_filters = vec![("late".to_owned(), dyn_filter)];
     let db = open(&disk, &options).unwrap();
     let late = db.create_keyspace("late", KeyspaceOptions::default()).unwrap();
     late.put(b"a", b"x").unwrap();
@@ -269,7 +269,7 @@ fn two_filters_of_one_keyspace_are_refused_and_other_keyspaces_are_not_asked() {
 }
 
 /// Finishes all background work, and returns true if no table spans a guard key.
-fn is_cut(db: &Db, disk: &SimDisk, guards: &[Vec<u8>]) -> bool {
+fn tables_split_at_guards(db: &Db, disk: &SimDisk, guards: &[Vec<u8>]) -> bool {
     while db.step().unwrap() {}
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let names = disk.list(Path::new("/db")).unwrap();
@@ -282,7 +282,7 @@ fn is_cut(db: &Db, disk: &SimDisk, guards: &[Vec<u8>]) -> bool {
 }
 
 #[test]
-fn no_table_goes_over_a_guard_key() {
+fn no_table_spans_a_guard_key() {
     for seed in 0..6 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let db = open(&disk, &tiny_options()).unwrap();
@@ -294,7 +294,7 @@ fn no_table_goes_over_a_guard_key() {
             keyspace.put(key.as_bytes(), &number.to_le_bytes().repeat(12)).unwrap();
         }
         db.wait_for_compactions().unwrap();
-        assert!(is_cut(&db, &disk, &guards));
+        assert!(tables_split_at_guards(&db, &disk, &guards));
         // The range between two guard keys consists of whole tables, so deleting it drops those
         // tables without rewriting any.
         let before = db.stats();
@@ -310,7 +310,7 @@ fn no_table_goes_over_a_guard_key() {
         assert_eq!(db.default_keyspace().guard_keys(), guards, "guard keys should persist across a reopen");
         db.default_keyspace().set_guard_keys([b"key55"]).unwrap();
         db.compact().unwrap();
-        assert!(is_cut(&db, &disk, &[b"key55".to_vec()]));
+        assert!(tables_split_at_guards(&db, &disk, &[b"key55".to_vec()]));
         db.default_keyspace().set_guard_keys(&guards[..0]).unwrap();
         assert!(db.default_keyspace().guard_keys().is_empty());
         db.verify().unwrap();
@@ -318,14 +318,14 @@ fn no_table_goes_over_a_guard_key() {
 }
 
 #[test]
-fn guard_keys_that_cannot_be_kept_are_refused() {
+fn invalid_guard_keys_are_rejected() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
     let keyspace = db.default_keyspace();
     keyspace.set_guard_keys(["m"]).unwrap();
     assert!(matches!(keyspace.set_guard_keys([""]), Err(Error::KeyTooLarge { .. })));
     let many = (0..70_000u32).map(u32::to_be_bytes);
-    let refused = keyspace.set_guard_keys(many).unwrap_err();
-    assert!(matches!(refused, Error::InvalidOption { option: "guard_keys", .. }));
+    let error = keyspace.set_guard_keys(many).unwrap_err();
+    assert!(matches!(error, Error::InvalidOption { option: "guard_keys", .. }));
     assert_eq!(keyspace.guard_keys(), [b"m"]);
 }

@@ -11,7 +11,7 @@ const ALL: [Compression; 3] = [Compression::None, Compression::Lz4, Compression:
 
 /// Asserts that `result` is `Ok` if `compression` is built in, and otherwise an error that names
 /// the missing Cargo feature.
-fn check<T>(compression: Compression, result: treering_lsm::Result<T>) {
+fn assert_ok_if_built_in<T>(compression: Compression, result: treering_lsm::Result<T>) {
     match result {
         Ok(_) => assert!(compression.is_built_in(), "{compression:?} was accepted but is not built in"),
         Err(error) => {
@@ -24,17 +24,17 @@ fn check<T>(compression: Compression, result: treering_lsm::Result<T>) {
 }
 
 #[test]
-fn a_keyspace_cannot_have_what_the_program_was_built_without() {
+fn keyspace_options_reject_unsupported_compression() {
     let directory = tempfile::tempdir().unwrap();
     let db = Db::open(directory.path(), Options::default()).unwrap();
     for compression in ALL {
         let mut options = KeyspaceOptions::default();
         options.compression[6] = compression;
-        check(compression, db.default_keyspace().set_options(options.clone()));
-        check(compression, db.create_keyspace(&format!("{compression:?}"), options));
+        assert_ok_if_built_in(compression, db.default_keyspace().set_options(options.clone()));
+        assert_ok_if_built_in(compression, db.create_keyspace(&format!("{compression:?}"), options));
     }
-    let kept = ALL.iter().filter(|compression| compression.is_built_in()).count();
-    assert_eq!(db.keyspace_names().len(), 1 + kept);
+    let supported = ALL.iter().filter(|compression| compression.is_built_in()).count();
+    assert_eq!(db.keyspace_names().len(), 1 + supported);
     db.put(b"key", b"value").unwrap();
     db.compact().unwrap();
     assert_eq!(db.get(b"key").unwrap().unwrap(), b"value");
@@ -51,7 +51,7 @@ fn files(directory: &Path) -> BTreeMap<String, Vec<u8>> {
 
 /// The golden database uses every compression type. The error names the first unsupported one.
 #[test]
-fn a_database_that_has_one_is_refused_and_stays_as_it_is() {
+fn database_with_unsupported_compression_is_rejected_unmodified() {
     let golden = files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/v1"));
     let directory = tempfile::tempdir().unwrap();
     for (name, bytes) in &golden {
@@ -64,13 +64,13 @@ fn a_database_that_has_one_is_refused_and_stays_as_it_is() {
             true => Db::open_read_only(directory.path(), options),
             false => Db::open(directory.path(), options),
         };
-        check(missing.unwrap_or(Compression::None), opened);
+        assert_ok_if_built_in(missing.unwrap_or(Compression::None), opened);
         if missing.is_some() {
-            let mut left = files(directory.path());
-            left.remove("LOCK");
+            let mut remaining = files(directory.path());
+            remaining.remove("LOCK");
             let mut golden = golden.clone();
             golden.remove("LOCK");
-            assert!(left == golden, "{:?}", left.keys());
+            assert!(remaining == golden, "{:?}", remaining.keys());
         }
     }
 }

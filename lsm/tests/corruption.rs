@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock};
 use treering_lsm::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX};
 use treering_lsm::base::limits::NUMBER_MAX;
 use treering_lsm::file::manifest::{self, ManifestWriter};
-use treering_lsm::format::edit::{KeyspaceRecord, LogMark, VersionEdit};
+use treering_lsm::format::edit::{KeyspaceRecord, WalPosition, VersionEdit};
 use treering_lsm::format::log::LSN_MAX;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, OpenMode, read_whole, write_full};
@@ -43,7 +43,7 @@ struct Image {
     /// The state after each number of commits, starting with the empty state.
     states: Vec<Map>,
     /// The index of the oldest state in `states` that recovery may produce.
-    promised: usize,
+    oldest_valid_state: usize,
 }
 
 fn options() -> Options {
@@ -78,7 +78,7 @@ fn disk_of(files: &Files) -> SimDisk {
 
 /// Creates a database with tables in several levels and commits in the WAL. Closes it cleanly if
 /// `close` is true, and otherwise simulates a process kill.
-fn make(close: bool) -> Image {
+fn create_image(close: bool) -> Image {
     let mut random = Random::new(7);
     let disk = SimDisk::new(7);
     let db = open(&disk).unwrap();
@@ -87,23 +87,23 @@ fn make(close: bool) -> Image {
     let db = open(&disk).unwrap();
     let keyspaces = NAMES.map(|name| db.keyspace(name).unwrap());
     let mut states = vec![Map::new()];
-    let mut promised = 0;
+    let mut oldest_valid_state = 0;
     for number in 0..220 {
         let mut state = states[number].clone();
         let mut batch = WriteBatch::new();
-        for place in 0..2u8 {
-            let keyspace = &keyspaces[usize::from(place)];
+        for keyspace_index in 0..2u8 {
+            let keyspace = &keyspaces[usize::from(keyspace_index)];
             let text = number.to_string().into_bytes();
             batch.put(keyspace, COUNTER, &text).unwrap();
-            state.insert((place, COUNTER.to_vec()), text);
+            state.insert((keyspace_index, COUNTER.to_vec()), text);
             let key = format!("key{:02}", random.below(60)).into_bytes();
             if random.one_in(4) {
                 batch.delete(keyspace, &key).unwrap();
-                state.remove(&(place, key));
+                state.remove(&(keyspace_index, key));
             } else {
                 let value = vec![b'a' + (number % 26) as u8; random.below(90) as usize];
                 batch.put(keyspace, &key, &value).unwrap();
-                state.insert((place, key), value);
+                state.insert((keyspace_index, key), value);
             }
         }
         states.push(state);
@@ -111,7 +111,7 @@ fn make(close: bool) -> Image {
         let durability = Some(if sync { Durability::Sync } else { Durability::Buffered });
         db.write(&batch, &WriteOptions { durability }).unwrap();
         if sync {
-            promised = states.len() - 1;
+            oldest_valid_state = states.len() - 1;
         }
         match number {
             40 | 80 | 150 => db.flush().unwrap(),
@@ -122,40 +122,40 @@ fn make(close: bool) -> Image {
     drop(keyspaces);
     if close {
         db.close().unwrap();
-        let promised = states.len() - 1;
-        return Image { files: files_of(&disk), states, promised };
+        let oldest_valid_state = states.len() - 1;
+        return Image { files: files_of(&disk), states, oldest_valid_state };
     }
-    Image { files: files_of(&disk.after_kill()), states, promised }
+    Image { files: files_of(&disk.after_kill()), states, oldest_valid_state }
 }
 
-fn closed() -> &'static Image {
+fn closed_image() -> &'static Image {
     static IMAGE: OnceLock<Image> = OnceLock::new();
-    IMAGE.get_or_init(|| make(true))
+    IMAGE.get_or_init(|| create_image(true))
 }
 
-fn killed() -> &'static Image {
+fn killed_image() -> &'static Image {
     static IMAGE: OnceLock<Image> = OnceLock::new();
-    IMAGE.get_or_init(|| make(false))
+    IMAGE.get_or_init(|| create_image(false))
 }
 
 /// Scans both keyspaces and returns their contents.
 fn read(db: &Db) -> treering_lsm::Result<Map> {
     let mut map = Map::new();
-    for (place, name) in NAMES.iter().enumerate() {
+    for (keyspace_index, name) in NAMES.iter().enumerate() {
         for entry in db.keyspace(name)?.range(.., &ReadOptions::default())? {
             let (key, value) = entry?;
-            map.insert((place as u8, key), value.to_vec());
+            map.insert((keyspace_index as u8, key), value.to_vec());
         }
     }
     Ok(map)
 }
 
 /// Asserts that opening `files` reports corruption in the file `corrupt_file` and modifies no file.
-fn assert_refused(files: &Files, named: &str) {
+fn assert_open_reports_corruption(files: &Files, corrupt_file: &str) {
     let disk = disk_of(files);
     match open(&disk) {
-        Err(Error::Corruption { path, .. }) => assert_eq!(path, Path::new(DIRECTORY).join(named)),
-        outcome => panic!("{named}: {outcome:?}"),
+        Err(Error::Corruption { path, .. }) => assert_eq!(path, Path::new(DIRECTORY).join(corrupt_file)),
+        outcome => panic!("{corrupt_file}: {outcome:?}"),
     }
     let after = files_of(&disk);
     for (name, bytes) in files {
@@ -181,7 +181,7 @@ fn manifest_of(files: &Files) -> String {
 /// CURRENT records the durable length of the manifest after every edit whose loss would lose data.
 /// Truncating such an edit must therefore be detected.
 #[test]
-fn a_manifest_that_lost_its_end_never_passes_for_a_shorter_one() {
+fn truncated_manifest_never_silently_loses_data() {
     // Case 1: the creation of an empty keyspace, of which the WAL and the tables have no trace.
     let disk = SimDisk::new(1);
     let db = open(&disk).unwrap();
@@ -190,16 +190,16 @@ fn a_manifest_that_lost_its_end_never_passes_for_a_shorter_one() {
     let manifest = manifest_of(&files);
     let ends = record_ends(&files[&manifest]);
     files.get_mut(&manifest).unwrap().truncate(ends[1]);
-    assert_refused(&files, &manifest);
+    assert_open_reports_corruption(&files, &manifest);
 
     // Case 2: a flush that released WAL records which had never been synced.
-    let files = &killed().files;
+    let files = &killed_image().files;
     let manifest = manifest_of(files);
     for end in record_ends(&files[&manifest]) {
-        let mut cut = files.clone();
-        cut.get_mut(&manifest).unwrap().truncate(end);
-        match open(&disk_of(&cut)) {
-            Ok(db) => assert_eq!(read(&db).unwrap(), killed().states[killed().states.len() - 1]),
+        let mut truncated = files.clone();
+        truncated.get_mut(&manifest).unwrap().truncate(end);
+        match open(&disk_of(&truncated)) {
+            Ok(db) => assert_eq!(read(&db).unwrap(), killed_image().states[killed_image().states.len() - 1]),
             Err(Error::Corruption { .. }) => {}
             Err(other) => panic!("manifest truncated at {end}: {other}"),
         }
@@ -216,9 +216,9 @@ fn a_manifest_that_lost_its_end_never_passes_for_a_shorter_one() {
     let files = files_of(&disk.after_kill());
     let manifest = manifest_of(&files);
     for end in record_ends(&files[&manifest]) {
-        let mut cut = files.clone();
-        cut.get_mut(&manifest).unwrap().truncate(end);
-        match open(&disk_of(&cut)) {
+        let mut truncated = files.clone();
+        truncated.get_mut(&manifest).unwrap().truncate(end);
+        match open(&disk_of(&truncated)) {
             Ok(db) => assert!(db.get(&0_u64.to_be_bytes()).unwrap().is_some(), "manifest truncated at {end}: the batch is lost"),
             Err(Error::Corruption { .. }) => {}
             Err(other) => panic!("manifest truncated at {end}: {other}"),
@@ -229,41 +229,41 @@ fn a_manifest_that_lost_its_end_never_passes_for_a_shorter_one() {
 /// Each open records its WAL epoch durably in the manifest before it writes the WAL. A WAL with a
 /// newer epoch therefore proves that the manifest is stale.
 #[test]
-fn an_older_manifest_is_told_by_a_younger_log() {
-    let disk = disk_of(&closed().files);
+fn stale_manifest_is_detected_by_a_newer_wal() {
+    let disk = disk_of(&closed_image().files);
     let db = open(&disk).unwrap();
     db.put(b"new", b"value").unwrap();
     let mut files = files_of(&disk.after_kill());
-    for name in ["CURRENT", &manifest_of(&closed().files)] {
-        files.insert(name.to_owned(), closed().files[name].clone());
+    for name in ["CURRENT", &manifest_of(&closed_image().files)] {
+        files.insert(name.to_owned(), closed_image().files[name].clone());
     }
-    assert_refused(&files, "CURRENT");
+    assert_open_reports_corruption(&files, "CURRENT");
 }
 
 #[test]
-fn a_current_of_impossible_length_is_damage_and_no_fault_of_the_system() {
-    let mut files = closed().files.clone();
+fn zero_padded_current_file_is_corruption() {
+    let mut files = closed_image().files.clone();
     files.get_mut("CURRENT").unwrap().resize(5000, 0);
-    assert_refused(&files, "CURRENT");
+    assert_open_reports_corruption(&files, "CURRENT");
 }
 
 #[test]
-fn a_segment_whose_header_is_damaged_is_named() {
-    let mut files = closed().files.clone();
+fn corrupt_wal_segment_header_error_names_the_file() {
+    let mut files = closed_image().files.clone();
     files.remove("RING");
-    let epoch = |bytes: &[u8]| word(bytes, 16);
+    let epoch = |bytes: &[u8]| read_u64(bytes, 16);
     let segments = files.iter().filter(|(name, _)| name.ends_with(".wal"));
-    let (name, _) = segments.max_by_key(|(_, bytes)| (epoch(bytes), word(bytes, 40))).unwrap();
+    let (name, _) = segments.max_by_key(|(_, bytes)| (epoch(bytes), read_u64(bytes, 40))).unwrap();
     let name = name.clone();
     files.get_mut(&name).unwrap()[20] ^= 1;
-    assert_refused(&files, &name);
+    assert_open_reports_corruption(&files, &name);
 }
 
 #[test]
-fn bytes_in_the_padding_of_a_table_are_found_by_a_full_check_alone() {
-    let mut files = closed().files.clone();
+fn nonzero_table_padding_is_detected_only_by_verify() {
+    let mut files = closed_image().files.clone();
     let padded = |bytes: &Vec<u8>| {
-        let tail = word(bytes, bytes.len() - 64 + 48) >> 32;
+        let tail = read_u64(bytes, bytes.len() - 64 + 48) >> 32;
         (bytes[tail as usize - 1] == 0).then_some(tail as usize - 1)
     };
     let (name, at) = files
@@ -273,7 +273,7 @@ fn bytes_in_the_padding_of_a_table_are_found_by_a_full_check_alone() {
         .unwrap();
     files.get_mut(&name).unwrap()[at] = 1;
     let db = open(&disk_of(&files)).unwrap();
-    assert_eq!(read(&db).unwrap(), closed().states[closed().promised]);
+    assert_eq!(read(&db).unwrap(), closed_image().states[closed_image().oldest_valid_state]);
     let outcome = db.verify();
     assert!(matches!(&outcome, Err(Error::Corruption { path, .. }) if path.ends_with(&name)));
 }
@@ -281,8 +281,8 @@ fn bytes_in_the_padding_of_a_table_are_found_by_a_full_check_alone() {
 /// An oversized CURRENT is a permanent condition. It must not be reported as an I/O error, which
 /// the caller might retry.
 #[test]
-fn a_current_that_is_too_long_is_damage_and_not_an_error_of_the_system() {
-    let mut files = closed().files.clone();
+fn oversized_current_file_is_corruption_not_an_io_error() {
+    let mut files = closed_image().files.clone();
     files.insert("CURRENT".into(), vec![b'M'; 5000]);
     let outcome = open(&disk_of(&files));
     let expected = Path::new(DIRECTORY).join("CURRENT");
@@ -297,28 +297,28 @@ fn checksum(owner: u64, offset: u64, bytes: &[u8]) -> [u8; 4] {
     crc32c::crc32c_append(crc32c::crc32c(&context), bytes).to_le_bytes()
 }
 
-fn word(bytes: &[u8], at: usize) -> u64 {
+fn read_u64(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap())
 }
 
 /// Returns a copy of a file with its format version set to 2 and its checksum recomputed.
-fn newer(name: &str, good: &[u8]) -> Vec<u8> {
+fn with_newer_version(name: &str, good: &[u8]) -> Vec<u8> {
     let mut bytes = good.to_vec();
     if name.starts_with("MANIFEST") {
         bytes[8..12].copy_from_slice(&2u32.to_le_bytes());
-        let crc = checksum(word(&bytes, 16), 0, &bytes[..24]);
+        let crc = checksum(read_u64(&bytes, 16), 0, &bytes[..24]);
         bytes[24..28].copy_from_slice(&crc);
     } else if name.ends_with(".sst") {
         let at = bytes.len() - 64;
         bytes[at + 8..at + 12].copy_from_slice(&2u32.to_le_bytes());
-        let crc = checksum(word(&bytes, at + 16), at as u64, &bytes[at..at + 60]);
+        let crc = checksum(read_u64(&bytes, at + 16), at as u64, &bytes[at..at + 60]);
         bytes[at + 60..].copy_from_slice(&crc);
     } else {
         bytes[8..12].copy_from_slice(&2u32.to_le_bytes());
         let mut block = bytes[..4096].to_vec();
         block[12..16].fill(0);
         block[512..524].fill(0);
-        let owner = if name == "RING" { 0 } else { word(&bytes, 24) };
+        let owner = if name == "RING" { 0 } else { read_u64(&bytes, 24) };
         bytes[12..16].copy_from_slice(&checksum(owner, 0, &block));
     }
     bytes
@@ -326,9 +326,9 @@ fn newer(name: &str, good: &[u8]) -> Vec<u8> {
 
 /// A file from a newer release is distinguished from a corrupt one, and is not modified.
 #[test]
-fn a_newer_file_of_any_kind_is_named_and_not_touched() {
-    let image = closed();
-    let mut refused = 0;
+fn newer_format_version_is_reported_and_file_is_unmodified() {
+    let image = closed_image();
+    let mut rejected = 0;
     for (name, good) in &image.files {
         let has_version = name.starts_with("MANIFEST")
             || name.ends_with(".sst")
@@ -338,7 +338,7 @@ fn a_newer_file_of_any_kind_is_named_and_not_touched() {
             continue;
         }
         let mut files = image.files.clone();
-        files.insert(name.clone(), newer(name, good));
+        files.insert(name.clone(), with_newer_version(name, good));
         let disk = disk_of(&files);
         let outcome = open(&disk).and_then(|db| db.verify());
         let Err(Error::NewerFormat { path, found, supported }) = outcome else {
@@ -346,21 +346,21 @@ fn a_newer_file_of_any_kind_is_named_and_not_touched() {
         };
         assert_eq!((path, found), (Path::new(DIRECTORY).join(name), supported + 1));
         assert_eq!(files_of(&disk)[name], files[name]);
-        refused += 1;
+        rejected += 1;
     }
-    assert!(refused >= 5, "only {refused} files have a format version");
+    assert!(rejected >= 5, "only {rejected} files have a format version");
 }
 
 /// Sets the byte at offset `at` after the header of the first unfragmented record in the newest WAL
 /// segment, and recomputes the checksum. Updates both the segment and the WAL ring buffer.
 fn forge_record(files: &mut Files, at: usize, byte: u8) {
-    let epoch = word(&files["RING"], 16);
-    let capacity = word(&files["RING"], 48);
+    let epoch = read_u64(&files["RING"], 16);
+    let capacity = read_u64(&files["RING"], 48);
     let segments = files.iter().filter(|(name, bytes)| {
-        name.ends_with(".wal") && bytes[..8] == *b"TRWALSEG" && word(bytes, 16) == epoch
+        name.ends_with(".wal") && bytes[..8] == *b"TRWALSEG" && read_u64(bytes, 16) == epoch
     });
-    let (name, bytes) = segments.max_by_key(|(_, bytes)| word(bytes, 40)).unwrap();
-    let (name, base) = (name.clone(), word(bytes, 40));
+    let (name, bytes) = segments.max_by_key(|(_, bytes)| read_u64(bytes, 40)).unwrap();
+    let (name, base) = (name.clone(), read_u64(bytes, 40));
     let mut offset = 4096;
     let length = |offset: usize| {
         usize::from(u16::from_le_bytes(bytes[offset + 4..offset + 6].try_into().unwrap()))
@@ -382,9 +382,9 @@ fn forge_record(files: &mut Files, at: usize, byte: u8) {
 
 /// A WAL record that this release cannot decode is corruption, even if its checksum is valid.
 #[test]
-fn a_log_record_of_an_unknown_kind_or_keyspace_is_refused() {
+fn wal_record_with_unknown_kind_or_keyspace_is_corruption() {
     for (at, byte) in [(0, 9), (1, 77)] {
-        let mut files = killed().files.clone();
+        let mut files = killed_image().files.clone();
         forge_record(&mut files, at, byte);
         let disk = disk_of(&files);
         let outcome = open(&disk);
@@ -409,15 +409,15 @@ fn manifest_with(edit: VersionEdit) -> Files {
 /// A manifest record with a valid checksum can still describe a table incorrectly. Reads may then
 /// miss keys, and only `verify` can detect it.
 #[test]
-fn verify_sees_a_manifest_that_lies_about_a_table() {
-    let mut lies = 0;
-    for lie in 0..4 {
-        let mut files = closed().files.clone();
+fn verify_detects_incorrect_table_metadata_in_the_manifest() {
+    let mut detected = 0;
+    for case in 0..4 {
+        let mut files = closed_image().files.clone();
         let handle: Arc<dyn Disk> = Arc::new(disk_of(&files));
         let edits = manifest::read(&handle, Path::new(DIRECTORY)).unwrap().unwrap().edits;
         let mut edits: Vec<VersionEdit> = edits;
         let info = &mut edits.iter_mut().flat_map(|edit| &mut edit.added).last().unwrap().2;
-        match lie {
+        match case {
             0 => info.smallest.push(b'!'),
             1 => info.sequence_max += 1,
             2 => info.entry_count += 1,
@@ -434,30 +434,30 @@ fn verify_sees_a_manifest_that_lies_about_a_table() {
         files.extend(files_of(&disk));
         let outcome = open(&disk_of(&files)).and_then(|db| db.verify());
         match outcome {
-            Ok(()) => assert_eq!(lie, 3, "verify accepted incorrect table metadata"),
-            Err(Error::Corruption { .. }) => lies += 1,
+            Ok(()) => assert_eq!(case, 3, "verify accepted incorrect table metadata"),
+            Err(Error::Corruption { .. }) => detected += 1,
             Err(other) => panic!("{other}"),
         }
     }
-    assert_eq!(lies, 3);
+    assert_eq!(detected, 3);
 }
 
 /// Opening continues from the file numbers, sequence numbers and WAL position that it finds. Values
 /// near their limits must be rejected. Otherwise the open could write a manifest that it cannot
 /// read back, or the first write could panic.
 #[test]
-fn numbers_that_no_database_reaches_are_refused_before_anything_is_written() {
+fn out_of_range_numbers_are_rejected_before_any_write() {
     let edits = [
         VersionEdit { next_file: Some(NUMBER_MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX - 1), ..VersionEdit::default() },
-        VersionEdit { log: Some(LogMark { epoch: NUMBER_MAX, lsn: 0 }), ..VersionEdit::default() },
-        VersionEdit { log: Some(LogMark { epoch: 1, lsn: LSN_MAX }), ..VersionEdit::default() },
+        VersionEdit { wal_start: Some(WalPosition { epoch: NUMBER_MAX, lsn: 0 }), ..VersionEdit::default() },
+        VersionEdit { wal_start: Some(WalPosition { epoch: 1, lsn: LSN_MAX }), ..VersionEdit::default() },
     ];
     let mut images: Vec<Files> = edits.into_iter().map(manifest_with).collect();
     for name in ["072057594037927935.sst", "MANIFEST-072057594037927935", "072057594037927935.wal"]
     {
-        let mut files = closed().files.clone();
+        let mut files = closed_image().files.clone();
         files.insert(name.into(), Vec::new());
         images.push(files);
     }
@@ -474,7 +474,7 @@ fn numbers_that_no_database_reaches_are_refused_before_anything_is_written() {
 }
 
 #[test]
-fn files_that_are_not_ours_are_never_touched() {
+fn foreign_files_are_never_modified() {
     // Without CURRENT, any of these files prevents the creation of a database in the directory.
     for name in ["notes.txt", "12.sst", "MANIFEST-x", "000001.sst", "000001.wal", "RING"] {
         let files = Files::from([(name.to_owned(), b"mine".to_vec())]);
@@ -484,13 +484,13 @@ fn files_that_are_not_ours_are_never_touched() {
         assert_eq!(files_of(&disk), files, "{name}");
     }
     // In an existing database, foreign files are left in place.
-    let mut files = closed().files.clone();
+    let mut files = closed_image().files.clone();
     for name in ["notes.txt", "12.sst", "MANIFEST-x", "notes.tmp"] {
         files.insert(name.to_owned(), b"mine".to_vec());
     }
     let disk = disk_of(&files);
     let db = open(&disk).unwrap();
-    assert_eq!(read(&db).unwrap(), closed().states[closed().promised]);
+    assert_eq!(read(&db).unwrap(), closed_image().states[closed_image().oldest_valid_state]);
     db.close().unwrap();
     for name in ["notes.txt", "12.sst", "MANIFEST-x", "notes.tmp"] {
         assert_eq!(files_of(&disk)[name], b"mine", "{name}");
@@ -498,8 +498,8 @@ fn files_that_are_not_ours_are_never_touched() {
 }
 
 #[test]
-fn a_second_open_is_refused_until_the_first_is_closed() {
-    let disk = disk_of(&closed().files);
+fn second_open_fails_until_the_first_is_closed() {
+    let disk = disk_of(&closed_image().files);
     let db = open(&disk).unwrap();
     let before = files_of(&disk);
     assert!(matches!(open(&disk), Err(Error::Locked { path }) if path == Path::new(DIRECTORY)));
@@ -519,16 +519,16 @@ fn a_second_open_is_refused_until_the_first_is_closed() {
 /// A directory without write permission causes an I/O error. Root ignores permissions, so the check
 /// is skipped for root.
 #[test]
-fn a_read_only_directory_is_refused() {
+fn open_fails_in_a_read_only_directory() {
     use std::os::unix::fs::PermissionsExt;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     Db::open(&path, options()).unwrap().close().unwrap();
-    let permit = |mode| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode));
-    permit(0o500).unwrap();
+    let set_mode = |mode| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode));
+    set_mode(0o500).unwrap();
     let is_root = std::fs::write(path.join("probe"), b"").is_ok();
     let outcome = Db::open(&path, options());
-    permit(0o700).unwrap();
+    set_mode(0o700).unwrap();
     if !is_root {
         assert!(matches!(outcome, Err(Error::Io { .. })), "{outcome:?}");
     }

@@ -25,27 +25,27 @@ fn contents(keyspace: &Keyspace) -> Map {
     entries.map(|entry| entry.map(|(key, value)| (key, value.to_vec())).unwrap()).collect()
 }
 
-fn is_dropped<T>(answer: Result<T>) -> bool {
-    matches!(answer, Err(Error::KeyspaceDropped { name }) if name == "gone")
+fn is_dropped<T>(result: Result<T>) -> bool {
+    matches!(result, Err(Error::KeyspaceDropped { name }) if name == "gone")
 }
 
-fn options_with_all() -> KeyspaceOptions {
+fn merge_and_ttl_options() -> KeyspaceOptions {
     let mut options = other_options();
     options.merge_operator = Some("append".to_owned());
     options.ttl = Some(Duration::from_secs(1000));
     options
 }
 
-fn tables(disk: &SimDisk) -> usize {
+fn table_count(disk: &SimDisk) -> usize {
     let names = disk.list(Path::new("/db")).unwrap();
     names.iter().filter(|name| name.ends_with(".sst")).count()
 }
 
 #[test]
-fn a_dropped_keyspace_answers_nothing_but_that_it_was_dropped() {
+fn operations_on_a_dropped_keyspace_return_keyspace_dropped() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
-    let gone = db.create_keyspace("gone", options_with_all()).unwrap();
+    let gone = db.create_keyspace("gone", merge_and_ttl_options()).unwrap();
     gone.put(b"a", b"1").unwrap();
     db.flush().unwrap();
     gone.put(b"b", b"2").unwrap();
@@ -76,15 +76,15 @@ fn a_dropped_keyspace_answers_nothing_but_that_it_was_dropped() {
     assert!(is_dropped(gone.set_guard_keys(["a"])) && is_dropped(gone.export(.., "/x", &old)));
     assert!(is_dropped(db.write(&batch, &WriteOptions::default())));
     assert!(is_dropped(writes.commit(&WriteOptions::default())));
-    let refused = reads.commit(&WriteOptions::default());
-    assert!(matches!(refused, Err(Error::Conflict { .. })), "{refused:?}");
+    let rejected = reads.commit(&WriteOptions::default());
+    assert!(matches!(rejected, Err(Error::Conflict { .. })), "{rejected:?}");
     assert!(db.get(b"with").unwrap().is_none() && db.get(b"saw").unwrap().is_none());
     assert!(matches!(db.keyspace("gone"), Err(Error::KeyspaceNotFound { .. })));
     assert!(matches!(db.drop_keyspace("gone"), Err(Error::KeyspaceNotFound { .. })));
     assert_eq!(db.keyspace_names(), ["default"]);
     assert_eq!(db.stats().keyspaces.len(), 1);
-    let refused = db.drop_keyspace("default").unwrap_err();
-    assert!(matches!(refused, Error::InvalidOption { option: "name", .. }), "{refused}");
+    let rejected = db.drop_keyspace("default").unwrap_err();
+    assert!(matches!(rejected, Error::InvalidOption { option: "name", .. }), "{rejected}");
 
     // Cursors and values obtained before the drop remain valid.
     assert_eq!((cursor.key(), &value[..]), (&b"a"[..], &b"1"[..]));
@@ -92,12 +92,12 @@ fn a_dropped_keyspace_answers_nothing_but_that_it_was_dropped() {
     drop((cursor, value, old));
     db.flush().unwrap();
     while db.step().unwrap() {}
-    assert_eq!(tables(&disk), 0, "the dropped keyspace's tables should be deleted");
+    assert_eq!(table_count(&disk), 0, "the dropped keyspace's tables should be deleted");
 
     // The name can be reused, without the old keyspace's merge operator.
-    let again = db.create_keyspace("gone", KeyspaceOptions::default()).unwrap();
-    assert!(contents(&again).is_empty() && again.id() != gone.id());
-    again.put(b"a", b"new").unwrap();
+    let recreated = db.create_keyspace("gone", KeyspaceOptions::default()).unwrap();
+    assert!(contents(&recreated).is_empty() && recreated.id() != gone.id());
+    recreated.put(b"a", b"new").unwrap();
     assert!(is_dropped(gone.get(b"a")));
 
     // A failed read adds nothing to the transaction's read set, so the commit does not conflict.
@@ -109,7 +109,7 @@ fn a_dropped_keyspace_answers_nothing_but_that_it_was_dropped() {
 
     db.compact().unwrap();
     db.verify().unwrap();
-    drop((gone, again, db));
+    drop((gone, recreated, db));
     for _ in 0..2 {
         let db = open(&disk, &tiny_options()).unwrap();
         assert_eq!(contents(&db.keyspace("gone").unwrap()).len(), 1);
@@ -118,13 +118,13 @@ fn a_dropped_keyspace_answers_nothing_but_that_it_was_dropped() {
 }
 
 #[test]
-fn a_drop_cut_at_any_call_is_whole_or_did_not_happen() {
-    let (mut with, mut without) = (0, 0);
+fn drop_is_atomic_across_power_cuts() {
+    let (mut applied, mut not_applied) = (0, 0);
     for seed in 0..6 {
         let run = |cut: Option<u64>| {
             let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
             let db = open(&disk, &tiny_options()).unwrap();
-            let gone = db.create_keyspace("gone", options_with_all()).unwrap();
+            let gone = db.create_keyspace("gone", merge_and_ttl_options()).unwrap();
             let mut model = Map::new();
             for number in 0..300u32 {
                 let key = format!("key{:03}", random.below(200)).into_bytes();
@@ -138,23 +138,23 @@ fn a_drop_cut_at_any_call_is_whole_or_did_not_happen() {
                 }
             }
             db.put_synced();
-            let (before, kept) = (contents(&gone), disk.io_count());
+            let (before, first_io) = (contents(&gone), disk.io_count());
             cut.iter().for_each(|at| disk.cut_power_at(*at));
             let dropped = db.drop_keyspace("gone");
-            let made = dropped.and_then(|()| {
-                let again = db.create_keyspace("gone", other_options())?;
+            let outcome = dropped.and_then(|()| {
+                let recreated = db.create_keyspace("gone", other_options())?;
                 let sync = WriteOptions::sync();
-                again.put_with(b"key", b"again", &sync)?;
+                recreated.put_with(b"key", b"again", &sync)?;
                 db.flush()?;
                 while db.step()? {}
                 Ok(())
             });
-            (disk, before, model, kept, made)
+            (disk, before, model, first_io, outcome)
         };
-        let (disk, _, _, first, made) = run(None);
-        made.unwrap();
+        let (disk, _, _, first, outcome) = run(None);
+        outcome.unwrap();
         for at in (first..disk.io_count()).step_by(2) {
-            let (disk, before, model, _, made) = run(Some(at));
+            let (disk, before, model, _, outcome) = run(Some(at));
             for image in [
                 disk.after_power_cut(seed, LossModel::Random),
                 disk.after_power_cut(at, LossModel::DropAll),
@@ -166,28 +166,28 @@ fn a_drop_cut_at_any_call_is_whole_or_did_not_happen() {
                 assert_eq!(found, model, "seed {seed} call {at}");
                 match db.keyspace("gone").map(|keyspace| contents(&keyspace)) {
                     Ok(found) if found == before => {
-                        assert!(made.is_err(), "seed {seed} call {at}: the dropped keyspace reappeared");
-                        without += 1;
+                        assert!(outcome.is_err(), "seed {seed} call {at}: the dropped keyspace reappeared");
+                        not_applied += 1;
                     }
                     Ok(found) => {
                         assert!(found.len() <= 1, "seed {seed} call {at}: the keyspace was only partially dropped");
                         assert!(found.keys().all(|key| key == b"key"), "the recreated keyspace contains old data");
-                        assert!(made.is_err() || found.len() == 1, "a synced write was lost");
-                        with += 1;
+                        assert!(outcome.is_err() || found.len() == 1, "a synced write was lost");
+                        applied += 1;
                     }
                     Err(_) => {
-                        assert!(made.is_err(), "seed {seed} call {at}: the recreated keyspace was lost");
-                        with += 1;
+                        assert!(outcome.is_err(), "seed {seed} call {at}: the recreated keyspace was lost");
+                        applied += 1;
                     }
                 }
                 while db.step().unwrap() {}
                 let levels = db.stats().keyspaces.into_iter().flat_map(|keyspace| keyspace.levels);
                 let known: u64 = levels.map(|level| level.files).sum();
-                assert_eq!(tables(&image) as u64, known, "seed {seed} call {at}: an orphaned table remains");
+                assert_eq!(table_count(&image) as u64, known, "seed {seed} call {at}: an orphaned table remains");
             }
         }
     }
-    assert!(with > 20 && without > 5, "too little coverage: {with} drops applied, {without} not applied");
+    assert!(applied > 20 && not_applied > 5, "too little coverage: {applied} drops applied, {not_applied} not applied");
 }
 
 trait PutSynced {
@@ -203,14 +203,14 @@ impl PutSynced for Db {
 }
 
 #[test]
-fn writers_flushes_and_compactions_race_with_a_drop_and_nothing_breaks() {
+fn drop_is_safe_with_concurrent_writes_flushes_and_compactions() {
     // Each concurrent write must either commit before the drop or be rejected. The output of a
     // concurrent flush or compaction of the dropped keyspace must be discarded.
     let home = tempfile::tempdir().unwrap();
     let mut options = tiny_options();
     options.memory_limit = 8 << 20;
     let db = Db::open(home.path().join("db"), options).unwrap();
-    let (done, kept) = (AtomicBool::new(false), AtomicU64::new(0));
+    let (done, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for number in 0u64.. {
@@ -218,7 +218,7 @@ fn writers_flushes_and_compactions_race_with_a_drop_and_nothing_breaks() {
                     return;
                 }
                 db.put(&number.to_be_bytes(), &[1; 60]).unwrap();
-                kept.store(number + 1, Ordering::SeqCst);
+                acknowledged.store(number + 1, Ordering::SeqCst);
             }
         });
         for writer in 0..2u64 {
@@ -251,16 +251,16 @@ fn writers_flushes_and_compactions_race_with_a_drop_and_nothing_breaks() {
     });
     db.wait_for_compactions().unwrap();
     db.verify().unwrap();
-    assert!(db.health().takes_writes());
-    assert_eq!(contents(db.default_keyspace()).len() as u64, kept.load(Ordering::SeqCst));
+    assert!(db.health().accepts_writes());
+    assert_eq!(contents(db.default_keyspace()).len() as u64, acknowledged.load(Ordering::SeqCst));
     db.close().unwrap();
     let db = Db::open(home.path().join("db"), tiny_options()).unwrap();
-    assert_eq!(contents(db.default_keyspace()).len() as u64, kept.load(Ordering::SeqCst));
+    assert_eq!(contents(db.default_keyspace()).len() as u64, acknowledged.load(Ordering::SeqCst));
     assert_eq!(db.keyspace_names(), ["default"]);
 }
 
 #[test]
-fn what_comes_past_the_memtables_meets_a_drop_as_well() {
+fn ingest_and_large_batch_fail_on_a_dropped_keyspace() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
     let gone = db.create_keyspace("gone", other_options()).unwrap();
@@ -278,17 +278,17 @@ fn what_comes_past_the_memtables_meets_a_drop_as_well() {
     assert!(is_dropped(db.write(&large, &WriteOptions::default())));
     db.flush().unwrap();
     while db.step().unwrap() {}
-    assert_eq!(tables(&disk), 0, "a table of the dropped keyspace remains");
+    assert_eq!(table_count(&disk), 0, "a table of the dropped keyspace remains");
 }
 
 #[test]
-fn an_ingested_table_expires_like_any_other() {
+fn ingested_table_expires_with_the_keyspace_ttl() {
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let mut environment = Environment::manual(Arc::new(disk.clone()));
     environment.clock = Arc::<ManualClock>::clone(&clock);
     let db = Db::open_in(environment, "/db", tiny_options()).unwrap();
-    let short = db.create_keyspace("short", options_with_all()).unwrap();
+    let short = db.create_keyspace("short", merge_and_ttl_options()).unwrap();
     short.put(b"a", b"1").unwrap();
     let files = short.export(.., "/files", &ReadOptions::default()).unwrap();
     short.ingest(&[&files[0].path], &IngestOptions::default()).unwrap();
@@ -298,5 +298,5 @@ fn an_ingested_table_expires_like_any_other() {
         while db.step().unwrap() {}
     }
     assert!(contents(&short).is_empty());
-    assert_eq!(tables(&disk), 0);
+    assert_eq!(table_count(&disk), 0);
 }

@@ -12,7 +12,7 @@ mod full_disk;
 #[path = "edge_cases/process.rs"]
 mod process;
 
-use common::{open, threaded, tiny_options};
+use common::{open, open_threaded, tiny_options};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,9 +21,9 @@ use std::time::Duration;
 use treering_lsm::base::clock::{Clock, ManualClock, SystemClock};
 use treering_lsm::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX};
 use treering_lsm::file::manifest::ManifestWriter;
-use treering_lsm::file::wal::{LogStart, Wal, WalOptions};
+use treering_lsm::file::wal::{WalStart, Wal, WalOptions};
 use treering_lsm::format::batch::BatchBuilder;
-use treering_lsm::format::edit::{KeyspaceRecord, LogMark, VersionEdit};
+use treering_lsm::format::edit::{KeyspaceRecord, WalPosition, VersionEdit};
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::{Call, SimDisk};
@@ -43,7 +43,7 @@ fn long_key(round: u64, end: u8) -> Vec<u8> {
 
 /// Writes two entries with very long keys. Flushing them stores both keys in the manifest as table
 /// bounds, so the manifest soon grows large enough to be rewritten.
-fn grow_manifest(db: &Db, round: u64) -> Result<(), Error> {
+fn write_long_keys(db: &Db, round: u64) -> Result<(), Error> {
     db.default_keyspace().put_with(&long_key(round, b'a'), b"value", &WriteOptions::sync())?;
     db.default_keyspace().put_with(&long_key(round, b'z'), b"value", &WriteOptions::sync())
 }
@@ -57,7 +57,7 @@ fn long_key_options() -> Options {
 }
 
 #[test]
-fn a_manifest_that_may_be_in_force_is_never_written_past() {
+fn old_manifest_is_not_appended_to_after_current_is_renamed() {
     // Once the rename succeeds, CURRENT names the new manifest even if the directory sync then
     // fails. Edits appended to the old manifest after that point would be lost.
     let disk = SimDisk::new(1);
@@ -75,7 +75,7 @@ fn a_manifest_that_may_be_in_force_is_never_written_past() {
     disk.fail_matching(full, libc::ENOSPC, false);
     let mut acknowledged = Vec::new();
     for round in 0..40 {
-        if grow_manifest(&db, round).is_ok() {
+        if write_long_keys(&db, round).is_ok() {
             acknowledged.push(round);
         }
         if db.flush().is_err() {
@@ -95,13 +95,13 @@ fn a_manifest_that_may_be_in_force_is_never_written_past() {
 }
 
 #[test]
-fn a_full_disk_under_a_manifest_rewrite_never_flushes_a_memtable_twice() {
+fn full_disk_during_manifest_rewrite_does_not_repeat_a_flush() {
     let disk = SimDisk::new(2);
     let db = open(&disk, &long_key_options()).unwrap();
     let new_manifest = |call, path: &Path| call == Call::SetSize && is_manifest(path);
     disk.fail_matching(new_manifest, libc::ENOSPC, false);
     for round in 0..30 {
-        while grow_manifest(&db, round).and_then(|()| db.flush()).is_err() {
+        while write_long_keys(&db, round).and_then(|()| db.flush()).is_err() {
             db.step().unwrap();
         }
     }
@@ -115,15 +115,15 @@ fn a_full_disk_under_a_manifest_rewrite_never_flushes_a_memtable_twice() {
 
 /// Runs `write` on a full disk while all background threads are idle, and asserts that the database
 /// accepts writes again once space is available.
-fn forgets_a_full_disk(options: &Options, write: impl FnOnce(&Db) -> treering_lsm::Result<()>) {
+fn assert_writes_resume_after_full_disk(options: &Options, write: impl FnOnce(&Db) -> treering_lsm::Result<()>) {
     let disk = SimDisk::new(3);
-    let db = threaded(&disk, options);
+    let db = open_threaded(&disk, options);
     // Give the background threads time to become idle.
     let clock = SystemClock::new();
     clock.sleep(Duration::from_millis(100));
     disk.set_free_bytes(Some(0));
-    let refused = write(&db);
-    assert!(matches!(refused, Err(Error::NoSpace { .. })), "{refused:?}");
+    let rejected = write(&db);
+    assert!(matches!(rejected, Err(Error::NoSpace { .. })), "{rejected:?}");
     disk.set_free_bytes(None);
     while let Err(error) = db.put(b"key", b"value") {
         assert!(matches!(error, Error::NoSpace { .. }), "{error}");
@@ -133,21 +133,21 @@ fn forgets_a_full_disk(options: &Options, write: impl FnOnce(&Db) -> treering_ls
 }
 
 #[test]
-fn a_full_disk_found_by_a_writer_is_forgotten_when_space_returns() {
+fn writes_resume_after_a_wal_write_hits_a_full_disk() {
     // The WAL write fails while all background threads are idle. One of them must wake up to check
     // for free space.
     let mut options = tiny_options();
     options.write_buffer_bytes = Some(1 << 20);
-    forgets_a_full_disk(&options, |db| {
+    assert_writes_resume_after_full_disk(&options, |db| {
         db.default_keyspace().put_with(b"key", b"value", &WriteOptions::sync())
     });
 }
 
 #[test]
-fn a_full_disk_found_by_a_large_batch_is_forgotten_when_space_returns() {
+fn writes_resume_after_a_large_batch_hits_a_full_disk() {
     // The failed batch deletes its files immediately. A background thread must still check for free
     // space afterwards.
-    forgets_a_full_disk(&tiny_options(), |db| {
+    assert_writes_resume_after_full_disk(&tiny_options(), |db| {
         let mut batch = WriteBatch::new();
         for n in 0..30u32 {
             batch.put(db.default_keyspace(), &n.to_be_bytes(), &[7; 50_000]).unwrap();
@@ -157,26 +157,26 @@ fn a_full_disk_found_by_a_large_batch_is_forgotten_when_space_returns() {
 }
 
 #[test]
-fn flushes_that_fail_do_not_fill_the_memory() {
+fn memtable_memory_stays_bounded_when_flushes_fail() {
     let disk = SimDisk::new(3);
     let db = open(&disk, &tiny_options()).unwrap();
     let tables =
         |call, path: &Path| call == Call::Open && path.extension().is_some_and(|e| e == "sst");
     disk.fail_matching(tables, libc::EIO, false);
-    let mut most = 0;
+    let mut peak_bytes = 0;
     for n in 0..40u32 {
-        let _refused_at_last = db.put(&n.to_be_bytes(), b"value");
+        let _eventually_fails = db.put(&n.to_be_bytes(), b"value");
         assert!(db.flush().is_err());
-        most = most.max(db.stats().memtable_bytes);
+        peak_bytes = peak_bytes.max(db.stats().memtable_bytes);
     }
-    assert!(most <= 3 * (16 << 10), "the memtables grew to {most} bytes");
+    assert!(peak_bytes <= 3 * (16 << 10), "the memtables grew to {peak_bytes} bytes");
     disk.clear_faults();
     db.flush().unwrap();
     assert!(db.get(&0u32.to_be_bytes()).unwrap().is_some());
 }
 
 #[test]
-fn a_batch_into_a_keyspace_half_made_is_never_applied_in_part() {
+fn batch_to_a_partially_created_keyspace_is_atomic() {
     let disk = SimDisk::new(4);
     let db = open(&disk, &tiny_options()).unwrap();
     // Creating the new keyspace's memtable requires a flush, which fails.
@@ -204,19 +204,19 @@ fn a_batch_into_a_keyspace_half_made_is_never_applied_in_part() {
 /// A clock that pauses the thread named "compactor". The call of `now` that brings `calls_left` to
 /// zero signals `arrived` and then blocks until `resume` receives a message.
 #[derive(Debug)]
-struct Gate {
+struct PausingClock {
     inner: ManualClock,
-    looks_left: AtomicU64,
+    calls_left: AtomicU64,
     arrived: Sender<()>,
-    go: parking_lot::Mutex<Receiver<()>>,
+    resume: parking_lot::Mutex<Receiver<()>>,
 }
 
-impl Clock for Gate {
+impl Clock for PausingClock {
     fn now(&self) -> Duration {
         let is_compactor = std::thread::current().name() == Some("compactor");
-        if is_compactor && self.looks_left.fetch_sub(1, Ordering::SeqCst) == 1 {
+        if is_compactor && self.calls_left.fetch_sub(1, Ordering::SeqCst) == 1 {
             self.arrived.send(()).unwrap();
-            self.go.lock().recv().unwrap();
+            self.resume.lock().recv().unwrap();
         }
         self.inner.now()
     }
@@ -227,21 +227,21 @@ impl Clock for Gate {
 }
 
 #[test]
-fn a_compaction_in_a_callers_thread_never_outlives_close() {
+fn close_waits_for_a_manual_compaction() {
     // After `close`, another process may own the directory. Writing a manifest edit or deleting a
     // table at that point would corrupt its database.
     let disk = SimDisk::new(5);
-    let ((arrived, at_gate), (open_gate, go)) = (channel(), channel());
+    let ((arrived, paused), (resume_sender, resume)) = (channel(), channel());
     let mut environment = Environment::manual(Arc::new(disk.clone()));
     // The compaction reads the clock for the second time after merging its inputs and before
     // updating the manifest.
-    let gate = Gate {
+    let clock = PausingClock {
         inner: ManualClock::default(),
-        looks_left: AtomicU64::new(2),
+        calls_left: AtomicU64::new(2),
         arrived,
-        go: parking_lot::Mutex::new(go),
+        resume: parking_lot::Mutex::new(resume),
     };
-    environment.clock = Arc::new(gate);
+    environment.clock = Arc::new(clock);
     let db = Db::open_in(environment, "/db", tiny_options()).unwrap();
     for value in [b"1", b"2"] {
         db.put(b"key", value).unwrap();
@@ -250,7 +250,7 @@ fn a_compaction_in_a_callers_thread_never_outlives_close() {
     let other = db.clone();
     let compactor = std::thread::Builder::new().name("compactor".into());
     let compactor = compactor.spawn(move || other.compact()).unwrap();
-    at_gate.recv().unwrap();
+    paused.recv().unwrap();
     let (closed, is_closed) = channel();
     let counter = disk.clone();
     let closer = std::thread::spawn(move || {
@@ -260,7 +260,7 @@ fn a_compaction_in_a_callers_thread_never_outlives_close() {
     // A `close` that does not wait for the compaction returns within this timeout. A correct one
     // returns only after the compaction is resumed.
     let early = is_closed.recv_timeout(Duration::from_millis(300));
-    open_gate.send(()).unwrap();
+    resume_sender.send(()).unwrap();
     let _ = compactor.join().unwrap();
     let calls = early.or_else(|_| is_closed.recv()).unwrap();
     closer.join().unwrap();
@@ -268,7 +268,7 @@ fn a_compaction_in_a_callers_thread_never_outlives_close() {
 }
 
 #[test]
-fn a_closed_database_touches_no_file_and_answers_closed() {
+fn closed_database_returns_closed_and_does_no_io() {
     let disk = SimDisk::new(6);
     let db = open(&disk, &tiny_options()).unwrap();
     let keyspace = db.default_keyspace().clone();
@@ -290,27 +290,27 @@ fn a_closed_database_touches_no_file_and_answers_closed() {
 
 /// Creates and closes an empty database, then writes a WAL that contains one record with the given
 /// sequence number, operation count and payload.
-fn with_record(sequence: u64, count: u32, batch: &[u8]) -> SimDisk {
+fn disk_with_wal_record(sequence: u64, count: u32, batch: &[u8]) -> SimDisk {
     let disk = SimDisk::new(8);
     open(&disk, &tiny_options()).unwrap().close().unwrap();
-    let door: Arc<dyn Disk> = Arc::new(disk.clone());
+    let handle: Arc<dyn Disk> = Arc::new(disk.clone());
     let options = WalOptions::for_write_buffer(16 << 10, Arc::new(ManualClock::default()));
-    let start = LogStart { epoch: 1, lsn: 0 };
-    let wal = Wal::create(&door, Path::new("/db"), options, start, &[]).unwrap();
+    let start = WalStart { epoch: 1, lsn: 0 };
+    let wal = Wal::create(&handle, Path::new("/db"), options, start, &[]).unwrap();
     wal.append(sequence, count, &[batch]).unwrap();
     wal.close().unwrap();
     disk
 }
 
 #[test]
-fn a_record_that_no_writer_makes_is_damage_and_never_a_panic() {
+fn invalid_wal_record_is_corruption_not_a_panic() {
     let mut builder = BatchBuilder::new();
     builder.push_put(KeyspaceId(0), b"key", b"value").unwrap();
     let good = builder.bytes().to_vec();
-    let db = open(&with_record(1, 1, &good), &tiny_options()).unwrap();
+    let db = open(&disk_with_wal_record(1, 1, &good), &tiny_options()).unwrap();
     assert_eq!(db.get(b"key").unwrap().as_deref(), Some(&b"value"[..]));
-    let mut stranger = BatchBuilder::new();
-    stranger.push_put(KeyspaceId(7), b"key", b"value").unwrap();
+    let mut unknown_keyspace = BatchBuilder::new();
+    unknown_keyspace.push_put(KeyspaceId(7), b"key", b"value").unwrap();
     let cases: [(u64, u32, &[u8]); 7] = [
         (1, 1, b"nonsense"),
         (1, 2, &good),
@@ -318,18 +318,18 @@ fn a_record_that_no_writer_makes_is_damage_and_never_a_panic() {
         (0, 0, &[]),
         (u64::MAX, 1, &good),
         (SEQUENCE_MAX + 1, 1, &good),
-        (1, 1, stranger.bytes()),
+        (1, 1, unknown_keyspace.bytes()),
     ];
     for (sequence, count, batch) in cases {
-        let opened = open(&with_record(sequence, count, batch), &tiny_options());
+        let opened = open(&disk_with_wal_record(sequence, count, batch), &tiny_options());
         let case = (sequence, count, batch.escape_ascii().to_string());
         assert!(matches!(opened, Err(Error::Corruption { .. })), "{case:?}: {opened:?}");
     }
 }
 
 #[test]
-fn a_manifest_with_impossible_numbers_is_damage_and_never_a_panic() {
-    let mark = |epoch, lsn| Some(LogMark { epoch, lsn });
+fn out_of_range_manifest_values_are_corruption_not_a_panic() {
+    let mark = |epoch, lsn| Some(WalPosition { epoch, lsn });
     let info = |table_id| {
         let (smallest, largest) = (b"a".to_vec(), b"b".to_vec());
         TableInfo { table_id, smallest, largest, ..TableInfo::default() }
@@ -337,9 +337,9 @@ fn a_manifest_with_impossible_numbers_is_damage_and_never_a_panic() {
     let edits = [
         VersionEdit { next_file: Some(u64::MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX + 1), ..VersionEdit::default() },
-        VersionEdit { log: mark(u64::MAX, 0), ..VersionEdit::default() },
-        VersionEdit { log: mark(1, u64::MAX), ..VersionEdit::default() },
-        VersionEdit { promised: Some(u64::MAX), ..VersionEdit::default() },
+        VersionEdit { wal_start: mark(u64::MAX, 0), ..VersionEdit::default() },
+        VersionEdit { wal_start: mark(1, u64::MAX), ..VersionEdit::default() },
+        VersionEdit { durable_lsn: Some(u64::MAX), ..VersionEdit::default() },
         VersionEdit { added: vec![(KeyspaceId(0), 0, info(u64::MAX))], ..VersionEdit::default() },
         VersionEdit { added: vec![(KeyspaceId(u32::MAX), 0, info(1))], ..VersionEdit::default() },
         VersionEdit {
@@ -350,7 +350,7 @@ fn a_manifest_with_impossible_numbers_is_damage_and_never_a_panic() {
     for mut edit in edits {
         let disk = SimDisk::new(9);
         open(&disk, &tiny_options()).unwrap().close().unwrap();
-        let door: Arc<dyn Disk> = Arc::new(disk.clone());
+        let handle: Arc<dyn Disk> = Arc::new(disk.clone());
         let options = tiny_options().default_keyspace;
         edit.keyspaces = vec![KeyspaceRecord {
             id: KeyspaceId(0),
@@ -358,14 +358,14 @@ fn a_manifest_with_impossible_numbers_is_damage_and_never_a_panic() {
             options,
             expires_from: 0,
         }];
-        ManifestWriter::create(&door, Path::new("/db"), FileNumber(900), &edit).unwrap();
+        ManifestWriter::create(&handle, Path::new("/db"), FileNumber(900), &edit).unwrap();
         let opened = open(&disk, &tiny_options());
         assert!(matches!(opened, Err(Error::Corruption { .. })), "{edit:?}: {opened:?}");
     }
 }
 
 #[test]
-fn the_largest_options_overflow_nothing() {
+fn maximum_option_values_do_not_overflow() {
     let disk = SimDisk::new(7);
     let mut options = tiny_options();
     options.default_keyspace.level_base_bytes = u64::MAX;
@@ -379,7 +379,7 @@ fn the_largest_options_overflow_nothing() {
 }
 
 #[test]
-fn ranges_and_prefixes_stay_within_the_bounds_of_the_read_options() {
+fn range_and_prefix_scans_respect_read_option_bounds() {
     let db = open(&SimDisk::new(1), &tiny_options()).unwrap();
     let keyspace = db.default_keyspace();
     for key in ["a/1", "b/1", "b/2", "c/1"] {

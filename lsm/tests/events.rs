@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::world::{History, work};
+use common::workload::{History, run_workload};
 use common::{Random, other_options, tiny_options};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,7 +27,7 @@ trace! {
     opened Opened, closed Closed, flush_begun FlushBegun, flush_ended FlushEnded,
     compaction_begun CompactionBegun, compaction_ended CompactionEnded, table_created TableCreated,
     table_deleted TableDeleted, log_segment_started LogSegmentStarted, log_released LogReleased,
-    stall_begun StallBegun, stall_ended StallEnded, pace_changed PaceChanged,
+    stall_begun StallBegun, stall_ended StallEnded, pace_changed WriteThrottleChanged,
     background_failed BackgroundFailed, background_recovered BackgroundRecovered, disk_full DiskFull,
     disk_has_space DiskHasSpace, poisoned Poisoned, events_missed EventsMissed,
 }
@@ -35,13 +35,13 @@ trace! {
 type Lines = Arc<Mutex<Vec<String>>>;
 
 /// Returns a listener that records the `Debug` output of every event, and the recorded lines.
-fn scribe() -> (Lines, Arc<dyn EventListener>) {
+fn recording_listener() -> (Lines, Arc<dyn EventListener>) {
     let lines: Lines = Arc::default();
     let written = Arc::clone(&lines);
-    let note = move |_: &str, event: &dyn std::fmt::Debug| {
+    let record = move |_: &str, event: &dyn std::fmt::Debug| {
         written.lock().unwrap().push(format!("{event:?}"));
     };
-    (lines, Arc::new(Trace(note)))
+    (lines, Arc::new(Trace(record)))
 }
 
 fn open(disk: &SimDisk, background: Background, listener: Arc<dyn EventListener>) -> Db {
@@ -59,14 +59,14 @@ fn is_table(path: &Path) -> bool {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_events() {
+fn same_seed_produces_the_same_events() {
     // Without background threads, events are deterministic.
     let run = |seed: u64| {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-        let (lines, listener) = scribe();
+        let (lines, listener) = recording_listener();
         let db = open(&disk, Background::Manual, listener);
         db.create_keyspace("other", other_options()).unwrap();
-        work(&db, &mut random, &mut History::default(), 400).unwrap();
+        run_workload(&db, &mut random, &mut History::default(), 400).unwrap();
         db.close().unwrap();
         std::mem::take(&mut *lines.lock().unwrap())
     };
@@ -82,7 +82,7 @@ fn the_same_seed_gives_the_same_events() {
 }
 
 #[test]
-fn every_table_that_is_made_is_announced_and_so_is_its_end() {
+fn every_table_creation_and_deletion_is_reported() {
     let (disk, mut random) = (SimDisk::new(7), Random::new(7));
     let tables: Arc<Mutex<Vec<(bool, u64)>>> = Arc::default();
     struct Tables(Arc<Mutex<Vec<(bool, u64)>>>);
@@ -96,41 +96,41 @@ fn every_table_that_is_made_is_announced_and_so_is_its_end() {
     }
     let db = open(&disk, Background::Manual, Arc::new(Tables(Arc::clone(&tables))));
     let other = db.create_keyspace("other", other_options()).unwrap();
-    work(&db, &mut random, &mut History::default(), 600).unwrap();
+    run_workload(&db, &mut random, &mut History::default(), 600).unwrap();
     while db.step().unwrap() {}
     let mut alive = std::collections::BTreeSet::new();
     for (is_new, number) in &*tables.lock().unwrap() {
         let changed = if *is_new { alive.insert(*number) } else { alive.remove(number) };
         assert!(changed, "table {number} was created twice, or deleted without being created");
     }
-    let held = db.default_keyspace().shape().tables() + other.shape().tables();
-    assert_eq!(alive.len() as u64, held);
+    let live_tables = db.default_keyspace().level_summary().tables() + other.level_summary().tables();
+    assert_eq!(alive.len() as u64, live_tables);
 }
 
 /// Creates a listener that calls into the database on every event. Returns the slot in which the
 /// caller must store the database, a counter of the listener's calls, and the listener.
-fn meddler() -> (Arc<OnceLock<Db>>, Arc<AtomicU64>, Arc<dyn EventListener>) {
-    let (place, uses): (Arc<OnceLock<Db>>, Arc<AtomicU64>) = Default::default();
-    let (db, used) = (Arc::clone(&place), Arc::clone(&uses));
+fn reentrant_listener() -> (Arc<OnceLock<Db>>, Arc<AtomicU64>, Arc<dyn EventListener>) {
+    let (db_slot, uses): (Arc<OnceLock<Db>>, Arc<AtomicU64>) = Default::default();
+    let (db, used) = (Arc::clone(&db_slot), Arc::clone(&uses));
     let listener = Trace(move |name: &str, _: &dyn std::fmt::Debug| {
         let Some(db) = db.get() else { return };
-        let _ = (db.stats(), db.health(), db.default_keyspace().shape());
+        let _ = (db.stats(), db.health(), db.default_keyspace().level_summary());
         let is_closed = matches!(db.put(b"~event", name.as_bytes()), Err(Error::Closed));
         let read = db.get(b"~event");
         assert!(is_closed || read.unwrap().is_some() || db.get(b"~event").is_err());
         used.fetch_add(1, Ordering::Relaxed);
     });
-    (place, uses, Arc::new(listener))
+    (db_slot, uses, Arc::new(listener))
 }
 
 #[test]
-fn a_listener_may_use_the_database_in_every_event() {
+fn listener_can_use_the_database_in_every_event() {
     // Listeners run with no database lock held. Otherwise this test would deadlock.
     for background in [Background::Manual, Background::Threads] {
-        let (place, uses, listener) = meddler();
+        let (db_slot, uses, listener) = reentrant_listener();
         let (disk, mut random) = (SimDisk::new(3), Random::new(3));
         let db = open(&disk, background, listener);
-        place.set(db.clone()).unwrap();
+        db_slot.set(db.clone()).unwrap();
         db.create_keyspace("other", other_options()).unwrap();
         for _ in 0..400 {
             let key = random.next_u64().to_be_bytes();
@@ -143,26 +143,26 @@ fn a_listener_may_use_the_database_in_every_event() {
 }
 
 #[test]
-fn a_listener_may_close_the_database() {
+fn listener_can_close_the_database() {
     for background in [Background::Manual, Background::Threads] {
-        let place: Arc<OnceLock<Db>> = Arc::default();
-        let db_of = Arc::clone(&place);
+        let db_slot: Arc<OnceLock<Db>> = Arc::default();
+        let listener_db = Arc::clone(&db_slot);
         let listener = Trace(move |name: &str, _: &dyn std::fmt::Debug| {
-            if let Some(db) = db_of.get().filter(|_| name == "FlushEnded") {
+            if let Some(db) = listener_db.get().filter(|_| name == "FlushEnded") {
                 db.clone().close().unwrap();
             }
         });
         let db = open(&SimDisk::new(5), background, Arc::new(listener));
-        place.set(db.clone()).unwrap();
+        db_slot.set(db.clone()).unwrap();
         db.put(b"oak", b"1").unwrap();
-        let _closed_meanwhile = db.flush();
+        let _may_be_closed = db.flush();
         db.clone().close().unwrap();
         assert!(matches!(db.put(b"oak", b"2"), Err(Error::Closed)));
     }
 }
 
 #[test]
-fn a_listener_that_panics_loses_that_event_and_nothing_else() {
+fn listener_panic_affects_only_that_event() {
     for background in [Background::Manual, Background::Threads] {
         let lines: Lines = Arc::default();
         let written = Arc::clone(&lines);
@@ -184,7 +184,7 @@ fn a_listener_that_panics_loses_that_event_and_nothing_else() {
 }
 
 #[test]
-fn what_a_slow_listener_leaves_is_bounded_and_counted() {
+fn slow_listener_drops_events_and_receives_their_count() {
     let (gate, missed): (Arc<Mutex<()>>, Arc<AtomicU64>) = Default::default();
     struct Slow(Arc<Mutex<()>>, Arc<AtomicU64>);
     impl EventListener for Slow {
@@ -197,21 +197,21 @@ fn what_a_slow_listener_leaves_is_bounded_and_counted() {
     }
     let listener = Arc::new(Slow(Arc::clone(&gate), Arc::clone(&missed)));
     let db = open(&SimDisk::new(6), Background::Threads, listener);
-    let closed_gate = gate.lock().unwrap();
+    let gate_guard = gate.lock().unwrap();
     // Each flush raises at least 4 events. The listener is blocked in the first flush, so the event
     // queue overflows.
-    for _ in 0..WAITING_MAX / 4 + 10 {
+    for _ in 0..PENDING_EVENTS_MAX / 4 + 10 {
         db.put(b"oak", b"1").unwrap();
         db.flush().unwrap();
     }
-    drop(closed_gate);
+    drop(gate_guard);
     db.close().unwrap();
     assert!(missed.load(Ordering::Relaxed) > 0);
 }
 
 #[test]
-fn failures_are_told_once_and_so_is_their_end() {
-    let (disk, (lines, listener)) = (SimDisk::new(8), scribe());
+fn background_failures_and_recoveries_are_reported_once() {
+    let (disk, (lines, listener)) = (SimDisk::new(8), recording_listener());
     let db = open(&disk, Background::Manual, listener);
     db.put(b"oak", b"1").unwrap();
     for _ in 0..2 {
@@ -234,14 +234,14 @@ fn failures_are_told_once_and_so_is_their_end() {
 }
 
 #[test]
-fn recovery_and_poisoning_are_told() {
-    let (disk, (_, listener)) = (SimDisk::new(9), scribe());
+fn wal_recovery_and_poisoning_are_reported() {
+    let (disk, (_, listener)) = (SimDisk::new(9), recording_listener());
     let db = open(&disk, Background::Manual, listener);
     for number in 0..10u8 {
         db.put(&[number], b"1").unwrap();
     }
     let image = disk.after_kill();
-    let (lines, listener) = scribe();
+    let (lines, listener) = recording_listener();
     let db = open(&image, Background::Manual, listener);
     let opened = lines.lock().unwrap()[0].clone();
     assert!(opened.contains("is_new: false, records_replayed: 10"), "{opened}");
@@ -254,8 +254,8 @@ fn recovery_and_poisoning_are_told() {
 }
 
 #[test]
-fn a_stall_is_told_from_its_beginning_to_its_end() {
-    let (disk, (lines, listener)) = (SimDisk::new(10), scribe());
+fn write_stall_start_and_end_are_reported() {
+    let (disk, (lines, listener)) = (SimDisk::new(10), recording_listener());
     let db = open(&disk, Background::Manual, listener);
     for number in 0..200u64 {
         db.put(&number.to_be_bytes(), &[1; 1000]).unwrap();

@@ -7,7 +7,7 @@
 
 mod common;
 
-use common::world::{History, check_prefix, contents, work};
+use common::workload::{History, check_prefix, contents, run_workload};
 use common::{Random, open, other_options, tiny_options};
 use std::path::Path;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use treering_lsm::{Db, Durability, Environment, Error, WriteOptions};
 
 const EIO: i32 = 5;
 
-fn fresh(seed: u64) -> SimDisk {
+fn disk_with_empty_db(seed: u64) -> SimDisk {
     let disk = SimDisk::new(seed);
     let db = open(&disk, &tiny_options()).unwrap();
     db.create_keyspace("other", other_options()).unwrap();
@@ -31,7 +31,7 @@ fn fresh(seed: u64) -> SimDisk {
 /// Runs a workload on real files with `fault` injected at I/O call `index`, then reopens the
 /// database without faults and checks its contents. Returns whether the fault fired.
 fn run_on_real_files(inner: &Arc<dyn Disk>, directory: &Path, index: u64, fault: Fault) -> bool {
-    let place = format!("{} {fault:?} at {index}", inner.name());
+    let context = format!("{} {fault:?} at {index}", inner.name());
     let disk = Arc::new(FaultDisk::new(inner.clone(), index));
     let open = || Db::open_in(Environment::manual(disk.clone()), directory, tiny_options());
     let db = open().unwrap();
@@ -42,22 +42,22 @@ fn run_on_real_files(inner: &Arc<dyn Disk>, directory: &Path, index: u64, fault:
     // call from `index` on. Other faults fire once.
     disk.fail_at(disk.io_count() + index, fault, fault != Fault::Short);
     if let Ok(db) = open() {
-        let result = work(&db, &mut Random::new(index), &mut history, 120);
+        let result = run_workload(&db, &mut Random::new(index), &mut history, 120);
         disk.clear_faults();
         if disk.fired() == 0 {
-            result.unwrap_or_else(|error| panic!("{place}: failed although no fault fired: {error}"));
+            result.unwrap_or_else(|error| panic!("{context}: failed although no fault fired: {error}"));
         }
-        check_prefix(&format!("{place}, open"), &contents(&db), &history, history.acknowledged);
+        check_prefix(&format!("{context}, open"), &contents(&db), &history, history.acknowledged);
     }
-    assert_eq!(disk.syncs_after_failure(), 0, "{place}: a failed sync was retried");
+    assert_eq!(disk.syncs_after_failure(), 0, "{context}: a failed sync was retried");
     disk.clear_faults();
-    let db = open().unwrap_or_else(|error| panic!("{place}: {error}"));
-    check_prefix(&format!("{place}, reopened"), &contents(&db), &history, history.acknowledged);
+    let db = open().unwrap_or_else(|error| panic!("{context}: {error}"));
+    check_prefix(&format!("{context}, reopened"), &contents(&db), &history, history.acknowledged);
     disk.fired() > 0
 }
 
 #[test]
-fn a_fault_anywhere_under_real_files_loses_nothing_acknowledged() {
+fn io_fault_on_real_files_loses_no_acknowledged_write() {
     let mut disks: Vec<Arc<dyn Disk>> = vec![Arc::new(PosixDisk::new())];
     match UringDisk::probe() {
         Ok(disk) => disks.push(Arc::new(disk)),
@@ -78,8 +78,8 @@ fn a_fault_anywhere_under_real_files_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn a_failed_sync_poisons_and_reads_go_on() {
-    let disk = fresh(6);
+fn failed_sync_poisons_the_database_but_allows_reads() {
+    let disk = disk_with_empty_db(6);
     let db = open(&disk, &tiny_options()).unwrap();
     let keyspace = db.default_keyspace();
     keyspace.put_with(b"safe", b"1", &WriteOptions::sync()).unwrap();
@@ -93,13 +93,13 @@ fn a_failed_sync_poisons_and_reads_go_on() {
     );
     let failed = keyspace.put_with(b"lost", b"2", &WriteOptions::sync());
     assert!(matches!(failed, Err(Error::Io { .. })), "{failed:?}");
-    let syncs_before = disk.io_count();
+    let io_count_before = disk.io_count();
     for durability in [Durability::Sync, Durability::Buffered, Durability::None] {
-        let refused =
+        let rejected =
             keyspace.put_with(b"later", b"3", &WriteOptions { durability: Some(durability) });
-        assert!(matches!(refused, Err(Error::Poisoned { .. })), "{refused:?}");
+        assert!(matches!(rejected, Err(Error::Poisoned { .. })), "{rejected:?}");
     }
-    assert_eq!(disk.io_count(), syncs_before, "a poisoned database should do no I/O");
+    assert_eq!(disk.io_count(), io_count_before, "a poisoned database should do no I/O");
     assert_eq!(keyspace.get(b"safe").unwrap().unwrap(), b"1");
     assert!(db.flush().is_err());
     let closed = db.close();
@@ -109,7 +109,7 @@ fn a_failed_sync_poisons_and_reads_go_on() {
     assert!(db.get(b"later").unwrap().is_none());
 }
 
-fn fill(db: &Db, from: u64) -> (u64, Error) {
+fn write_until_error(db: &Db, from: u64) -> (u64, Error) {
     for number in from..from + 100_000 {
         let options = WriteOptions { durability: Some(Durability::Buffered) };
         let value = vec![b'v'; 200];
@@ -122,13 +122,13 @@ fn fill(db: &Db, from: u64) -> (u64, Error) {
 }
 
 #[test]
-fn writing_resumes_by_itself_when_space_returns() {
-    let disk = fresh(7);
+fn writes_resume_automatically_when_space_is_freed() {
+    let disk = disk_with_empty_db(7);
     let db = open(&disk, &tiny_options()).unwrap();
     let mut written = 0;
     for cycle in 0..20 {
         disk.set_free_bytes(Some(100_000 + cycle * 3_000));
-        let (count, error) = fill(&db, written);
+        let (count, error) = write_until_error(&db, written);
         assert!(matches!(error, Error::NoSpace { .. }), "{error}");
         written = count;
         // While the disk is full, reads must work and background work must do no harm.
@@ -156,7 +156,7 @@ fn writing_resumes_by_itself_when_space_returns() {
 
 /// Returns the disk of a database that was killed after 300 commits. Those that `options` did not
 /// cause to be flushed are only in the WAL.
-fn killed(options: &treering_lsm::Options) -> SimDisk {
+fn disk_after_kill(options: &treering_lsm::Options) -> SimDisk {
     let disk = SimDisk::new(8);
     let db = open(&disk, options).unwrap();
     for number in 0..300u64 {
@@ -165,7 +165,7 @@ fn killed(options: &treering_lsm::Options) -> SimDisk {
     disk.after_kill()
 }
 
-fn assert_all_there(db: &Db) {
+fn assert_all_keys_present(db: &Db) {
     for number in 0..300u64 {
         assert_eq!(db.get(&number.to_be_bytes()).unwrap().unwrap(), [b'v'; 100], "{number}");
     }
@@ -175,83 +175,83 @@ fn assert_all_there(db: &Db) {
 /// Recovery reads the end of the WAL twice before accepting it. A transient bit flip is therefore
 /// either harmless or reported as corruption, and never silently truncates the WAL.
 #[test]
-fn a_bit_that_is_read_wrong_once_does_not_end_the_log() {
+fn transient_bit_flip_does_not_truncate_the_wal() {
     let options = tiny_options();
-    let disk = killed(&options);
-    let mut survived = 0;
-    for draw in 0..60u64 {
+    let disk = disk_after_kill(&options);
+    let mut flips = 0;
+    for iteration in 0..60u64 {
         let image = disk.after_kill();
         // Each disk call advances the simulator's random state, so every iteration flips a
         // different bit.
-        (0..draw).for_each(|_| drop(image.list(Path::new("/db"))));
+        (0..iteration).for_each(|_| drop(image.list(Path::new("/db"))));
         let reads = std::sync::atomic::AtomicU64::new(0);
         image.fail_matching(
             move |call, path| {
                 let name = path.to_string_lossy();
-                let of_log = name.ends_with("RING") || name.ends_with(".wal");
+                let is_wal = name.ends_with("RING") || name.ends_with(".wal");
                 let count = || reads.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-                call == Call::Read && of_log && count() == draw % 4
+                call == Call::Read && is_wal && count() == iteration % 4
             },
             Fault::Flip,
             true,
         );
         match open(&image, &options) {
-            Ok(db) => assert_all_there(&db),
+            Ok(db) => assert_all_keys_present(&db),
             Err(error) => assert!(matches!(error, Error::Corruption { .. }), "{error}"),
         }
-        survived += image.fired();
+        flips += image.fired();
     }
-    assert!(survived >= 30, "only {survived} bit flips fired");
+    assert!(flips >= 30, "only {flips} bit flips fired");
 }
 
 /// A database that was killed on a full disk opens by releasing its ballast, the file that reserves
 /// space for this case.
 #[test]
-fn a_full_disk_is_no_reason_not_to_open() {
+fn open_succeeds_on_a_full_disk_by_releasing_the_ballast() {
     let mut options = tiny_options();
     options.write_buffer_bytes = Some(512 << 10);
-    let disk = killed(&options);
+    let disk = disk_after_kill(&options);
     disk.set_free_bytes(Some(0));
-    assert_all_there(&open(&disk, &options).unwrap());
+    assert_all_keys_present(&open(&disk, &options).unwrap());
 }
 
 /// A recovery that runs out of space leaves the directory unchanged, so it can be retried. It
 /// succeeds once space is available.
 #[test]
-fn a_recovery_that_lacks_space_leaves_nothing_behind() {
-    let mut refused = 0;
+fn recovery_without_enough_space_leaves_the_directory_unchanged() {
+    let mut rejected = 0;
     for free in (0..).step_by(700) {
-        let disk = killed(&tiny_options());
+        let disk = disk_after_kill(&tiny_options());
         let directory = std::path::Path::new("/db");
         disk.remove(&directory.join("BALLAST")).unwrap();
         disk.set_free_bytes(Some(free));
         let before = (disk.list(directory).unwrap(), disk.free_bytes(directory).unwrap());
         let db = open(&disk, &tiny_options()).unwrap();
-        if db.health().takes_writes() {
+        if db.health().accepts_writes() {
             break;
         }
-        assert_all_there(&db);
+        assert_all_keys_present(&db);
         db.close().unwrap();
-        refused += 1;
+        rejected += 1;
         let after = (disk.list(directory).unwrap(), disk.free_bytes(directory).unwrap());
         assert_eq!(after, before, "the directory changed with {free} bytes free");
         disk.set_free_bytes(None);
-        assert_all_there(&open(&disk, &tiny_options()).unwrap());
+        assert_all_keys_present(&open(&disk, &tiny_options()).unwrap());
     }
-    assert!(refused > 10, "recovery ran out of space only {refused} times");
+    assert!(rejected > 10, "recovery ran out of space only {rejected} times");
 }
 
 /// Every caller of `close` gets the same result. On a full disk, `close` releases the ballast and
 /// retries before it reports an error.
 #[test]
-fn whoever_closes_is_told_how_it_went() {
-    let disk = fresh(8);
+fn close_reports_its_error_to_every_caller_and_survives_a_full_disk() {
+    let disk = disk_with_empty_db(8);
     let db = open(&disk, &tiny_options()).unwrap();
     let other = db.clone();
-    let is_log = |path: &std::path::Path| path.extension().is_some_and(|name| name == "wal");
+    let is_wal = |path: &std::path::Path| path.extension().is_some_and(|name| name == "wal");
     db.put(b"key", b"value").unwrap();
     disk.fail_matching(
-        move |call, path| matches!(call, Call::Sync | Call::WriteDurable) && is_log(path),
+        move |call, path| matches!(call, Call::Sync | Call::WriteDurable) && is_wal(path),
         EIO,
         true,
     );
@@ -260,7 +260,7 @@ fn whoever_closes_is_told_how_it_went() {
     let second = other.close();
     assert!(matches!(second, Err(Error::Io { .. })), "{second:?}");
 
-    let disk = fresh(9);
+    let disk = disk_with_empty_db(9);
     let mut options = tiny_options();
     options.write_buffer_bytes = Some(256 << 10);
     let db = open(&disk, &options).unwrap();

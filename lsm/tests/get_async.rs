@@ -60,8 +60,8 @@ fn expected(number: u32) -> Option<Vec<u8>> {
 
 /// Each value consists of merge operands and an optional base value, in separate uncached tables.
 #[test]
-fn operands_and_what_they_are_for_are_read_one_after_the_other() {
-    for disk in bodies() {
+fn async_get_merges_operands_from_several_tables() {
+    for disk in backends() {
         let directory = tempfile::tempdir().unwrap();
         let db = Db::open_in(environment(disk), directory.path(), options(false)).unwrap();
         let mut text = KeyspaceOptions::default();
@@ -98,35 +98,35 @@ fn operands_and_what_they_are_for_are_read_one_after_the_other() {
     }
 }
 
-fn bodies() -> Vec<Arc<dyn Disk>> {
-    let mut bodies: Vec<Arc<dyn Disk>> = vec![Arc::new(PosixDisk::new())];
+fn backends() -> Vec<Arc<dyn Disk>> {
+    let mut backends: Vec<Arc<dyn Disk>> = vec![Arc::new(PosixDisk::new())];
     match UringDisk::probe() {
-        Ok(disk) => bodies.push(Arc::new(disk)),
+        Ok(disk) => backends.push(Arc::new(disk)),
         Err(error) => eprintln!("skipping io_uring: {error}"),
     }
-    bodies
+    backends
 }
 
 /// A waker that unblocks a single waiting thread.
 #[derive(Default)]
-struct Bell {
-    rung: Mutex<bool>,
+struct Signal {
+    is_set: Mutex<bool>,
     changed: Condvar,
 }
 
-impl Bell {
+impl Signal {
     fn wait(&self) {
-        let mut rung = self.rung.lock().unwrap();
-        while !*rung {
-            rung = self.changed.wait(rung).unwrap();
+        let mut is_set = self.is_set.lock().unwrap();
+        while !*is_set {
+            is_set = self.changed.wait(is_set).unwrap();
         }
-        *rung = false;
+        *is_set = false;
     }
 }
 
-impl Wake for Bell {
+impl Wake for Signal {
     fn wake(self: Arc<Self>) {
-        *self.rung.lock().unwrap() = true;
+        *self.is_set.lock().unwrap() = true;
         self.changed.notify_one();
     }
 }
@@ -134,8 +134,8 @@ impl Wake for Bell {
 /// Blocks until all futures are ready. After the first poll, it polls again only when woken, so a
 /// lost wakeup hangs the test.
 fn wait_for_all(futures: Vec<GetFuture>) -> Vec<Result<Option<Vec<u8>>, Error>> {
-    let bell = Arc::new(Bell::default());
-    let waker = Waker::from(Arc::clone(&bell));
+    let signal = Arc::new(Signal::default());
+    let waker = Waker::from(Arc::clone(&signal));
     let mut waiting: Vec<(usize, GetFuture)> = futures.into_iter().enumerate().collect();
     let mut results: Vec<_> = waiting.iter().map(|_| Err(Error::Closed)).collect();
     loop {
@@ -151,14 +151,14 @@ fn wait_for_all(futures: Vec<GetFuture>) -> Vec<Result<Option<Vec<u8>>, Error>> 
         if waiting.is_empty() {
             return results;
         }
-        bell.wait();
+        signal.wait();
     }
 }
 
 /// Covers 1,000 gets in flight on every I/O backend, with both buffered and direct I/O.
 #[test]
-fn many_in_flight_give_what_get_gives() {
-    for disk in bodies() {
+fn concurrent_async_gets_return_correct_values() {
+    for disk in backends() {
         for direct in [false, true] {
             let directory = tempfile::tempdir().unwrap();
             let db = Db::open_in(environment(disk.clone()), directory.path(), options(direct));
@@ -182,25 +182,25 @@ fn many_in_flight_give_what_get_gives() {
 
 /// Blocks until `future` is ready. Like `wait_for_all`, it polls again only when woken.
 fn wait_for<F: Future>(future: F) -> F::Output {
-    let bell = Arc::new(Bell::default());
-    let waker = Waker::from(Arc::clone(&bell));
+    let signal = Arc::new(Signal::default());
+    let waker = Waker::from(Arc::clone(&signal));
     let mut future = Box::pin(future);
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return output;
         }
-        bell.wait();
+        signal.wait();
     }
 }
 
 /// An asynchronous multi-get reads all keys at one sequence number, even if they are overwritten
 /// before it completes.
 #[test]
-fn an_awaited_multi_get_sees_one_moment() {
+fn async_multi_get_reads_a_consistent_state() {
     fn is_send<T: Send + 'static>(value: T) -> T {
         value
     }
-    for disk in bodies() {
+    for disk in backends() {
         let directory = tempfile::tempdir().unwrap();
         let db = Db::open_in(environment(disk.clone()), directory.path(), options(true)).unwrap();
         fill(&db);
@@ -229,8 +229,8 @@ fn an_awaited_multi_get_sees_one_moment() {
 /// A get with a snapshot returns the snapshot's value, whether it is issued before or after the key
 /// is overwritten and compacted.
 #[test]
-fn a_future_sees_the_moment_of_its_call() {
-    for disk in bodies() {
+fn async_get_honours_its_snapshot() {
+    for disk in backends() {
         let directory = tempfile::tempdir().unwrap();
         let db = Db::open_in(environment(disk), directory.path(), options(true)).unwrap();
         fill(&db);
@@ -255,8 +255,8 @@ fn a_future_sees_the_moment_of_its_call() {
 
 /// Futures can be created on one thread and awaited on others, concurrently.
 #[test]
-fn futures_move_between_threads() {
-    for disk in bodies() {
+fn futures_can_be_awaited_on_other_threads() {
+    for disk in backends() {
         let directory = tempfile::tempdir().unwrap();
         let db = Db::open_in(environment(disk), directory.path(), options(true)).unwrap();
         fill(&db);
@@ -277,8 +277,8 @@ fn futures_move_between_threads() {
 
 /// A failed read is returned to the get that issued it, and later gets succeed.
 #[test]
-fn an_error_reaches_the_one_who_asked() {
-    for inner in bodies() {
+fn read_error_is_returned_to_the_caller() {
+    for inner in backends() {
         let directory = tempfile::tempdir().unwrap();
         let disk = Arc::new(FaultDisk::new(inner, 3));
         let path: &Path = directory.path();
@@ -288,11 +288,11 @@ fn an_error_reaches_the_one_who_asked() {
         let keyspace = db.default_keyspace();
         // The first round of gets opens the tables.
         let numbers: Vec<u32> = (2..2000).step_by(20).collect();
-        let ask = || {
+        let issue_gets = || {
             let futures = numbers.iter().map(|&number| keyspace.get_async(&key(number), &cold));
             wait_for_all(futures.collect())
         };
-        assert!(ask().iter().all(Result::is_ok));
+        assert!(issue_gets().iter().all(Result::is_ok));
         // Fail only table reads, because the WAL may still be drained in the background.
         let is_table = |path: &Path| path.extension().is_some_and(|kind| kind == "sst");
         disk.fail_matching(
@@ -300,14 +300,14 @@ fn an_error_reaches_the_one_who_asked() {
             Fault::Error(5),
             true,
         );
-        let failed = ask();
+        let failed = issue_gets();
         assert!(disk.fired() > 0, "no fault fired");
         assert!(
             failed.iter().any(|found| matches!(found, Err(Error::Io { .. }))),
             "no get returned the I/O error"
         );
         disk.clear_faults();
-        for (&number, found) in numbers.iter().zip(ask()) {
+        for (&number, found) in numbers.iter().zip(issue_gets()) {
             assert_eq!(found.unwrap(), expected(number));
         }
     }
@@ -316,18 +316,18 @@ fn an_error_reaches_the_one_who_asked() {
 /// A dropped future blocks nothing. After `close`, every other future resolves to its value or to
 /// `Error::Closed`.
 #[test]
-fn dropped_futures_and_a_closing_database_leave_nobody_waiting() {
-    for disk in bodies() {
+fn dropping_futures_or_closing_never_blocks_a_waiter() {
+    for disk in backends() {
         for round in 0..10 {
             let directory = tempfile::tempdir().unwrap();
             let db = Db::open_in(environment(disk.clone()), directory.path(), options(true));
             let db = db.unwrap();
             fill(&db);
-            let ask = |from: u32| -> Vec<GetFuture> {
+            let issue_gets = |from: u32| -> Vec<GetFuture> {
                 (0..500).map(|i| db.get_async(&key((from + i * 31) % KEYS))).collect()
             };
-            drop(ask(round));
-            let futures = ask(round + 5);
+            drop(issue_gets(round));
+            let futures = issue_gets(round + 5);
             let late = db.default_keyspace().clone();
             let results = std::thread::scope(|scope| {
                 let waiter = scope.spawn(move || wait_for_all(futures));
@@ -343,8 +343,8 @@ fn dropped_futures_and_a_closing_database_leave_nobody_waiting() {
                     Err(error) => assert!(matches!(error, Error::Closed), "{error}"),
                 }
             }
-            let refused = wait_for_all(vec![late.get_async(&key(2), &ReadOptions::default())]);
-            assert!(matches!(refused[..], [Err(Error::Closed)]));
+            let after_close = wait_for_all(vec![late.get_async(&key(2), &ReadOptions::default())]);
+            assert!(matches!(after_close[..], [Err(Error::Closed)]));
         }
     }
 }
@@ -352,7 +352,7 @@ fn dropped_futures_and_a_closing_database_leave_nobody_waiting() {
 /// Without background threads, the calling thread does the read and the future is ready on its
 /// first poll.
 #[test]
-fn in_manual_mode_the_caller_reads() {
+fn manual_mode_reads_on_the_calling_thread() {
     let disk = SimDisk::new(5);
     let mut options = options(false);
     options.write_buffer_bytes = Some(64 << 10);

@@ -16,58 +16,58 @@ use treering_lsm::{
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A set of uncommitted writes that can be read back: an indexed batch or a transaction.
-enum Own {
+enum PendingWrites {
     Batch(IndexedBatch),
     Transaction(Box<Transaction>),
 }
 
-impl Own {
+impl PendingWrites {
     fn put(&mut self, keyspace: &Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
         match self {
-            Own::Batch(own) => own.put(keyspace, key, value),
-            Own::Transaction(own) => own.put(keyspace, key, value),
+            PendingWrites::Batch(pending) => pending.put(keyspace, key, value),
+            PendingWrites::Transaction(pending) => pending.put(keyspace, key, value),
         }
     }
 
     fn delete(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<()> {
         match self {
-            Own::Batch(own) => own.delete(keyspace, key),
-            Own::Transaction(own) => own.delete(keyspace, key),
+            PendingWrites::Batch(pending) => pending.delete(keyspace, key),
+            PendingWrites::Transaction(pending) => pending.delete(keyspace, key),
         }
     }
 
     fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
         match self {
-            Own::Batch(own) => own.merge(keyspace, key, operand),
-            Own::Transaction(own) => own.merge(keyspace, key, operand),
+            PendingWrites::Batch(pending) => pending.merge(keyspace, key, operand),
+            PendingWrites::Transaction(pending) => pending.merge(keyspace, key, operand),
         }
     }
 
     fn delete_range(&mut self, keyspace: &Keyspace, range: Bounds<'_>) -> Result<()> {
         match self {
-            Own::Batch(own) => own.delete_range(keyspace, range),
-            Own::Transaction(own) => own.delete_range(keyspace, range),
+            PendingWrites::Batch(pending) => pending.delete_range(keyspace, range),
+            PendingWrites::Transaction(pending) => pending.delete_range(keyspace, range),
         }
     }
 
     fn get(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<PinnedSlice>> {
         match self {
-            Own::Batch(own) => own.get(keyspace, key),
-            Own::Transaction(own) => own.get(keyspace, key),
+            PendingWrites::Batch(pending) => pending.get(keyspace, key),
+            PendingWrites::Transaction(pending) => pending.get(keyspace, key),
         }
     }
 
     fn range(&mut self, keyspace: &Keyspace, range: Bounds<'_>) -> Result<OverlayRange<'_>> {
         match self {
-            Own::Batch(own) => own.range(keyspace, range),
-            Own::Transaction(own) => own.range(keyspace, range),
+            PendingWrites::Batch(pending) => pending.range(keyspace, range),
+            PendingWrites::Transaction(pending) => pending.range(keyspace, range),
         }
     }
 
     fn commit(self) -> Result<()> {
         match self {
-            Own::Batch(own) => own.write(&WriteOptions::sync()),
-            Own::Transaction(own) => own.commit(&WriteOptions::sync()),
+            PendingWrites::Batch(pending) => pending.write(&WriteOptions::sync()),
+            PendingWrites::Transaction(pending) => pending.commit(&WriteOptions::sync()),
         }
     }
 }
@@ -79,22 +79,22 @@ fn key(number: u64) -> Vec<u8> {
 }
 
 /// Applies a merge to the model, as the keyspace's `append` operator would.
-fn add(map: &mut Map, key: &[u8], operand: &[u8]) {
+fn apply_merge(map: &mut Map, key: &[u8], operand: &[u8]) {
     map.entry(key.to_vec()).or_default().extend_from_slice(operand);
 }
 
-fn remove(map: &mut Map, range: Bounds<'_>) {
+fn apply_range_delete(map: &mut Map, range: Bounds<'_>) {
     map.retain(|key, _| !std::ops::RangeBounds::<[u8]>::contains(&range, &key[..]));
 }
 
-fn appending() -> treering_lsm::Options {
+fn append_options() -> treering_lsm::Options {
     let mut options = tiny_options();
     options.default_keyspace.merge_operator = Some("append".into());
     options
 }
 
 /// Returns a random range with any kind of bounds. Its start is never after its end.
-fn bounds(random: &mut Random, keys: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
+fn random_bounds(random: &mut Random, keys: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
     let from = random.below(keys);
     let length = if random.one_in(4) { keys } else { 10 };
     let to = from + random.below(length);
@@ -111,37 +111,37 @@ fn slices(range: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) -> Bounds<'_> {
 }
 
 /// Applies one random write to both `pending` and `model`.
-fn write(own: &mut Own, keyspace: &Keyspace, model: &mut Map, random: &mut Random, keys: u64) {
+fn write_random(pending: &mut PendingWrites, keyspace: &Keyspace, model: &mut Map, random: &mut Random, keys: u64) {
     let key = key(random.below(keys));
     match random.below(12) {
         0..5 => {
             let value = vec![b'a' + random.below(26) as u8; random.below(40) as usize];
-            own.put(keyspace, &key, &value).unwrap();
+            pending.put(keyspace, &key, &value).unwrap();
             model.insert(key, value);
         }
         5..7 => {
-            own.delete(keyspace, &key).unwrap();
+            pending.delete(keyspace, &key).unwrap();
             model.remove(&key);
         }
         7..10 => {
-            own.merge(keyspace, &key, b"+").unwrap();
-            add(model, &key, b"+");
+            pending.merge(keyspace, &key, b"+").unwrap();
+            apply_merge(model, &key, b"+");
         }
         _ => {
-            let range = bounds(random, keys);
-            own.delete_range(keyspace, slices(&range)).unwrap();
-            remove(model, slices(&range));
+            let range = random_bounds(random, keys);
+            pending.delete_range(keyspace, slices(&range)).unwrap();
+            apply_range_delete(model, slices(&range));
         }
     }
 }
 
 /// Checks that gets and scans through `pending` match `model`.
-fn check(own: &mut Own, keyspace: &Keyspace, model: &Map, random: &mut Random, keys: u64) {
+fn assert_matches_model(pending: &mut PendingWrites, keyspace: &Keyspace, model: &Map, random: &mut Random, keys: u64) {
     for number in 0..keys {
-        let found = own.get(keyspace, &key(number)).unwrap();
+        let found = pending.get(keyspace, &key(number)).unwrap();
         assert_eq!(found.as_deref(), model.get(&key(number)).map(Vec::as_slice));
     }
-    let range = bounds(random, keys);
+    let range = random_bounds(random, keys);
     let inside = |(key, _): &(&Vec<u8>, &Vec<u8>)| {
         std::ops::RangeBounds::<[u8]>::contains(&slices(&range), &key[..])
     };
@@ -151,14 +151,14 @@ fn check(own: &mut Own, keyspace: &Keyspace, model: &Map, random: &mut Random, k
         let (key, value) = entry.unwrap();
         (key, value.to_vec())
     };
-    let forward: Vec<_> = own.range(keyspace, slices(&range)).unwrap().map(owned).collect();
+    let forward: Vec<_> = pending.range(keyspace, slices(&range)).unwrap().map(owned).collect();
     assert_eq!(forward, expected);
     let mut backward: Vec<_> =
-        own.range(keyspace, slices(&range)).unwrap().rev().map(owned).collect();
+        pending.range(keyspace, slices(&range)).unwrap().rev().map(owned).collect();
     backward.reverse();
     assert_eq!(backward, expected);
     // Advance the two ends in random order until they meet.
-    let mut both = own.range(keyspace, slices(&range)).unwrap();
+    let mut both = pending.range(keyspace, slices(&range)).unwrap();
     let (mut front, mut back) = (Vec::new(), Vec::new());
     loop {
         let entry = if random.one_in(2) {
@@ -181,35 +181,35 @@ fn contents(db: &Db) -> Map {
 }
 
 #[test]
-fn own_reads_show_what_a_commit_makes_true() {
+fn reads_of_pending_writes_match_committed_state() {
     // Reads through the uncommitted writes must match the database's contents after the commit.
     for seed in 0..40u64 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-        let db = open(&disk, &appending()).unwrap();
+        let db = open(&disk, &append_options()).unwrap();
         let keyspace = db.default_keyspace().clone();
         let keys = 1 + random.below(150);
         let mut stored = Map::new();
         for _ in 0..8 {
-            let mut own = match random.below(3) {
-                0 => Own::Batch(db.indexed_batch()),
-                1 => Own::Transaction(Box::new(db.transaction(Isolation::Snapshot))),
-                _ => Own::Transaction(Box::new(db.transaction(Isolation::Serializable))),
+            let mut pending = match random.below(3) {
+                0 => PendingWrites::Batch(db.indexed_batch()),
+                1 => PendingWrites::Transaction(Box::new(db.transaction(Isolation::Snapshot))),
+                _ => PendingWrites::Transaction(Box::new(db.transaction(Isolation::Serializable))),
             };
             let mut model = stored.clone();
             for _ in 0..random.below(40) {
-                write(&mut own, &keyspace, &mut model, &mut random, keys);
+                write_random(&mut pending, &keyspace, &mut model, &mut random, keys);
                 if random.one_in(8) {
-                    check(&mut own, &keyspace, &model, &mut random, keys);
+                    assert_matches_model(&mut pending, &keyspace, &model, &mut random, keys);
                 }
             }
-            check(&mut own, &keyspace, &model, &mut random, keys);
+            assert_matches_model(&mut pending, &keyspace, &model, &mut random, keys);
             assert_eq!(contents(&db), stored, "seed {seed}: uncommitted writes are visible");
             if random.one_in(5) {
-                drop(own);
+                drop(pending);
                 assert_eq!(contents(&db), stored, "seed {seed}: discarded writes are visible");
                 continue;
             }
-            own.commit().unwrap();
+            pending.commit().unwrap();
             stored = model;
             assert_eq!(contents(&db), stored, "seed {seed}");
             match random.below(4) {
@@ -219,65 +219,65 @@ fn own_reads_show_what_a_commit_makes_true() {
             }
             assert_eq!(contents(&db), stored, "seed {seed}");
         }
-        let db = open(&disk.after_power_cut(seed, LossModel::DropAll), &appending()).unwrap();
+        let db = open(&disk.after_power_cut(seed, LossModel::DropAll), &append_options()).unwrap();
         assert_eq!(contents(&db), stored, "seed {seed}: a synced commit was lost");
     }
 }
 
 #[test]
-fn a_crash_leaves_all_of_an_indexed_batch_or_nothing() {
+fn indexed_batch_is_atomic_across_power_cut() {
     for seed in 0..4u64 {
         let run = |disk: &SimDisk| -> Result<Vec<Map>> {
-            let db = open(disk, &appending())?;
+            let db = open(disk, &append_options())?;
             let (keyspace, mut random) = (db.default_keyspace().clone(), Random::new(seed));
             let mut states = vec![Map::new()];
             for _ in 0..12 {
-                let mut own = Own::Batch(db.indexed_batch());
+                let mut pending = PendingWrites::Batch(db.indexed_batch());
                 let mut model = states.last().unwrap().clone();
                 for _ in 0..20 {
-                    write(&mut own, &keyspace, &mut model, &mut random, 40);
+                    write_random(&mut pending, &keyspace, &mut model, &mut random, 40);
                 }
                 states.push(model);
-                match own.commit() {
+                match pending.commit() {
                     Ok(()) => drop(db.step()),
                     Err(_) => break,
                 }
             }
             Ok(states)
         };
-        let whole = SimDisk::new(seed);
-        run(&whole).unwrap();
-        for at in 60..whole.io_count() {
+        let fault_free = SimDisk::new(seed);
+        run(&fault_free).unwrap();
+        for at in 60..fault_free.io_count() {
             let disk = SimDisk::new(seed);
             disk.cut_power_at(at);
             let Ok(states) = run(&disk) else { continue };
             let image = disk.after_power_cut(at, LossModel::Tear512);
-            let found = contents(&open(&image, &appending()).unwrap());
-            let near = states.iter().rev().take(2).any(|state| *state == found);
-            assert!(near, "seed {seed} call {at}: the recovered state is not one of the last two states");
+            let found = contents(&open(&image, &append_options()).unwrap());
+            let is_recent_state = states.iter().rev().take(2).any(|state| *state == found);
+            assert!(is_recent_state, "seed {seed} call {at}: the recovered state is not one of the last two states");
         }
     }
 }
 
 #[test]
-fn merges_and_range_deletes_of_a_transaction_conflict_with_what_others_write() {
+fn transaction_merges_and_range_deletes_conflict_with_concurrent_writes() {
     let disk = SimDisk::new(1);
-    let db = open(&disk, &appending()).unwrap();
+    let db = open(&disk, &append_options()).unwrap();
     let keyspace = db.default_keyspace();
-    let commit = |write: &dyn Fn(&mut Transaction), meanwhile: &dyn Fn()| {
+    let commit = |write_random: &dyn Fn(&mut Transaction), concurrent_write: &dyn Fn()| {
         keyspace.put(b"key1", b"1").unwrap();
         keyspace.delete(b"key2").unwrap();
         let mut transaction = db.transaction(Isolation::Snapshot);
-        write(&mut transaction);
-        meanwhile();
+        write_random(&mut transaction);
+        concurrent_write();
         transaction.commit(&WriteOptions::default())
     };
-    let is_conflict = |answer: Result<()>, at: &[u8]| match answer {
+    let assert_conflict = |result: Result<()>, at: &[u8]| match result {
         Err(Error::Conflict { key, .. }) => assert_eq!(key, at),
         other => panic!("{other:?}"),
     };
     let merge = |transaction: &mut Transaction| transaction.merge(keyspace, b"key1", b"+").unwrap();
-    is_conflict(commit(&merge, &|| keyspace.merge(b"key1", b"-").unwrap()), b"key1");
+    assert_conflict(commit(&merge, &|| keyspace.merge(b"key1", b"-").unwrap()), b"key1");
     assert_eq!(db.get(b"key1").unwrap().as_deref(), Some(&b"1-"[..]));
     commit(&merge, &|| keyspace.put(b"key2", b"2").unwrap()).unwrap();
     assert_eq!(db.get(b"key1").unwrap().as_deref(), Some(&b"1+"[..]));
@@ -285,9 +285,9 @@ fn merges_and_range_deletes_of_a_transaction_conflict_with_what_others_write() {
     let range = &b"key1"[..]..&b"key3"[..];
     let delete =
         |transaction: &mut Transaction| transaction.delete_range(keyspace, range.clone()).unwrap();
-    is_conflict(commit(&delete, &|| keyspace.put(b"key2", b"new").unwrap()), b"key2");
+    assert_conflict(commit(&delete, &|| keyspace.put(b"key2", b"new").unwrap()), b"key2");
     assert!(db.get(b"key1").unwrap().is_some());
-    is_conflict(commit(&delete, &|| keyspace.delete(b"key1").unwrap()), b"key1");
+    assert_conflict(commit(&delete, &|| keyspace.delete(b"key1").unwrap()), b"key1");
     commit(&delete, &|| keyspace.put(b"key3", b"beyond").unwrap()).unwrap();
     assert!(db.get(b"key1").unwrap().is_none() && db.get(b"key3").unwrap().is_some());
 
@@ -297,25 +297,25 @@ fn merges_and_range_deletes_of_a_transaction_conflict_with_what_others_write() {
     reading.merge(keyspace, b"key5", b"+").unwrap();
     assert_eq!(reading.get(keyspace, b"key5").unwrap().as_deref(), Some(&b"+"[..]));
     keyspace.put(b"key5", b"5").unwrap();
-    is_conflict(reading.commit(&WriteOptions::default()), b"key5");
+    assert_conflict(reading.commit(&WriteOptions::default()), b"key5");
 }
 
 #[test]
-fn what_cannot_be_written_is_refused_and_changes_nothing() {
+fn invalid_operations_are_rejected_without_effect() {
     let disk = SimDisk::new(2);
-    let db = open(&disk, &appending()).unwrap();
+    let db = open(&disk, &append_options()).unwrap();
     let plain = db.create_keyspace("plain", tiny_options().default_keyspace).unwrap();
-    let elsewhere = open(&SimDisk::new(3), &appending()).unwrap();
+    let other_db = open(&SimDisk::new(3), &append_options()).unwrap();
     let mut batch = db.indexed_batch();
-    let refused = |answer: Result<()>, of: &str| match answer {
-        Err(Error::InvalidOption { option, .. }) => assert_eq!(option, of),
+    let assert_invalid_option = |result: Result<()>, expected_option: &str| match result {
+        Err(Error::InvalidOption { option, .. }) => assert_eq!(option, expected_option),
         other => panic!("{other:?}"),
     };
-    refused(batch.merge(&plain, b"key", b"+"), "merge_operator");
-    refused(batch.put(elsewhere.default_keyspace(), b"key", b""), "batch");
-    refused(batch.get(elsewhere.default_keyspace(), b"key").map(drop), "batch");
-    refused(batch.range(elsewhere.default_keyspace(), ..).map(drop), "batch");
-    refused(batch.delete_range(&plain, &b"b"[..]..&b"a"[..]), "range");
+    assert_invalid_option(batch.merge(&plain, b"key", b"+"), "merge_operator");
+    assert_invalid_option(batch.put(other_db.default_keyspace(), b"key", b""), "batch");
+    assert_invalid_option(batch.get(other_db.default_keyspace(), b"key").map(drop), "batch");
+    assert_invalid_option(batch.range(other_db.default_keyspace(), ..).map(drop), "batch");
+    assert_invalid_option(batch.delete_range(&plain, &b"b"[..]..&b"a"[..]), "range");
     assert!(matches!(batch.put(&plain, b"", b""), Err(Error::KeyTooLarge { .. })));
     batch.delete_range(&plain, &b"b"[..]..&b"b"[..]).unwrap();
     assert!(batch.is_empty());
@@ -335,9 +335,9 @@ fn what_cannot_be_written_is_refused_and_changes_nothing() {
     batch.clear();
     assert!(batch.is_empty() && other.len() == 2);
     db.drop_keyspace("plain").unwrap();
-    let answer = other.write(&WriteOptions::default());
-    assert!(matches!(answer, Err(Error::KeyspaceDropped { .. })), "{answer:?}");
-    let answer = other.get(&plain, b"elsewhere").map(drop);
-    assert!(answer.is_ok(), "the batch's range delete covers the key, so the get must not read the database: {answer:?}");
+    let result = other.write(&WriteOptions::default());
+    assert!(matches!(result, Err(Error::KeyspaceDropped { .. })), "{result:?}");
+    let result = other.get(&plain, b"elsewhere").map(drop);
+    assert!(result.is_ok(), "the batch's range delete covers the key, so the get must not read the database: {result:?}");
     assert!(matches!(other.range(&plain, ..), Err(Error::KeyspaceDropped { .. })));
 }

@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::world::{COUNTER, Commit, History, Map, check_prefix, contents, work};
+use common::workload::{COUNTER, Commit, History, Map, check_prefix, contents, run_workload};
 use common::{Random, open, other_options, tiny_options};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,17 +14,17 @@ use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 use treering_lsm::io::{Disk, OpenMode};
 use treering_lsm::{
     Db, Durability, Error, IngestOptions, Isolation, KeyspaceOptions, Options, ReadOptions, Result,
-    SortedFile, SortedFileWriter, WriteOptions,
+    SstFile, SstFileWriter, WriteOptions,
 };
 
 const FILES: &str = "/files";
 
 /// Writes an SST file with the given entries. A value of `None` is a delete.
-fn file(disk: &SimDisk, name: &str, entries: &[(&[u8], Option<&[u8]>)]) -> Result<SortedFile> {
+fn file(disk: &SimDisk, name: &str, entries: &[(&[u8], Option<&[u8]>)]) -> Result<SstFile> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     disk.create_directory(Path::new(FILES)).unwrap();
     let path = Path::new(FILES).join(name);
-    let mut writer = SortedFileWriter::create_on(&disk, &path, &other_options())?;
+    let mut writer = SstFileWriter::create_on(&disk, &path, &other_options())?;
     for (key, value) in entries {
         match value {
             Some(value) => writer.put(key, value)?,
@@ -34,7 +34,7 @@ fn file(disk: &SimDisk, name: &str, entries: &[(&[u8], Option<&[u8]>)]) -> Resul
     writer.finish()
 }
 
-fn commit_of(random: &mut Random, number: usize) -> Commit {
+fn random_commit(random: &mut Random, number: usize) -> Commit {
     let mut keys: Vec<u64> = (0..1 + random.below(60)).map(|_| random.below(300)).collect();
     keys.sort_unstable();
     keys.dedup();
@@ -48,14 +48,14 @@ fn commit_of(random: &mut Random, number: usize) -> Commit {
 }
 
 /// A commit that has been written to 1 to 3 SST files and is ready to ingest.
-struct Prepared {
+struct PreparedIngest {
     commit: Commit,
     paths: Vec<PathBuf>,
     options: IngestOptions,
 }
 
-fn prepare(disk: &SimDisk, random: &mut Random, number: usize) -> Prepared {
-    let commit = commit_of(random, number);
+fn prepare(disk: &SimDisk, random: &mut Random, number: usize) -> PreparedIngest {
+    let commit = random_commit(random, number);
     let entries: Vec<_> = commit.iter().map(|(_, k, v)| (&k[..], v.as_deref())).collect();
     let pieces = 1 + random.below(3) as usize;
     let files = entries.chunks(entries.len().div_ceil(pieces)).enumerate();
@@ -68,10 +68,10 @@ fn prepare(disk: &SimDisk, random: &mut Random, number: usize) -> Prepared {
     }
     let mut options = IngestOptions::default();
     (options.copy, options.verify) = (random.one_in(3), random.one_in(2));
-    Prepared { commit, paths, options }
+    PreparedIngest { commit, paths, options }
 }
 
-impl Prepared {
+impl PreparedIngest {
     fn ingest(&self, db: &Db, history: &mut History) -> Result<()> {
         history.commits.push(self.commit.clone());
         db.default_keyspace().ingest(&self.paths, &self.options)?;
@@ -90,7 +90,7 @@ fn work_and_ingest(
 ) -> Result<()> {
     for _ in 0..rounds {
         let commits = random.below(12) as usize;
-        work(db, random, history, commits)?;
+        run_workload(db, random, history, commits)?;
         let prepared = prepare(disk, random, history.commits.len());
         prepared.ingest(db, history)?;
         // The database linked or copied the files, so it no longer needs the originals.
@@ -99,7 +99,7 @@ fn work_and_ingest(
     Ok(())
 }
 
-fn started(seed: u64) -> (SimDisk, Db) {
+fn create_db(seed: u64) -> (SimDisk, Db) {
     let disk = SimDisk::new(seed);
     let db = open(&disk, &tiny_options()).unwrap();
     db.create_keyspace("other", other_options()).unwrap();
@@ -107,31 +107,31 @@ fn started(seed: u64) -> (SimDisk, Db) {
 }
 
 #[test]
-fn an_ingest_is_a_commit_like_any_other() {
+fn ingest_behaves_like_an_ordinary_commit() {
     // Checks guarantee 1 of `db::bulk::ingest` across flushes, compactions, snapshots, reopens and
     // checkpoints.
     for seed in 0..24 {
-        let (disk, mut db) = started(seed);
+        let (disk, mut db) = create_db(seed);
         let (mut random, mut history) = (Random::new(seed), History::default());
         for round in 0..6 {
-            let (snapshot, then) = (db.snapshot(), contents(&db));
+            let (snapshot, at_snapshot) = (db.snapshot(), contents(&db));
             work_and_ingest(&db, &disk, &mut random, &mut history, 5).unwrap();
             let expected = history.state_after(history.commits.len());
             assert_eq!(contents(&db), expected, "seed {seed}");
             let keyspace = db.default_keyspace();
-            let old = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
+            let snapshot_options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
             for number in (0..300).step_by(7) {
                 let key = format!("key{number:03}").into_bytes();
-                let (now, before) = (keyspace.get(&key), keyspace.get_with(&key, &old));
+                let (now, before) = (keyspace.get(&key), keyspace.get_with(&key, &snapshot_options));
                 let value_in = |map: &Map| map.get(&(0, key.clone())).cloned();
                 assert_eq!(now.unwrap().map(|value| value.to_vec()), value_in(&expected));
-                assert_eq!(before.unwrap().map(|value| value.to_vec()), value_in(&then), "seed {seed}");
+                assert_eq!(before.unwrap().map(|value| value.to_vec()), value_in(&at_snapshot), "seed {seed}");
             }
-            let backward = keyspace.range(.., &old).unwrap().rev().map(|e| e.unwrap().0);
-            let forward = then.keys().filter(|(of, _)| *of == 0).map(|(_, key)| key.clone());
+            let backward = keyspace.range(.., &snapshot_options).unwrap().rev().map(|e| e.unwrap().0);
+            let forward = at_snapshot.keys().filter(|(id, _)| *id == 0).map(|(_, key)| key.clone());
             assert!(backward.eq(forward.rev()), "seed {seed}");
             if round % 2 == 1 {
-                drop(old);
+                drop(snapshot_options);
                 db.verify().unwrap();
                 drop(db);
                 db = open(&disk, &tiny_options()).unwrap();
@@ -150,16 +150,16 @@ fn an_ingest_is_a_commit_like_any_other() {
 }
 
 #[test]
-fn an_ingest_cut_at_any_call_leaves_a_prefix_of_the_commits() {
+fn power_cut_during_ingest_leaves_a_prefix_of_commits() {
     // Checks guarantees 2 and 4 of `db::bulk::ingest`. If an ingest survives a power cut, so do the
     // buffered writes that preceded it.
-    let (mut with, mut without) = (0, 0);
+    let (mut survived, mut absent) = (0, 0);
     for seed in 0..4 {
         let run = |cut: Option<u64>| {
-            let (disk, db) = started(seed);
+            let (disk, db) = create_db(seed);
             let (mut random, mut history) = (Random::new(seed), History::default());
             work_and_ingest(&db, &disk, &mut random, &mut history, 3).unwrap();
-            work(&db, &mut random, &mut history, 9).unwrap();
+            run_workload(&db, &mut random, &mut history, 9).unwrap();
             let prepared = prepare(&disk, &mut random, history.commits.len());
             let before = disk.io_count();
             cut.iter().for_each(|at| disk.cut_power_at(*at));
@@ -178,13 +178,13 @@ fn an_ingest_cut_at_any_call_leaves_a_prefix_of_the_commits() {
             ] {
                 let db = open(&image, &tiny_options()).unwrap();
                 db.verify().unwrap();
-                let place = format!("seed {seed} call {at}");
-                let found = check_prefix(&place, &contents(&db), &history, history.synced);
+                let context = format!("seed {seed} call {at}");
+                let found = check_prefix(&context, &contents(&db), &history, history.synced);
                 match found == history.commits.len() {
-                    true => with += 1,
+                    true => survived += 1,
                     false => {
-                        assert!(result.is_err(), "{place}: an acknowledged ingest was lost");
-                        without += 1;
+                        assert!(result.is_err(), "{context}: an acknowledged ingest was lost");
+                        absent += 1;
                     }
                 }
                 drop(db);
@@ -193,7 +193,7 @@ fn an_ingest_cut_at_any_call_leaves_a_prefix_of_the_commits() {
                     names.into_iter().filter(|name| name.ends_with(".sst")).count()
                 };
                 let db = open(&image, &tiny_options()).unwrap();
-                let shape: u64 = ["default", "other"]
+                let live_tables: u64 = ["default", "other"]
                     .iter()
                     .map(|name| {
                         let stats = db.stats();
@@ -201,22 +201,22 @@ fn an_ingest_cut_at_any_call_leaves_a_prefix_of_the_commits() {
                         keyspace.map_or(0, |k| k.levels.iter().map(|level| level.files).sum())
                     })
                     .sum();
-                assert_eq!(tables(&image) as u64, shape, "{place}: an orphaned table file remains");
+                assert_eq!(tables(&image) as u64, live_tables, "{context}: an orphaned table file remains");
             }
         }
     }
-    assert!(with > 10 && without > 100, "the ingest survived {with} crashes and was absent after {without}");
+    assert!(survived > 10 && absent > 100, "the ingest survived {survived} crashes and was absent after {absent}");
 }
 
 #[test]
-fn an_ingest_that_fails_at_any_call_changes_nothing() {
+fn failed_ingest_has_no_effect() {
     let (mut failed, mut poisoned) = (0, 0);
     for code in [libc::ENOSPC, libc::EIO] {
         let run = |fault: Option<u64>| {
-            let (disk, db) = started(1);
+            let (disk, db) = create_db(1);
             let (mut random, mut history) = (Random::new(1), History::default());
             work_and_ingest(&db, &disk, &mut random, &mut history, 2).unwrap();
-            work(&db, &mut random, &mut history, 9).unwrap();
+            run_workload(&db, &mut random, &mut history, 9).unwrap();
             let prepared = prepare(&disk, &mut random, history.commits.len());
             let before = disk.io_count();
             fault.iter().for_each(|at| disk.fail_at(*at, code, true));
@@ -236,9 +236,9 @@ fn an_ingest_that_fails_at_any_call_changes_nothing() {
                     let count = history.commits.len() - 1;
                     assert_eq!(found, history.state_after(count), "call {at}: {error}");
                     disk.clear_faults();
-                    if db.health().takes_writes() || {
+                    if db.health().accepts_writes() || {
                         db.step().ok();
-                        db.health().takes_writes()
+                        db.health().accepts_writes()
                     } {
                         history.commits.pop();
                         prepared.ingest(&db, &mut history).unwrap();
@@ -257,10 +257,10 @@ fn an_ingest_that_fails_at_any_call_changes_nothing() {
 }
 
 #[test]
-fn what_is_in_memory_neither_hides_an_ingest_nor_is_hidden_by_it() {
-    let (disk, db) = started(1);
+fn ingest_is_ordered_correctly_with_memtable_entries() {
+    let (disk, db) = create_db(1);
     let keyspace = db.default_keyspace();
-    let made = file(&disk, "a", &[(b"c", Some(b"file")), (b"e", None)]).unwrap();
+    let sst = file(&disk, "a", &[(b"c", Some(b"file")), (b"e", None)]).unwrap();
     let none = WriteOptions { durability: Some(Durability::None) };
     for key in [&b"b"[..], b"c", b"d", b"e", b"f"] {
         keyspace.put_with(key, b"before", &none).unwrap();
@@ -269,10 +269,10 @@ fn what_is_in_memory_neither_hides_an_ingest_nor_is_hidden_by_it() {
     let mut transaction = db.transaction(Isolation::Snapshot);
     transaction.put(keyspace, b"c", b"mine").unwrap();
     let snapshot = db.snapshot();
-    let sequence = keyspace.ingest(&[&made.path], &IngestOptions::default()).unwrap();
+    let sequence = keyspace.ingest(&[&sst.path], &IngestOptions::default()).unwrap();
     assert_eq!((sequence, db.snapshot().sequence()), (snapshot.sequence() + 1, sequence));
-    let refused = transaction.commit(&WriteOptions::default());
-    assert!(matches!(refused, Err(Error::Conflict { .. })), "{refused:?}");
+    let rejected = transaction.commit(&WriteOptions::default());
+    assert!(matches!(rejected, Err(Error::Conflict { .. })), "{rejected:?}");
     keyspace.put(b"d", b"after").unwrap();
     let seen = |db: &Db| -> Vec<(Vec<u8>, Vec<u8>)> {
         let entries = db.default_keyspace().range(.., &ReadOptions::default()).unwrap();
@@ -285,9 +285,9 @@ fn what_is_in_memory_neither_hides_an_ingest_nor_is_hidden_by_it() {
     db.delete_range(..).unwrap();
     // Ingest the same file again, after a range delete that covers its first copy. Also ingest it
     // into the other keyspace.
-    keyspace.ingest(&[&made.path], &IngestOptions::default()).unwrap();
+    keyspace.ingest(&[&sst.path], &IngestOptions::default()).unwrap();
     let other = db.keyspace("other").unwrap();
-    other.ingest(&[&made.path], &IngestOptions::default()).unwrap();
+    other.ingest(&[&sst.path], &IngestOptions::default()).unwrap();
     assert_eq!(seen(&db), [(b"c".to_vec(), b"file".to_vec())]);
     assert_eq!(other.get(b"c").unwrap().as_deref(), Some(&b"file"[..]));
     db.compact().unwrap();
@@ -297,40 +297,40 @@ fn what_is_in_memory_neither_hides_an_ingest_nor_is_hidden_by_it() {
 }
 
 #[test]
-fn an_export_holds_what_a_reader_sees_and_nothing_else() {
-    let mut most = 0;
+fn export_contains_exactly_the_snapshot_range() {
+    let mut max_files = 0;
     for seed in 0..12 {
-        let (disk, db) = started(seed);
+        let (disk, db) = create_db(seed);
         let (mut random, mut history) = (Random::new(seed), History::default());
-        work(&db, &mut random, &mut history, 400).unwrap();
+        run_workload(&db, &mut random, &mut history, 400).unwrap();
         let snapshot = db.snapshot();
-        let then = contents(&db);
+        let at_snapshot = contents(&db);
         db.delete_range(&b"key100"[..]..b"key200").unwrap();
-        work(&db, &mut random, &mut history, 40).unwrap();
+        run_workload(&db, &mut random, &mut history, 40).unwrap();
         let keyspace = db.keyspace("other").unwrap();
         let options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
         let files = keyspace.export(&b"key050"[..]..b"key250", FILES, &options).unwrap();
-        most = most.max(files.len());
+        max_files = max_files.max(files.len());
         assert!(files.windows(2).all(|pair| pair[0].largest < pair[1].smallest));
         let target = SimDisk::new(seed);
         target.create_directory(Path::new("/in")).unwrap();
         let paths: Vec<PathBuf> =
-            files.iter().map(|file| carry(&disk, &target, &file.path)).collect();
-        let there = open(&target, &tiny_options()).unwrap();
-        there.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
-        there.verify().unwrap();
-        let expected = then
+            files.iter().map(|file| copy_to_disk(&disk, &target, &file.path)).collect();
+        let target_db = open(&target, &tiny_options()).unwrap();
+        target_db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
+        target_db.verify().unwrap();
+        let expected = at_snapshot
             .iter()
-            .filter(|((of, key), _)| *of == 1 && &key[..] >= b"key050" && &key[..] < b"key250");
+            .filter(|((id, key), _)| *id == 1 && &key[..] >= b"key050" && &key[..] < b"key250");
         let expected: Map = expected.map(|((_, k), v)| ((0, k.clone()), v.clone())).collect();
-        assert_eq!(contents(&there), expected, "seed {seed}");
+        assert_eq!(contents(&target_db), expected, "seed {seed}");
         assert_eq!(files.iter().map(|file| file.entries).sum::<u64>(), expected.len() as u64);
     }
-    assert!(most > 1, "no export produced more than one file");
+    assert!(max_files > 1, "no export produced more than one file");
 }
 
 /// Copies a file into the directory `/in` on another disk and returns its new path.
-fn carry(from: &SimDisk, to: &SimDisk, path: &Path) -> PathBuf {
+fn copy_to_disk(from: &SimDisk, to: &SimDisk, path: &Path) -> PathBuf {
     let source = from.open(path, OpenMode::READ).unwrap();
     let mut bytes = vec![0; source.size().unwrap() as usize];
     treering_lsm::io::read_full(&*source, 0, &mut bytes).unwrap();
@@ -341,57 +341,57 @@ fn carry(from: &SimDisk, to: &SimDisk, path: &Path) -> PathBuf {
 }
 
 #[test]
-fn an_export_in_the_way_of_files_removes_only_its_own() {
-    let (disk, db) = started(1);
+fn export_name_collision_keeps_existing_files() {
+    let (disk, db) = create_db(1);
     for number in 0..3000u32 {
         db.put(&number.to_be_bytes(), &[7; 100]).unwrap();
     }
-    let mine = file(&disk, "000003.sst", &[(b"mine", Some(b"1"))]).unwrap();
-    let refused = db.default_keyspace().export(.., FILES, &ReadOptions::default());
-    let Err(refused @ Error::InvalidOption { option: "directory", .. }) = refused else {
-        panic!("{refused:?}")
+    let existing = file(&disk, "000003.sst", &[(b"mine", Some(b"1"))]).unwrap();
+    let rejected = db.default_keyspace().export(.., FILES, &ReadOptions::default());
+    let Err(rejected @ Error::InvalidOption { option: "directory", .. }) = rejected else {
+        panic!("{rejected:?}")
     };
-    assert!(refused.to_string().contains("/files already contains \"000003.sst\""), "{refused}");
+    assert!(rejected.to_string().contains("/files already contains \"000003.sst\""), "{rejected}");
     assert_eq!(disk.list(Path::new(FILES)).unwrap(), ["000003.sst"]);
-    db.default_keyspace().ingest(&[mine.path], &IngestOptions::default()).unwrap();
+    db.default_keyspace().ingest(&[existing.path], &IngestOptions::default()).unwrap();
 }
 
 #[test]
-fn files_that_are_not_right_are_refused_and_change_nothing() {
-    let (disk, db) = started(1);
+fn invalid_files_are_rejected_without_effect() {
+    let (disk, db) = create_db(1);
     let keyspace = db.default_keyspace();
     db.put(b"a", b"1").unwrap();
     db.flush().unwrap();
-    let refusal = |paths: &[&Path]| {
+    let ingest_error = |paths: &[&Path]| {
         let error = keyspace.ingest(paths, &IngestOptions::default()).unwrap_err();
         assert_eq!(contents(&db).len(), 1);
-        assert!(db.health().takes_writes());
+        assert!(db.health().accepts_writes());
         error
     };
     let one = file(&disk, "one", &[(b"b", Some(b"1")), (b"d", Some(b"1"))]).unwrap().path;
     let two = file(&disk, "two", &[(b"d", Some(b"2"))]).unwrap().path;
-    let overlap = refusal(&[&one, &two]).to_string();
+    let overlap = ingest_error(&[&one, &two]).to_string();
     assert!(overlap.contains("/files/one and /files/two overlap"), "{overlap}");
-    assert!(matches!(refusal(&[&one, &one]), Error::InvalidOption { option: "files", .. }));
-    assert!(matches!(refusal(&[Path::new("/files/three")]), Error::Io { operation: "open", .. }));
-    let own = disk.list(Path::new("/db")).unwrap();
-    let own = own.iter().find(|name| name.ends_with(".sst")).unwrap();
-    let foreign = refusal(&[&Path::new("/db").join(own)]).to_string();
-    assert!(foreign.contains("is a table file from a database directory"), "{foreign}");
+    assert!(matches!(ingest_error(&[&one, &one]), Error::InvalidOption { option: "files", .. }));
+    assert!(matches!(ingest_error(&[Path::new("/files/three")]), Error::Io { operation: "open", .. }));
+    let db_table = disk.list(Path::new("/db")).unwrap();
+    let db_table = db_table.iter().find(|name| name.ends_with(".sst")).unwrap();
+    let db_table_error = ingest_error(&[&Path::new("/db").join(db_table)]).to_string();
+    assert!(db_table_error.contains("is a table file from a database directory"), "{db_table_error}");
     let names = disk.list(Path::new("/db")).unwrap();
     let size = disk.open(&two, OpenMode::READ).unwrap().size().unwrap();
     for bit in (0..size * 8).step_by(101) {
         disk.flip_bit(&two, bit).unwrap();
         // A flipped bit counts as corruption even in padding.
-        let error = refusal(&[&two]);
+        let error = ingest_error(&[&two]);
         // If the magic number is corrupt, the file cannot be recognized as an SST file.
-        let is_marked = !(size - 64..size - 56).contains(&(bit / 8));
-        let is_told = match error {
-            Error::Corruption { .. } | Error::NewerFormat { .. } => is_marked,
-            Error::InvalidOption { option: "files", .. } => !is_marked,
+        let has_magic = !(size - 64..size - 56).contains(&(bit / 8));
+        let is_expected_error = match error {
+            Error::Corruption { .. } | Error::NewerFormat { .. } => has_magic,
+            Error::InvalidOption { option: "files", .. } => !has_magic,
             _ => false,
         };
-        assert!(is_told, "bit {bit}: {error}");
+        assert!(is_expected_error, "bit {bit}: {error}");
         disk.flip_bit(&two, bit).unwrap();
     }
     assert_eq!(disk.list(Path::new("/db")).unwrap(), names, "a failed ingest left a file in the database directory");
@@ -403,9 +403,9 @@ fn files_that_are_not_right_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn a_file_that_is_no_sorted_file_is_not_called_damaged() {
+fn non_sst_file_is_not_reported_as_corrupt() {
     // A corruption error would mislead a user who passed the wrong file into restoring it.
-    let (disk, db) = started(1);
+    let (disk, db) = create_db(1);
     db.put(b"a", b"1").unwrap();
     disk.create_directory(Path::new(FILES)).unwrap();
     let names = disk.list(Path::new("/db")).unwrap();
@@ -416,19 +416,19 @@ fn a_file_that_is_no_sorted_file_is_not_called_damaged() {
     let empty = Path::new(FILES).join("empty");
     disk.open(&empty, OpenMode::CREATE).unwrap();
     for path in [text, empty, Path::new("/db").join(manifest)] {
-        let refused = db.default_keyspace().ingest(&[&path], &IngestOptions::default());
-        let Err(refused @ Error::InvalidOption { option: "files", .. }) = refused else {
-            panic!("{}: {refused:?}", path.display())
+        let rejected = db.default_keyspace().ingest(&[&path], &IngestOptions::default());
+        let Err(rejected @ Error::InvalidOption { option: "files", .. }) = rejected else {
+            panic!("{}: {rejected:?}", path.display())
         };
-        assert!(refused.to_string().contains("is not an SST file"), "{refused}");
+        assert!(rejected.to_string().contains("is not an SST file"), "{rejected}");
     }
 }
 
 #[test]
-fn a_table_of_a_compacted_database_is_refused_like_any_other() {
+fn compacted_database_table_is_rejected() {
     // Range deletes are stored in the manifest, not in tables. Ingesting a database's table would
     // therefore resurrect deleted keys.
-    let (disk, db) = started(1);
+    let (disk, db) = create_db(1);
     for key in [b"a", b"b", b"c"] {
         db.put(key, b"1").unwrap();
     }
@@ -438,68 +438,68 @@ fn a_table_of_a_compacted_database_is_refused_like_any_other() {
     let names = disk.list(Path::new("/db")).unwrap();
     let table = names.iter().find(|name| name.ends_with(".sst")).unwrap();
     let table = Path::new("/db").join(table);
-    let door: Arc<dyn Disk> = Arc::new(disk.clone());
-    assert_eq!(TableReader::info_from_file(&door, &table).unwrap().sequence_max, 0);
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    assert_eq!(TableReader::info_from_file(&shared_disk, &table).unwrap().sequence_max, 0);
     let other = SimDisk::new(2);
-    let there = open(&other, &tiny_options()).unwrap();
+    let target_db = open(&other, &tiny_options()).unwrap();
     other.create_directory(Path::new("/in")).unwrap();
-    let copy = carry(&disk, &other, &table);
-    let refused = there.default_keyspace().ingest(&[copy], &IngestOptions::default());
-    let refused = refused.expect_err("ingesting a database's table must fail").to_string();
-    assert!(refused.contains("is a table file from a database directory"), "{refused}");
+    let copy = copy_to_disk(&disk, &other, &table);
+    let rejected = target_db.default_keyspace().ingest(&[copy], &IngestOptions::default());
+    let rejected = rejected.expect_err("ingesting a database's table must fail").to_string();
+    assert!(rejected.contains("is a table file from a database directory"), "{rejected}");
     let files = db.default_keyspace().export(.., "/out", &ReadOptions::default()).unwrap();
-    let copy = carry(&disk, &other, &files[0].path);
-    there.default_keyspace().ingest(&[copy], &IngestOptions::default()).unwrap();
-    assert_eq!(contents(&there), contents(&db));
+    let copy = copy_to_disk(&disk, &other, &files[0].path);
+    target_db.default_keyspace().ingest(&[copy], &IngestOptions::default()).unwrap();
+    assert_eq!(contents(&target_db), contents(&db));
 }
 
 #[test]
-fn a_sorted_file_takes_only_what_it_can_keep() {
+fn sst_writer_rejects_invalid_input() {
     let disk = SimDisk::new(1);
-    let refused = |entries: &[(&[u8], Option<&[u8]>)]| {
+    let rejected = |entries: &[(&[u8], Option<&[u8]>)]| {
         let error = file(&disk, "bad", entries).unwrap_err();
         assert_eq!(disk.list(Path::new(FILES)).unwrap(), [""; 0], "{error}");
         error
     };
-    let unsorted = refused(&[(b"b", Some(b"1")), (b"a", None)]).to_string();
+    let unsorted = rejected(&[(b"b", Some(b"1")), (b"a", None)]).to_string();
     assert!(unsorted.contains("b\"a\" does not come after b\"b\""), "{unsorted}");
     assert!(matches!(
-        refused(&[(b"b", None), (b"b", None)]),
+        rejected(&[(b"b", None), (b"b", None)]),
         Error::InvalidOption { option: "key", .. }
     ));
-    assert!(matches!(refused(&[(b"", None)]), Error::KeyTooLarge { .. }));
+    assert!(matches!(rejected(&[(b"", None)]), Error::KeyTooLarge { .. }));
     let long = vec![1; treering_lsm::limits::KEY_BYTES_MAX + 1];
-    assert!(matches!(refused(&[(&long, None)]), Error::KeyTooLarge { .. }));
-    assert!(matches!(refused(&[]), Error::InvalidOption { option: "table", .. }));
+    assert!(matches!(rejected(&[(&long, None)]), Error::KeyTooLarge { .. }));
+    assert!(matches!(rejected(&[]), Error::InvalidOption { option: "table", .. }));
     let disk: Arc<dyn Disk> = Arc::new(disk);
     let mut bad = KeyspaceOptions::default();
     bad.block_bytes = 0;
-    let refused = SortedFileWriter::create_on(&disk, Path::new("/files/x"), &bad);
-    assert!(matches!(refused, Err(Error::InvalidOption { .. })));
+    let rejected = SstFileWriter::create_on(&disk, Path::new("/files/x"), &bad);
+    assert!(matches!(rejected, Err(Error::InvalidOption { .. })));
 }
 
 #[test]
-fn a_file_system_without_links_gets_a_copy() {
-    let (disk, db) = started(1);
-    let made = file(&disk, "a", &[(b"c", Some(b"1"))]).unwrap();
+fn ingest_copies_when_hard_link_fails() {
+    let (disk, db) = create_db(1);
+    let sst = file(&disk, "a", &[(b"c", Some(b"1"))]).unwrap();
     disk.fail_matching(|call, _| call == Call::Link, libc::EXDEV, true);
-    db.default_keyspace().ingest(&[&made.path], &IngestOptions::default()).unwrap();
+    db.default_keyspace().ingest(&[&sst.path], &IngestOptions::default()).unwrap();
     assert_eq!(disk.fired(), 1);
     // The database has its own copy, so overwriting the source file must not affect it.
-    let file = disk.open(&made.path, OpenMode { write: true, ..OpenMode::READ }).unwrap();
+    let file = disk.open(&sst.path, OpenMode { write: true, ..OpenMode::READ }).unwrap();
     treering_lsm::io::write_full(&*file, 0, &[0; 100], false).unwrap();
     db.verify().unwrap();
     assert_eq!(db.get(b"c").unwrap().as_deref(), Some(&b"1"[..]));
 }
 
 #[test]
-fn snapshots_see_a_prefix_while_writers_ingests_and_compactions_race() {
+fn snapshots_see_a_prefix_of_concurrent_writes_and_ingests() {
     // Checks guarantee 1 of `db::bulk::ingest` under concurrency. The writer and the ingester each
     // store the other's last completed commit in their values, so a reader can check the order.
-    let home = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut options = tiny_options();
     options.memory_limit = 8 << 20;
-    let db = Db::open(home.path().join("db"), options).unwrap();
+    let db = Db::open(directory.path().join("db"), options).unwrap();
     let number = |db: &Db, key: &[u8], options: &ReadOptions| {
         let value = db.default_keyspace().get_with(key, options).unwrap();
         value.map_or(0, |value| u64::from_be_bytes(value[..8].try_into().unwrap()))
@@ -539,8 +539,8 @@ fn snapshots_see_a_prefix_while_writers_ingests_and_compactions_race() {
         });
         for n in 1..=60u64 {
             let seen = written.load(Ordering::SeqCst);
-            let path = home.path().join(format!("{n}.sst"));
-            let mut writer = SortedFileWriter::create(&path, &other_options()).unwrap();
+            let path = directory.path().join(format!("{n}.sst"));
+            let mut writer = SstFileWriter::create(&path, &other_options()).unwrap();
             let value = [&n.to_be_bytes()[..], &seen.to_be_bytes()].concat();
             writer.put(b"a", &value).unwrap();
             writer.put(b"c", &value).unwrap();
@@ -556,41 +556,41 @@ fn snapshots_see_a_prefix_while_writers_ingests_and_compactions_race() {
     assert_eq!(number(&db, b"a", &ReadOptions::default()), 60);
     db.verify().unwrap();
     db.close().unwrap();
-    let db = Db::open(home.path().join("db"), Options::default()).unwrap();
+    let db = Db::open(directory.path().join("db"), Options::default()).unwrap();
     assert_eq!(number(&db, b"c", &ReadOptions::default()), 60);
 }
 
 #[test]
-fn a_symbolic_link_is_not_what_is_taken_in() {
+fn ingest_resolves_symbolic_links() {
     // The database must link or copy the target file, not the symbolic link.
-    let home = tempfile::tempdir().unwrap();
-    let (path, link) = (home.path().join("a.sst"), home.path().join("link.sst"));
-    let mut writer = SortedFileWriter::create(&path, &KeyspaceOptions::default()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let (path, link) = (directory.path().join("a.sst"), directory.path().join("link.sst"));
+    let mut writer = SstFileWriter::create(&path, &KeyspaceOptions::default()).unwrap();
     writer.put(b"a", b"1").unwrap();
     writer.finish().unwrap();
     std::os::unix::fs::symlink(&path, &link).unwrap();
-    let db = Db::open(home.path().join("db"), Options::default()).unwrap();
+    let db = Db::open(directory.path().join("db"), Options::default()).unwrap();
     db.default_keyspace().ingest(&[&link], &IngestOptions::default()).unwrap();
     std::fs::remove_file(&path).unwrap();
     std::fs::remove_file(&link).unwrap();
     db.close().unwrap();
-    let db = Db::open(home.path().join("db"), Options::default()).unwrap();
+    let db = Db::open(directory.path().join("db"), Options::default()).unwrap();
     db.verify().unwrap();
     assert_eq!(db.get(b"a").unwrap().as_deref(), Some(&b"1"[..]));
 }
 
 #[test]
-fn a_range_delete_in_memory_comes_to_the_tables_before_an_ingest() {
+fn ingest_flushes_memtable_range_deletes_first() {
     // A compaction of the ingested files marks all older range deletes as applied to its output. A
     // range delete that was still in a memtable would then never be applied.
-    let (disk, db) = started(1);
+    let (disk, db) = create_db(1);
     let keyspace = db.default_keyspace();
     db.put(b"old", b"1").unwrap();
     db.flush().unwrap();
     db.delete_range(&b"o"[..]..b"p").unwrap();
     assert_eq!(db.stats().keyspaces[0].range_deletes, 0);
-    let made = file(&disk, "a", &[(b"z", Some(b"1"))]).unwrap();
-    keyspace.ingest(&[made.path], &IngestOptions::default()).unwrap();
+    let sst = file(&disk, "a", &[(b"z", Some(b"1"))]).unwrap();
+    keyspace.ingest(&[sst.path], &IngestOptions::default()).unwrap();
     assert_eq!(db.stats().keyspaces[0].range_deletes, 1);
     let mut large = treering_lsm::WriteBatch::new();
     db.delete_range(&b"q"[..]..b"r").unwrap();
@@ -608,12 +608,12 @@ fn a_range_delete_in_memory_comes_to_the_tables_before_an_ingest() {
 }
 
 #[test]
-fn a_writer_of_sorted_files_may_move_between_threads() {
+fn sst_writer_can_move_between_threads() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("moved.sst");
-    let mut writer = SortedFileWriter::create(&path, &KeyspaceOptions::default()).unwrap();
+    let mut writer = SstFileWriter::create(&path, &KeyspaceOptions::default()).unwrap();
     // Write enough data to have writes in flight when the writer moves.
-    let put = |writer: &mut SortedFileWriter, numbers: std::ops::Range<u32>| {
+    let put = |writer: &mut SstFileWriter, numbers: std::ops::Range<u32>| {
         let mut random = Random::new(u64::from(numbers.start));
         for n in numbers {
             let value: Vec<u8> = (0..1024).map(|_| random.below(256) as u8).collect();

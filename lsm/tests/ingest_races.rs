@@ -17,29 +17,29 @@ use std::thread::JoinHandle;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, File, Lock, OpenMode, Queue, SharedMap};
 use treering_lsm::{
-    Db, Environment, Error, IngestOptions, ReadOptions, SortedFileWriter, WriteBatch, WriteOptions,
+    Db, Environment, Error, IngestOptions, ReadOptions, SstFileWriter, WriteBatch, WriteOptions,
 };
 
 type Hook = Box<dyn FnOnce() + Send>;
 
 /// A disk that, once armed, runs a hook before the first call that `trigger` matches.
-struct Hooked {
+struct HookedDisk {
     disk: SimDisk,
-    when: fn(&str, &Path) -> bool,
+    trigger: fn(&str, &Path) -> bool,
     armed: AtomicBool,
     hook: Mutex<Option<Hook>>,
 }
 
-impl std::fmt::Debug for Hooked {
+impl std::fmt::Debug for HookedDisk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("HookedDisk")
     }
 }
 
-impl Hooked {
-    fn new(disk: &SimDisk, when: fn(&str, &Path) -> bool) -> Arc<Hooked> {
+impl HookedDisk {
+    fn new(disk: &SimDisk, trigger: fn(&str, &Path) -> bool) -> Arc<HookedDisk> {
         let (armed, hook) = (AtomicBool::new(false), Mutex::new(None));
-        Arc::new(Hooked { disk: disk.clone(), when, armed, hook })
+        Arc::new(HookedDisk { disk: disk.clone(), trigger, armed, hook })
     }
 
     fn arm(&self, hook: Hook) {
@@ -47,8 +47,8 @@ impl Hooked {
         self.armed.store(true, Ordering::SeqCst);
     }
 
-    fn at(&self, call: &str, path: &Path) {
-        let is_armed = self.armed.load(Ordering::SeqCst) && (self.when)(call, path);
+    fn run_hook(&self, call: &str, path: &Path) {
+        let is_armed = self.armed.load(Ordering::SeqCst) && (self.trigger)(call, path);
         if is_armed && self.armed.swap(false, Ordering::SeqCst) {
             let hook = self.hook.lock().unwrap().take();
             hook.unwrap()();
@@ -56,7 +56,7 @@ impl Hooked {
     }
 }
 
-impl Disk for Hooked {
+impl Disk for HookedDisk {
     fn name(&self) -> &'static str {
         self.disk.name()
     }
@@ -71,13 +71,13 @@ impl Disk for Hooked {
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         if mode.create {
-            self.at("create", path);
+            self.run_hook("create", path);
         }
         self.disk.open(path, mode)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.at("remove", path);
+        self.run_hook("remove", path);
         self.disk.remove(path)
     }
 
@@ -86,7 +86,7 @@ impl Disk for Hooked {
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.at("link", to);
+        self.run_hook("link", to);
         self.disk.hard_link(from, to)
     }
 
@@ -131,17 +131,17 @@ fn is_link(call: &str, _: &Path) -> bool {
     call == "link"
 }
 
-fn open_on(disk: &Arc<Hooked>) -> Db {
+fn open_on(disk: &Arc<HookedDisk>) -> Db {
     let disk = Arc::clone(disk) as Arc<dyn Disk>;
     Db::open_in(Environment::manual(disk), "/db", tiny_options()).unwrap()
 }
 
-fn sorted(disk: &SimDisk, name: &str, key: &[u8]) -> PathBuf {
+fn write_sst(disk: &SimDisk, name: &str, key: &[u8]) -> PathBuf {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     disk.create_directory(Path::new("/files")).unwrap();
     let path = Path::new("/files").join(name);
     let options = tiny_options().default_keyspace;
-    let mut writer = SortedFileWriter::create_on(&disk, &path, &options).unwrap();
+    let mut writer = SstFileWriter::create_on(&disk, &path, &options).unwrap();
     writer.put(key, b"ingested").unwrap();
     writer.finish().unwrap().path
 }
@@ -155,13 +155,13 @@ fn large_batch(db: &Db) -> WriteBatch {
 }
 
 #[test]
-fn a_checkpoint_with_an_ingest_has_what_was_committed_before_it() {
+fn checkpoint_with_an_ingest_includes_earlier_commits() {
     // A checkpoint must contain a prefix of the commits. An ingest does not flush a memtable that
     // it does not overlap, so earlier commits may still be unflushed.
     let disk = SimDisk::new(1);
-    let hooked = Hooked::new(&disk, is_new_table);
+    let hooked = HookedDisk::new(&disk, is_new_table);
     let db = open_on(&hooked);
-    let path = sorted(&disk, "1", b"m");
+    let path = write_sst(&disk, "1", b"m");
     db.put(b"x", b"to be flushed").unwrap();
     let other = db.clone();
     hooked.arm(Box::new(move || {
@@ -177,10 +177,10 @@ fn a_checkpoint_with_an_ingest_has_what_was_committed_before_it() {
 }
 
 #[test]
-fn what_a_range_deleted_stays_deleted_while_a_large_batch_comes_in() {
+fn range_deleted_keys_stay_deleted_while_a_large_batch_commits() {
     // A range delete that is not yet visible must not replace an older one that readers still need.
     let disk = SimDisk::new(1);
-    let hooked = Hooked::new(&disk, is_new_manifest);
+    let hooked = HookedDisk::new(&disk, is_new_manifest);
     let db = open_on(&hooked);
     let keyspace = db.default_keyspace().clone();
     db.put(b"k", b"old").unwrap();
@@ -199,22 +199,22 @@ fn what_a_range_deleted_stays_deleted_while_a_large_batch_comes_in() {
         to.push(0);
         batch.delete_range(&keyspace, &from[..]..&to[..]).unwrap();
     }
-    let seen = Arc::new(Mutex::new(None));
-    let (other, saw) = (db.clone(), Arc::clone(&seen));
+    let observed = Arc::new(Mutex::new(None));
+    let (other, hook_observed) = (db.clone(), Arc::clone(&observed));
     hooked.arm(Box::new(move || {
-        let now = other.get(b"k").unwrap().is_some();
-        *saw.lock().unwrap() = Some((now, other.snapshot()));
+        let visible_to_get = other.get(b"k").unwrap().is_some();
+        *hook_observed.lock().unwrap() = Some((visible_to_get, other.snapshot()));
     }));
     db.write(&batch, &WriteOptions::default()).unwrap();
-    let (now, snapshot) = seen.lock().unwrap().take().expect("the batch should have triggered a manifest rewrite");
-    let then = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
-    let later = keyspace.get_with(b"k", &then).unwrap().is_some();
-    assert_eq!((now, later), (false, false), "the deleted key reappeared for (a get, a snapshot)");
+    let (visible_to_get, snapshot) = observed.lock().unwrap().take().expect("the batch should have triggered a manifest rewrite");
+    let snapshot_options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
+    let visible_to_snapshot = keyspace.get_with(b"k", &snapshot_options).unwrap().is_some();
+    assert_eq!((visible_to_get, visible_to_snapshot), (false, false), "the deleted key reappeared for (a get, a snapshot)");
 }
 
 /// Spawns a thread that closes the database, reopens it, writes the key `b` and closes it again.
 /// Returns once the first close has begun.
-fn close_and_open(db: &Db, disk: &SimDisk) -> JoinHandle<()> {
+fn spawn_close_and_reopen(db: &Db, disk: &SimDisk) -> JoinHandle<()> {
     let (closing, disk) = (db.clone(), disk.clone());
     let next = std::thread::spawn(move || {
         closing.close().unwrap();
@@ -232,15 +232,15 @@ fn close_and_open(db: &Db, disk: &SimDisk) -> JoinHandle<()> {
 /// Runs `work`, which creates tables on the calling thread. At the first disk call that `trigger`
 /// matches, another thread starts to close and reopen the database. Checks that `work` fails with
 /// `Closed` and that no data is lost.
-fn outlive(when: fn(&str, &Path) -> bool, work: impl FnOnce(&Db, &SimDisk) -> Option<Error>) {
+fn race_with_close(trigger: fn(&str, &Path) -> bool, work: impl FnOnce(&Db, &SimDisk) -> Option<Error>) {
     let disk = SimDisk::new(1);
-    let hooked = Hooked::new(&disk, when);
+    let hooked = HookedDisk::new(&disk, trigger);
     let db = open_on(&hooked);
     db.put(b"a", b"1").unwrap();
     let (first, second, next) = (db.clone(), disk.clone(), Arc::new(Mutex::new(None)));
-    let keep = Arc::clone(&next);
+    let hook_next = Arc::clone(&next);
     hooked.arm(Box::new(move || {
-        *keep.lock().unwrap() = Some(close_and_open(&first, &second));
+        *hook_next.lock().unwrap() = Some(spawn_close_and_reopen(&first, &second));
     }));
     let error = work(&db, &disk);
     assert!(matches!(error, Some(Error::Closed)), "{error:?}");
@@ -251,16 +251,16 @@ fn outlive(when: fn(&str, &Path) -> bool, work: impl FnOnce(&Db, &SimDisk) -> Op
 }
 
 #[test]
-fn an_ingest_that_meets_closing_takes_nothing_from_the_next_opening() {
+fn ingest_racing_with_close_does_not_affect_the_reopened_database() {
     // After `close` returns, the closed instance must not create or remove files.
-    outlive(is_link, |db, disk| {
-        let paths: Vec<_> = (0..8u8).map(|i| sorted(disk, &i.to_string(), &[b'm', i])).collect();
+    race_with_close(is_link, |db, disk| {
+        let paths: Vec<_> = (0..8u8).map(|i| write_sst(disk, &i.to_string(), &[b'm', i])).collect();
         db.default_keyspace().ingest(&paths, &IngestOptions::default()).err()
     });
 }
 
 #[test]
-fn a_large_batch_that_meets_closing_takes_nothing_from_the_next_opening() {
+fn large_batch_racing_with_close_does_not_affect_the_reopened_database() {
     // After `close` returns, the closed instance must not create or remove files.
-    outlive(is_new_table, |db, _| db.write(&large_batch(db), &WriteOptions::default()).err());
+    race_with_close(is_new_table, |db, _| db.write(&large_batch(db), &WriteOptions::default()).err());
 }

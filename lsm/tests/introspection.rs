@@ -24,26 +24,26 @@ fn fill(db: &Db, seed: u64, count: usize) {
 }
 
 #[test]
-fn a_shape_says_what_the_statistics_say_and_more() {
+fn level_summary_matches_stats() {
     let db = open(&SimDisk::new(1), &tiny_options()).unwrap();
     let other = db.create_keyspace("other", other_options()).unwrap();
     fill(&db, 1, 3000);
     db.flush().unwrap();
-    let (shape, stats) = (db.default_keyspace().shape(), db.stats());
-    for (level, counted) in shape.levels.iter().zip(&stats.keyspaces[0].levels) {
-        assert_eq!((level.tables, level.bytes), (counted.files, counted.bytes));
-        assert_eq!(level.score, counted.score);
+    let (summary, stats) = (db.default_keyspace().level_summary(), db.stats());
+    for (level, level_stats) in summary.levels.iter().zip(&stats.keyspaces[0].levels) {
+        assert_eq!((level.tables, level.bytes), (level_stats.files, level_stats.bytes));
+        assert_eq!(level.score, level_stats.score);
         assert!(level.tombstones <= level.entries && level.busy_tables == 0);
     }
-    assert!(shape.levels[0].target_bytes.is_none() && shape.levels[6].target_bytes.is_some());
-    assert!(shape.levels.iter().any(|level| level.tombstones > 0));
-    let filled = shape.levels.iter().filter(|level| level.tables > 0).count();
-    assert!(filled > 1 && shape.to_string().matches("\nL").count() == filled, "{shape}");
-    assert_eq!((other.shape().keyspace.as_str(), other.shape().tables()), ("other", 0));
+    assert!(summary.levels[0].target_bytes.is_none() && summary.levels[6].target_bytes.is_some());
+    assert!(summary.levels.iter().any(|level| level.tombstones > 0));
+    let non_empty = summary.levels.iter().filter(|level| level.tables > 0).count();
+    assert!(non_empty > 1 && summary.to_string().matches("\nL").count() == non_empty, "{summary}");
+    assert_eq!((other.level_summary().keyspace.as_str(), other.level_summary().tables()), ("other", 0));
 }
 
 #[test]
-fn health_names_what_is_wrong_until_it_is_over() {
+fn health_reports_each_failure_until_it_clears() {
     // Every failure state that a writer can encounter must be visible to an operator who polls.
     let disk = SimDisk::new(2);
     let db = open(&disk, &tiny_options()).unwrap();
@@ -57,7 +57,7 @@ fn health_names_what_is_wrong_until_it_is_over() {
     disk.fail_matching(|call, path| call == Call::Open && is_table(path), libc::EIO, true);
     assert!(db.flush().is_err());
     assert!(matches!(reasons(&db)[..], [Degradation::FlushFailing { error: Error::Io { .. } }]));
-    assert!(db.health().takes_writes() && db.health().memtables_free == 1);
+    assert!(db.health().accepts_writes() && db.health().memtables_free == 1);
     db.flush().unwrap();
     assert!(matches!(db.health().state, HealthState::Healthy));
 
@@ -65,7 +65,7 @@ fn health_names_what_is_wrong_until_it_is_over() {
     disk.fail_matching(|call, path| call == Call::Open && is_table(path), libc::ENOSPC, true);
     assert!(db.flush().is_err());
     assert!(matches!(reasons(&db)[..], [Degradation::DiskFull { .. }]));
-    assert!(!db.health().takes_writes());
+    assert!(!db.health().accepts_writes());
     db.step().unwrap();
     assert!(matches!(db.health().state, HealthState::Healthy));
 
@@ -78,14 +78,14 @@ fn health_names_what_is_wrong_until_it_is_over() {
     assert!(poisoned, "the injected sync failure did not fail any write");
     let health = db.health();
     assert!(matches!(&health.state, HealthState::Poisoned { error: Error::Poisoned { .. } }));
-    assert!(!health.takes_writes());
-    let again = db.clone();
+    assert!(!health.accepts_writes());
+    let handle = db.clone();
     assert!(db.close().is_err());
-    assert!(matches!(again.health().state, HealthState::Closed));
+    assert!(matches!(handle.health().state, HealthState::Closed));
 }
 
 #[test]
-fn histograms_count_each_operation_once_and_only_if_asked() {
+fn histograms_count_each_operation_once_when_enabled() {
     let db = open(&SimDisk::new(3), &tiny_options()).unwrap();
     assert!(db.histograms().is_none());
     let mut options = tiny_options();
@@ -103,21 +103,21 @@ fn histograms_count_each_operation_once_and_only_if_asked() {
     keyspace.multi_get(&[b"oak", b"yew"], &Default::default());
     let mut cursor = keyspace.cursor(&Default::default()).unwrap();
     assert!(cursor.seek_to_first().unwrap() && cursor.seek(&[7]).unwrap());
-    let times = db.histograms().unwrap();
-    let counts = [&times.write, &times.sync_wait, &times.get, &times.multi_get, &times.seek];
-    assert_eq!(counts.map(|latency| latency.count), [101, 100, 50, 1, 2], "{times}");
-    assert!(times.flush.count > 0 && times.compaction.count > 0 && times.wal_sync.count > 0);
-    for (name, row) in times.rows() {
-        let rising = [row.min, row.p50, row.p90, row.p99, row.p99_9, row.p99_99, row.max];
-        assert!(rising.is_sorted() && row.min <= row.mean && row.mean <= row.max, "{name} {row:?}");
+    let histograms = db.histograms().unwrap();
+    let counts = [&histograms.write, &histograms.sync_wait, &histograms.get, &histograms.multi_get, &histograms.seek];
+    assert_eq!(counts.map(|latency| latency.count), [101, 100, 50, 1, 2], "{histograms}");
+    assert!(histograms.flush.count > 0 && histograms.compaction.count > 0 && histograms.wal_sync.count > 0);
+    for (name, row) in histograms.rows() {
+        let quantiles = [row.min, row.p50, row.p90, row.p99, row.p99_9, row.p99_99, row.max];
+        assert!(quantiles.is_sorted() && row.min <= row.mean && row.mean <= row.max, "{name} {row:?}");
     }
-    assert_eq!(times.to_string().lines().count(), 9, "{times}");
+    assert_eq!(histograms.to_string().lines().count(), 9, "{histograms}");
     db.reset_stats();
     assert_eq!(db.histograms().unwrap().get.count, 0);
 }
 
 #[test]
-fn a_measured_get_says_where_it_looked_and_an_unmeasured_one_nothing() {
+fn perf_context_counts_only_measured_operations() {
     let mut options = tiny_options();
     options.default_keyspace.level0_tables = 64;
     let db = open(&SimDisk::new(4), &options).unwrap();

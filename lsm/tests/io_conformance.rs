@@ -24,7 +24,7 @@ use treering_lsm::io::{
 const UPDATE: OpenMode = OpenMode { write: true, create: true, exclusive: false, direct: false };
 
 /// Runs `check` in an empty directory on `sim`, `posix` and `uring`.
-fn on_every_real_body(check: impl Fn(Arc<dyn Disk>, &Path)) {
+fn on_each_base_backend(check: impl Fn(Arc<dyn Disk>, &Path)) {
     let sim = SimDisk::new(7);
     sim.create_directory(Path::new("/work")).unwrap();
     check(Arc::new(sim), Path::new("/work"));
@@ -36,9 +36,9 @@ fn on_every_real_body(check: impl Fn(Arc<dyn Disk>, &Path)) {
 }
 
 /// Runs `check` in an empty directory on each backend, with and without a `FaultDisk` wrapper.
-fn on_every_body(check: impl Fn(&dyn Disk, &Path)) {
-    on_every_real_body(|disk, directory| check(&*disk, directory));
-    on_every_real_body(|disk, directory| {
+fn on_each_backend(check: impl Fn(&dyn Disk, &Path)) {
+    on_each_base_backend(|disk, directory| check(&*disk, directory));
+    on_each_base_backend(|disk, directory| {
         let disk = FaultDisk::new(disk, 3);
         check(&disk, directory);
         assert!(disk.io_count() > 0);
@@ -54,7 +54,7 @@ fn request(file: &Arc<dyn File>, token: u64, operation: Operation, bytes: &[u8])
 
 #[test]
 fn reads_see_writes_and_stop_at_the_end_of_the_file() {
-    on_every_body(|disk, directory| {
+    on_each_backend(|disk, directory| {
         let path = directory.join("f");
         let file = disk.open(&path, OpenMode::CREATE).unwrap();
         assert_eq!(file.path(), path);
@@ -75,8 +75,8 @@ fn reads_see_writes_and_stop_at_the_end_of_the_file() {
 }
 
 #[test]
-fn sizes_cut_and_extend_with_zeros() {
-    on_every_body(|disk, directory| {
+fn set_size_truncates_and_zero_extends() {
+    on_each_backend(|disk, directory| {
         let path = directory.join("f");
         let file = disk.open(&path, OpenMode::CREATE).unwrap();
         write_full(&*file, 0, &[7; 100], false).unwrap();
@@ -90,8 +90,8 @@ fn sizes_cut_and_extend_with_zeros() {
 }
 
 #[test]
-fn opening_obeys_its_mode() {
-    on_every_body(|disk, directory| {
+fn open_respects_its_mode() {
+    on_each_backend(|disk, directory| {
         let path = directory.join("f");
         assert_eq!(disk.open(&path, OpenMode::READ).unwrap_err().kind(), ErrorKind::NotFound);
         let file = disk.open(&path, OpenMode::CREATE).unwrap();
@@ -101,14 +101,14 @@ fn opening_obeys_its_mode() {
         assert_eq!(disk.open(&path, UPDATE).unwrap().size().unwrap(), 1, "opening truncated the file");
         let reader = disk.open(&path, OpenMode::READ).unwrap();
         assert_eq!(reader.write_at(0, b"y", false).unwrap_err().raw_os_error(), Some(libc::EBADF));
-        let lost = disk.open(&directory.join("no/f"), UPDATE).unwrap_err();
-        assert_eq!(lost.kind(), ErrorKind::NotFound);
+        let missing_parent = disk.open(&directory.join("no/f"), UPDATE).unwrap_err();
+        assert_eq!(missing_parent.kind(), ErrorKind::NotFound);
     });
 }
 
 #[test]
-fn names_follow_creates_renames_and_unlinks() {
-    on_every_body(|disk, directory| {
+fn directory_reflects_creates_renames_and_unlinks() {
+    on_each_backend(|disk, directory| {
         disk.create_directory(&directory.join("a/b/c")).unwrap();
         disk.create_directory(&directory.join("a/b/c")).unwrap();
         let below = directory.join("a/b");
@@ -127,8 +127,8 @@ fn names_follow_creates_renames_and_unlinks() {
         assert_eq!(&old, b"1");
         let missing = below.join("3");
         assert_eq!(disk.remove(&missing).unwrap_err().kind(), ErrorKind::NotFound);
-        let nothing = disk.rename(&missing, &below.join("4")).unwrap_err();
-        assert_eq!(nothing.kind(), ErrorKind::NotFound);
+        let missing_source = disk.rename(&missing, &below.join("4")).unwrap_err();
+        assert_eq!(missing_source.kind(), ErrorKind::NotFound);
         assert_eq!(disk.list(&below.join("d")).unwrap_err().kind(), ErrorKind::NotFound);
         assert!(disk.create_directory(&below.join("1")).is_err(), "a file has that name");
         assert!(disk.create_directory(&below.join("1/x")).is_err(), "the parent is a file");
@@ -139,8 +139,8 @@ fn names_follow_creates_renames_and_unlinks() {
 }
 
 #[test]
-fn a_lock_is_refused_while_held_and_free_after() {
-    on_every_body(|disk, directory| {
+fn lock_is_exclusive_until_dropped() {
+    on_each_backend(|disk, directory| {
         let path = directory.join("LOCK");
         let held = disk.lock(&path).unwrap();
         assert_eq!(disk.lock(&path).unwrap_err().kind(), ErrorKind::WouldBlock);
@@ -150,8 +150,8 @@ fn a_lock_is_refused_while_held_and_free_after() {
 }
 
 #[test]
-fn a_lock_is_free_at_once_even_while_a_child_is_being_started() {
-    on_every_body(|disk, directory| {
+fn lock_is_released_immediately_during_a_concurrent_fork() {
+    on_each_backend(|disk, directory| {
         let path = directory.join("LOCK");
         std::thread::scope(|scope| {
             // `Command` may fork. Until the child calls exec, it shares every open file.
@@ -168,8 +168,8 @@ fn a_lock_is_free_at_once_even_while_a_child_is_being_started() {
 }
 
 #[test]
-fn direct_files_take_whole_units_and_read_the_odd_tail() {
-    on_every_body(|disk, directory| {
+fn direct_io_requires_alignment_and_reads_an_unaligned_tail() {
+    on_each_backend(|disk, directory| {
         let path = directory.join("f");
         let file = disk.open(&path, OpenMode::CREATE_DIRECT).unwrap();
         if !file.direct() {
@@ -193,8 +193,8 @@ fn direct_files_take_whole_units_and_read_the_odd_tail() {
 }
 
 #[test]
-fn a_shared_map_and_its_file_are_the_same_bytes() {
-    on_every_body(|disk, directory| {
+fn shared_mapping_is_coherent_with_its_file() {
+    on_each_backend(|disk, directory| {
         let path = directory.join("map");
         let file = disk.open(&path, OpenMode::CREATE).unwrap();
         write_full(&*file, 0, b"old", false).unwrap();
@@ -218,8 +218,8 @@ fn a_shared_map_and_its_file_are_the_same_bytes() {
 }
 
 #[test]
-fn a_queue_hands_back_every_request_once_with_its_own_buffer() {
-    on_every_body(|disk, directory| {
+fn queue_completes_each_request_once_with_its_buffer() {
+    on_each_backend(|disk, directory| {
         for mode in [OpenMode::CREATE, OpenMode::CREATE_DIRECT] {
             let path = directory.join(if mode.direct { "direct" } else { "buffered" });
             let file = disk.open(&path, mode).unwrap();
@@ -263,8 +263,8 @@ fn check_round_trip(disk: &dyn Disk, file: &Arc<dyn File>, queue: &mut dyn Queue
 }
 
 #[test]
-fn queued_reads_fall_short_only_at_the_end_and_errors_belong_to_their_request() {
-    on_every_body(|disk, directory| {
+fn queued_reads_are_short_only_at_eof_and_errors_are_per_request() {
+    on_each_backend(|disk, directory| {
         let file = disk.open(&directory.join("f"), OpenMode::CREATE).unwrap();
         write_full(&*file, 0, &[1; 3 * IO_ALIGN + 77], false).unwrap();
         let reader = disk.open(&directory.join("f"), OpenMode::READ).unwrap();
@@ -289,8 +289,8 @@ fn queued_reads_fall_short_only_at_the_end_and_errors_belong_to_their_request() 
 }
 
 #[test]
-fn large_requests_are_carried_out_whole() {
-    on_every_body(|disk, directory| {
+fn large_requests_complete_in_full() {
+    on_each_backend(|disk, directory| {
         let file = disk.open(&directory.join("f"), OpenMode::CREATE_DIRECT).unwrap();
         let bytes: Vec<u8> = (0..4 << 20).map(|index: u32| (index / 777) as u8).collect();
         let mut queue = disk.queue(4);
@@ -318,8 +318,8 @@ fn large_requests_are_carried_out_whole() {
 }
 
 #[test]
-fn dropping_a_queue_waits_for_what_it_was_given() {
-    on_every_body(|disk, directory| {
+fn dropping_a_queue_waits_for_pending_requests() {
+    on_each_backend(|disk, directory| {
         let path = directory.join("f");
         let file = disk.open(&path, OpenMode::CREATE_DIRECT).unwrap();
         for submit in [true, false] {
@@ -339,8 +339,8 @@ fn dropping_a_queue_waits_for_what_it_was_given() {
 }
 
 #[test]
-fn the_queue_lets_go_of_a_file_before_its_completion() {
-    on_every_body(|disk, directory| {
+fn queue_releases_the_file_before_returning_a_completion() {
+    on_each_backend(|disk, directory| {
         let file = disk.open(&directory.join("f"), OpenMode::CREATE_DIRECT).unwrap();
         let mut queue = disk.queue(8);
         (0..20).for_each(|token| {
@@ -352,8 +352,8 @@ fn the_queue_lets_go_of_a_file_before_its_completion() {
 }
 
 #[test]
-fn many_threads_share_a_file() {
-    on_every_body(|disk, directory| {
+fn threads_write_to_one_file_concurrently() {
+    on_each_backend(|disk, directory| {
         let file = disk.open(&directory.join("f"), OpenMode::CREATE).unwrap();
         std::thread::scope(|scope| {
             for thread in 0..4u64 {
@@ -379,22 +379,22 @@ fn many_threads_share_a_file() {
 }
 
 /// Returns the first byte of each page of a file. Reads from the inner disk to bypass faults.
-fn pages(disk: &FaultDisk, path: &Path) -> Vec<u8> {
+fn first_page_bytes(disk: &FaultDisk, path: &Path) -> Vec<u8> {
     let bytes = read_whole(&**disk.inner(), path, 1 << 20).unwrap();
     bytes.chunks(IO_ALIGN).map(|page| page[0]).collect()
 }
 
 #[test]
-fn queued_faults_strike_one_request_each_on_every_body() {
+fn each_injected_fault_affects_one_queued_request() {
     const COUNT: u64 = 64;
-    on_every_real_body(|inner, directory| {
+    on_each_base_backend(|inner, directory| {
         for mode in [OpenMode::CREATE, OpenMode::CREATE_DIRECT] {
             let path = directory.join(format!("{}", mode.direct));
             let disk = FaultDisk::new(inner.clone(), 5);
             let file = disk.open(&path, mode).unwrap();
             assert!(file.descriptor().is_none(), "a descriptor would let io_uring bypass the faults");
             let mut queue = disk.queue(16);
-            let arm = |first: u64| {
+            let inject_faults = |first: u64| {
                 disk.fail_at(first + 10, libc::ENOSPC, true);
                 disk.fail_at(first + 20, Fault::Short, true);
                 disk.fail_at(first + 30, Fault::Flip, true);
@@ -402,7 +402,7 @@ fn queued_faults_strike_one_request_each_on_every_body() {
                 disk.fail_at(first + 50, libc::EINTR, true);
             };
             for operation in [Operation::Write, Operation::Read] {
-                arm(disk.io_count());
+                inject_faults(disk.io_count());
                 for token in 0..COUNT {
                     queue.push(request(
                         &file,
@@ -416,22 +416,22 @@ fn queued_faults_strike_one_request_each_on_every_body() {
                     let token = completion.token;
                     assert!(seen.insert(token), "request {token} completed twice");
                     let code = completion.result.as_ref().err().and_then(|e| e.raw_os_error());
-                    let wanted = match token {
+                    let expected = match token {
                         10 => Some(libc::ENOSPC),
                         40 => Some(libc::ECANCELED),
                         _ => None,
                     };
-                    assert_eq!(code, wanted, "{} {operation:?} {token}", inner.name());
-                    let wrong = completion.buffer.iter().map(|b| (b ^ token as u8).count_ones());
+                    assert_eq!(code, expected, "{} {operation:?} {token}", inner.name());
+                    let flipped_bits = completion.buffer.iter().map(|b| (b ^ token as u8).count_ones());
                     // The read returns the bit that the write flipped and flips one more. The two
                     // flips may cancel out.
                     let flips = u32::from(token == 30 && operation == Operation::Read) * 2;
-                    let wrong = wrong.sum::<u32>();
-                    assert!(wrong == flips || (wrong == 0 && flips == 2), "request {token}: {wrong} flipped bits");
+                    let flipped_bits = flipped_bits.sum::<u32>();
+                    assert!(flipped_bits == flips || (flipped_bits == 0 && flips == 2), "request {token}: {flipped_bits} flipped bits");
                 }
                 assert_eq!(seen.len() as u64, COUNT);
             }
-            let written = pages(&disk, &path);
+            let written = first_page_bytes(&disk, &path);
             for (page, byte) in written.iter().enumerate().filter(|(page, _)| page % 10 != 0) {
                 assert_eq!(*byte, page as u8);
             }
@@ -448,8 +448,8 @@ fn queued_faults_strike_one_request_each_on_every_body() {
 }
 
 #[test]
-fn plain_faults_strike_where_they_are_armed_on_every_body() {
-    on_every_real_body(|inner, directory| {
+fn injected_faults_affect_matching_blocking_calls() {
+    on_each_base_backend(|inner, directory| {
         let path = directory.join("f");
         let disk = FaultDisk::new(inner.clone(), 5);
         let file = disk.open(&path, OpenMode::CREATE_DIRECT).unwrap();
@@ -469,8 +469,8 @@ fn plain_faults_strike_where_they_are_armed_on_every_body() {
         assert_eq!(disk.fired_by().of_call(Call::Read), u64::from(halvings));
         disk.clear_faults();
         disk.fail_matching(|_, path| path.ends_with("g"), libc::EROFS, false);
-        let refused = disk.open(&directory.join("g"), OpenMode::CREATE).unwrap_err();
-        assert_eq!(refused.raw_os_error(), Some(libc::EROFS));
+        let error = disk.open(&directory.join("g"), OpenMode::CREATE).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EROFS));
         assert_eq!(disk.list(directory).unwrap(), ["f"], "the failed open created a file");
     });
 }
@@ -479,7 +479,7 @@ fn plain_faults_strike_where_they_are_armed_on_every_body() {
 const CHILD: &str = "TREERING_IO_TEST_CHILD";
 
 /// Runs only the `child_process` test in a new process and returns its stdout.
-fn in_a_child(task: &str, directory: &Path) -> String {
+fn run_in_child(task: &str, directory: &Path) -> String {
     let output = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "child_process", "--nocapture", "--test-threads=1"])
         .env(CHILD, task)
@@ -500,15 +500,15 @@ fn child_process() {
     let directory = PathBuf::from(std::env::var_os("TREERING_IO_TEST_DIRECTORY").unwrap());
     match task.as_str() {
         "refused" => {
-            refuse_io_uring(libc::EPERM);
+            block_io_uring(libc::EPERM);
             let error = choose(IoChoice::Uring).unwrap_err();
             println!("[{error}]");
         }
         #[cfg(target_arch = "x86_64")]
-        "interrupted" => return interrupted(&directory),
+        "interrupted" => return run_with_interrupts(&directory),
         "later" => {
             let Ok(disk) = UringDisk::probe() else { return };
-            refuse_io_uring(libc::ENOMEM);
+            block_io_uring(libc::ENOMEM);
             // The first queue reuses the probe's io_uring instance. The second needs a new
             // instance, which now cannot be created.
             let mut queues = [disk.queue(8), disk.queue(8)];
@@ -522,27 +522,27 @@ fn child_process() {
         }
         other => panic!("{other}"),
     }
-    let (disk, why) = choose(IoChoice::Auto).unwrap();
-    println!("[{} because {why}]", disk.name());
+    let (disk, reason) = choose(IoChoice::Auto).unwrap();
+    println!("[{} because {reason}]", disk.name());
     let file = disk.open(&directory.join("f"), OpenMode::CREATE_DIRECT).unwrap();
     check_round_trip(&*disk, &file, &mut *disk.queue(16));
 }
 
 #[test]
-fn a_container_that_refuses_io_uring_gets_posix() {
+fn auto_falls_back_to_posix_when_io_uring_is_blocked() {
     let directory = tempfile::tempdir().unwrap();
-    let text = in_a_child("refused", directory.path());
+    let text = run_in_child("refused", directory.path());
     assert!(text.contains("[posix because posix: io_uring refused (EPERM)]"), "{text}");
     assert!(text.contains("[probe io_uring: Operation not permitted"), "{text}");
 }
 
 #[test]
-fn a_ring_that_cannot_be_made_later_is_replaced_by_threads() {
+fn queue_falls_back_to_threads_when_io_uring_setup_fails() {
     if UringDisk::probe().is_err() {
         return eprintln!("skipped: io_uring is unavailable");
     }
     let directory = tempfile::tempdir().unwrap();
-    let text = in_a_child("later", directory.path());
+    let text = run_in_child("later", directory.path());
     assert!(text.contains("[[UringQueue(") && text.contains(", PosixQueue"), "{text}");
 }
 
@@ -550,23 +550,23 @@ fn a_ring_that_cannot_be_made_later_is_replaced_by_threads() {
 /// invocation of each system call with EINTR.
 #[cfg(target_arch = "x86_64")]
 #[test]
-fn a_signal_during_any_system_call_is_nobodys_business() {
+fn interrupted_system_calls_are_retried() {
     let directory = tempfile::tempdir().unwrap();
-    let text = in_a_child("interrupted", directory.path());
-    if let Some(why) = text.split("[skipped: ").nth(1) {
-        return eprintln!("skipped: {why}");
+    let text = run_in_child("interrupted", directory.path());
+    if let Some(reason) = text.split("[skipped: ").nth(1) {
+        return eprintln!("skipped: {reason}");
     }
-    for (call, _) in interruptible() {
-        let ring = call == "io_uring_enter" && UringDisk::probe().is_err();
+    for (call, _) in interruptible_syscalls() {
+        let is_unavailable = call == "io_uring_enter" && UringDisk::probe().is_err();
         let count = text.split(&format!("[{call} ")).nth(1).and_then(|rest| rest.split(']').next());
         let count: u32 = count.unwrap().parse().unwrap();
-        assert!(count > 0 || ring, "{call} was never interrupted: {text}");
+        assert!(count > 0 || is_unavailable, "{call} was never interrupted: {text}");
     }
 }
 
 /// Returns the system calls that the real backends use and that can fail with EINTR.
 #[cfg(target_arch = "x86_64")]
-fn interruptible() -> [(&'static str, i64); 13] {
+fn interruptible_syscalls() -> [(&'static str, i64); 13] {
     [
         ("openat", libc::SYS_openat),
         ("pread64", libc::SYS_pread64),
@@ -586,9 +586,9 @@ fn interruptible() -> [(&'static str, i64); 13] {
 
 /// Exercises the real backends while their system calls are interrupted. Runs in the child process.
 #[cfg(target_arch = "x86_64")]
-fn interrupted(directory: &Path) {
+fn run_with_interrupts(directory: &Path) {
     use std::sync::atomic::{AtomicU64, Ordering};
-    static ANSWERS: [AtomicU64; 13] = [const { AtomicU64::new(0) }; 13];
+    static CALL_COUNTS: [AtomicU64; 13] = [const { AtomicU64::new(0) }; 13];
     // Start the supervisor before installing the filter, so that it does not inherit the filter. It
     // runs until the process exits.
     let (sender, receiver) = std::sync::mpsc::channel();
@@ -598,26 +598,26 @@ fn interrupted(directory: &Path) {
         loop {
             // SAFETY: All zeros is a valid value of this struct, and the kernel requires it as
             // input.
-            let mut notice: libc::seccomp_notif = unsafe { std::mem::zeroed() };
+            let mut notification: libc::seccomp_notif = unsafe { std::mem::zeroed() };
             // SAFETY: `notification` is valid for writes and has the type that this ioctl expects.
-            if unsafe { libc::ioctl(listener, libc::SECCOMP_IOCTL_NOTIF_RECV, &mut notice) } != 0 {
+            if unsafe { libc::ioctl(listener, libc::SECCOMP_IOCTL_NOTIF_RECV, &mut notification) } != 0 {
                 continue;
             }
-            let number = i64::from(notice.data.nr);
-            let kind = interruptible().iter().position(|(_, of)| *of == number).unwrap();
-            let interrupts = ANSWERS[kind].fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
+            let number = i64::from(notification.data.nr);
+            let kind = interruptible_syscalls().iter().position(|(_, syscall)| *syscall == number).unwrap();
+            let interrupts = CALL_COUNTS[kind].fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
             // SAFETY: The struct contains only integers, so all zeros is a valid value.
-            let mut answer: libc::seccomp_notif_resp = unsafe { std::mem::zeroed() };
-            answer.id = notice.id;
+            let mut response: libc::seccomp_notif_resp = unsafe { std::mem::zeroed() };
+            response.id = notification.id;
             match interrupts {
-                true => answer.error = -libc::EINTR,
-                false => answer.flags = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32,
+                true => response.error = -libc::EINTR,
+                false => response.flags = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32,
             }
             // SAFETY: `response` is initialized and has the type that this ioctl expects.
-            unsafe { libc::ioctl(listener, libc::SECCOMP_IOCTL_NOTIF_SEND, &mut answer) };
+            unsafe { libc::ioctl(listener, libc::SECCOMP_IOCTL_NOTIF_SEND, &mut response) };
         }
     });
-    let listener = supervise(&interruptible().map(|(_, number)| number));
+    let listener = supervise(&interruptible_syscalls().map(|(_, number)| number));
     if listener < 0 {
         return println!("[skipped: {}]", std::io::Error::last_os_error());
     }
@@ -647,8 +647,8 @@ fn interrupted(directory: &Path) {
         drop(disk.lock(&directory.join("LOCK")).unwrap());
         assert!(disk.free_bytes(&directory).unwrap() > 0);
     }
-    for ((name, _), answers) in interruptible().iter().zip(&ANSWERS) {
-        println!("[{name} {}]", answers.load(Ordering::Relaxed).div_ceil(2));
+    for ((name, _), calls) in interruptible_syscalls().iter().zip(&CALL_COUNTS) {
+        println!("[{name} {}]", calls.load(Ordering::Relaxed).div_ceil(2));
     }
 }
 
@@ -678,7 +678,7 @@ fn supervise(calls: &[i64]) -> i32 {
 
 /// Makes `io_uring_setup` fail with `errno` in this thread and the threads it spawns, as a
 /// container's seccomp profile does.
-fn refuse_io_uring(errno: i32) {
+fn block_io_uring(errno: i32) {
     let load_number = libc::sock_filter {
         code: (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16,
         jt: 0,
@@ -691,10 +691,10 @@ fn refuse_io_uring(errno: i32) {
         jf: 1,
         k: libc::SYS_io_uring_setup as u32,
     };
-    let answer =
+    let return_action =
         |k| libc::sock_filter { code: (libc::BPF_RET | libc::BPF_K) as u16, jt: 0, jf: 0, k };
-    let refuse = answer(libc::SECCOMP_RET_ERRNO | errno as u32);
-    let mut program = [load_number, compare, refuse, answer(libc::SECCOMP_RET_ALLOW)];
+    let deny = return_action(libc::SECCOMP_RET_ERRNO | errno as u32);
+    let mut program = [load_number, compare, deny, return_action(libc::SECCOMP_RET_ALLOW)];
     let filter = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
     // SAFETY: The first call only sets a flag, and the filter program outlives the call that reads
     // it.

@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::{Random, DENSE, open, other_options, tiny_options};
+use common::{Random, STRONGEST_COMPRESSION, open, other_options, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,10 +23,10 @@ fn contents(keyspace: &Keyspace) -> Map {
 }
 
 /// Returns random valid options that keep the merge operator of `old`.
-fn any_options(random: &mut Random, old: &KeyspaceOptions) -> KeyspaceOptions {
+fn random_options(random: &mut Random, old: &KeyspaceOptions) -> KeyspaceOptions {
     let mut options = old.clone();
     options.block_bytes = 1 << (10 + random.below(4));
-    let kinds = [Compression::None, Compression::Lz4, DENSE];
+    let kinds = [Compression::None, Compression::Lz4, STRONGEST_COMPRESSION];
     options.compression = std::array::from_fn(|_| kinds[random.below(3) as usize]);
     let filters =
         [FilterPolicy::None, FilterPolicy::Blocked { bits: 8 }, FilterPolicy::Standard { bits: 9 }];
@@ -42,21 +42,21 @@ fn any_options(random: &mut Random, old: &KeyspaceOptions) -> KeyspaceOptions {
     options
 }
 
-fn assert_shown(keyspace: &Keyspace, model: &Map, random: &mut Random, place: &str) {
-    assert!(contents(keyspace) == *model, "{place}");
+fn assert_matches_model(keyspace: &Keyspace, model: &Map, random: &mut Random, context: &str) {
+    assert!(contents(keyspace) == *model, "{context}");
     for _ in 0..20 {
         let key = format!("key{:03}", random.below(500)).into_bytes();
         let found = keyspace.get(&key).unwrap();
-        assert_eq!(found.as_deref(), model.get(&key).map(|value| &value[..]), "{place}");
+        assert_eq!(found.as_deref(), model.get(&key).map(|value| &value[..]), "{context}");
         let prefix = &key[..1 + random.below(5) as usize];
         let found = keyspace.prefix(prefix, &ReadOptions::default()).unwrap().count();
         let expected = model.keys().filter(|key| key.starts_with(prefix)).count();
-        assert_eq!(found, expected, "{place}: prefix {}", prefix.escape_ascii());
+        assert_eq!(found, expected, "{context}: prefix {}", prefix.escape_ascii());
     }
 }
 
 #[test]
-fn whatever_options_tables_were_made_under_all_of_them_are_read() {
+fn tables_written_with_earlier_options_stay_readable() {
     // Readers and compactions must use the options that a table was written with, not the
     // keyspace's current options.
     for seed in 0..8 {
@@ -65,7 +65,7 @@ fn whatever_options_tables_were_made_under_all_of_them_are_read() {
         let mut keyspace = db.create_keyspace("changing", other_options()).unwrap();
         let (mut model, mut options) = (Map::new(), other_options());
         for round in 0..25 {
-            let place = format!("seed {seed} round {round}");
+            let context = format!("seed {seed} round {round}");
             for _ in 0..random.below(300) {
                 let key = format!("key{:03}", random.below(500)).into_bytes();
                 if random.one_in(5) {
@@ -80,35 +80,35 @@ fn whatever_options_tables_were_made_under_all_of_them_are_read() {
             for _ in 0..random.below(6) {
                 db.step().unwrap();
             }
-            options = any_options(&mut random, &options);
+            options = random_options(&mut random, &options);
             keyspace.set_options(options.clone()).unwrap();
             if random.one_in(4) {
                 drop((keyspace, db));
                 let image = if random.one_in(2) { disk.after_kill() } else { disk.clone() };
                 db = open(&image, &tiny_options()).unwrap();
                 keyspace = db.keyspace("changing").unwrap();
-                assert_eq!(keyspace.options().unwrap(), options, "{place}");
+                assert_eq!(keyspace.options().unwrap(), options, "{context}");
                 // A kill image diverges from the original disk. Check it, then continue on the
                 // original.
                 keyspace.flush().unwrap();
-                assert_shown(&keyspace, &model, &mut random, &place);
+                assert_matches_model(&keyspace, &model, &mut random, &context);
                 drop((keyspace, db));
                 db = open(&disk, &tiny_options()).unwrap();
                 keyspace = db.keyspace("changing").unwrap();
             }
-            assert_eq!(keyspace.options().unwrap(), options, "{place}");
-            assert_shown(&keyspace, &model, &mut random, &place);
+            assert_eq!(keyspace.options().unwrap(), options, "{context}");
+            assert_matches_model(&keyspace, &model, &mut random, &context);
         }
         assert_eq!(db.default_keyspace().options().unwrap(), tiny_options().default_keyspace);
         db.compact().unwrap();
         while db.step().unwrap() {}
         db.verify().unwrap();
-        assert_shown(&keyspace, &model, &mut random, "after the final compaction");
+        assert_matches_model(&keyspace, &model, &mut random, "after the final compaction");
     }
 }
 
 #[test]
-fn new_options_hold_for_the_next_table() {
+fn new_options_apply_only_to_new_tables() {
     let db = open(&SimDisk::new(1), &tiny_options()).unwrap();
     let keyspace = db.default_keyspace();
     let fill = || {
@@ -120,7 +120,7 @@ fn new_options_hold_for_the_next_table() {
     options.compression = [Compression::None; 7];
     keyspace.set_options(options.clone()).unwrap();
     let raw = fill();
-    options.compression = [DENSE; 7];
+    options.compression = [STRONGEST_COMPRESSION; 7];
     keyspace.set_options(options).unwrap();
     assert_eq!(keyspace.estimate(..).unwrap().file_bytes, raw, "changing the options modified existing tables");
     let dense = fill();
@@ -128,14 +128,14 @@ fn new_options_hold_for_the_next_table() {
 }
 
 #[test]
-fn what_cannot_change_is_refused_and_nothing_changes() {
+fn invalid_option_changes_are_rejected_without_effect() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
     let mut before = other_options();
     before.merge_operator = Some("append".to_owned());
     let keyspace = db.create_keyspace("joined", before.clone()).unwrap();
     keyspace.merge(b"a", b"1").unwrap();
-    let refused = |change: &dyn Fn(&mut KeyspaceOptions)| {
+    let rejected = |change: &dyn Fn(&mut KeyspaceOptions)| {
         let mut options = keyspace.options().unwrap();
         options.block_bytes = 8 << 10;
         change(&mut options);
@@ -144,11 +144,11 @@ fn what_cannot_change_is_refused_and_nothing_changes() {
             other => panic!("{other:?}"),
         }
     };
-    let (option, detail) = refused(&|options| options.merge_operator = None);
+    let (option, detail) = rejected(&|options| options.merge_operator = None);
     let expected = "the merge operator (currently append) cannot be changed";
     assert!(option == "merge_operator" && detail.starts_with(expected), "{detail}");
-    assert_eq!(refused(&|options| options.level_fanout = 1).0, "level_fanout");
-    assert_eq!(refused(&|options| options.filter = FilterPolicy::None).0, "prefix_bytes");
+    assert_eq!(rejected(&|options| options.level_fanout = 1).0, "level_fanout");
+    assert_eq!(rejected(&|options| options.filter = FilterPolicy::None).0, "prefix_bytes");
     assert_eq!(keyspace.options().unwrap(), before);
 
     let mut after = before.clone();
@@ -172,7 +172,7 @@ fn what_cannot_change_is_refused_and_nothing_changes() {
 }
 
 #[test]
-fn a_change_cut_at_any_call_is_whole_or_did_not_happen() {
+fn option_change_is_atomic_across_power_cut() {
     let (mut old, mut new) = (0, 0);
     for seed in 0..6 {
         let run = |cut: Option<u64>| {
@@ -197,7 +197,7 @@ fn a_change_cut_at_any_call_is_whole_or_did_not_happen() {
             // Track the options after each change, and the number of acknowledged changes.
             let (mut options, mut acknowledged) = (vec![other_options()], 0);
             let result = (0..4).try_for_each(|_| {
-                let mut next = any_options(&mut random, &options[acknowledged]);
+                let mut next = random_options(&mut random, &options[acknowledged]);
                 // Make each set of options distinct.
                 next.level_base_bytes += acknowledged as u64 + 1;
                 options.push(next.clone());
@@ -216,18 +216,18 @@ fn a_change_cut_at_any_call_is_whole_or_did_not_happen() {
                 disk.after_power_cut(seed, LossModel::Random),
                 disk.after_power_cut(at, LossModel::DropAll),
             ] {
-                let place = format!("seed {seed} call {at}");
+                let context = format!("seed {seed} call {at}");
                 let db = open(&image, &settings).unwrap();
                 let keyspace = db.keyspace("changing").unwrap();
                 let found = keyspace.options().unwrap();
-                let which = options.iter().position(|options| *options == found);
-                let which = which.unwrap_or_else(|| panic!("{place}: the recovered options match no change: {found:?}"));
-                assert!(which >= acknowledged, "{place}: acknowledged change {acknowledged} was lost");
-                *(if which > acknowledged { &mut new } else { &mut old }) += 1;
-                assert!(contents(&keyspace) == model, "{place}");
+                let index = options.iter().position(|options| *options == found);
+                let index = index.unwrap_or_else(|| panic!("{context}: the recovered options match no change: {found:?}"));
+                assert!(index >= acknowledged, "{context}: acknowledged change {acknowledged} was lost");
+                *(if index > acknowledged { &mut new } else { &mut old }) += 1;
+                assert!(contents(&keyspace) == model, "{context}");
                 while db.step().unwrap() {}
                 db.verify().unwrap();
-                assert!(contents(&keyspace) == model, "{place}");
+                assert!(contents(&keyspace) == model, "{context}");
             }
         }
     }
@@ -235,7 +235,7 @@ fn a_change_cut_at_any_call_is_whole_or_did_not_happen() {
 }
 
 #[test]
-fn a_follower_meets_no_gap_where_a_time_to_live_began_or_could_not() {
+fn adding_a_ttl_leaves_no_gap_in_the_change_feed() {
     // Adding a TTL consumes a sequence number. The change feed must not report it as a gap, even if
     // the change fails because the disk is full.
     let disk = SimDisk::new(1);
@@ -251,8 +251,8 @@ fn a_follower_meets_no_gap_where_a_time_to_live_began_or_could_not() {
     let is_manifest = |path: &Path| path.to_string_lossy().contains("MANIFEST");
     let full = move |call, path: &Path| call == Call::Write && is_manifest(path);
     disk.fail_matching(full, libc::ENOSPC, false);
-    let refused = keyspace.set_options(after.clone());
-    assert!(matches!(refused, Err(Error::NoSpace { .. })), "{refused:?}");
+    let rejected = keyspace.set_options(after.clone());
+    assert!(matches!(rejected, Err(Error::NoSpace { .. })), "{rejected:?}");
     assert_eq!(keyspace.options().unwrap(), before);
     disk.clear_faults();
     while db.step().unwrap() {}
@@ -270,7 +270,7 @@ fn a_follower_meets_no_gap_where_a_time_to_live_began_or_could_not() {
 }
 
 #[test]
-fn a_death_after_a_time_to_live_began_sends_no_follower_away() {
+fn change_feed_resumes_after_adding_a_ttl_and_crashing() {
     // The sequence number that adding a TTL consumes has no WAL record. Recovery must not mistake
     // it for a commit that was lost in the crash.
     let disk = SimDisk::new(1);
@@ -284,24 +284,24 @@ fn a_death_after_a_time_to_live_began_sends_no_follower_away() {
         options.ttl = ttl;
         keyspace.set_options(options).unwrap();
     }
-    let (copied, before) = (db.snapshot().sequence(), contents(&keyspace).len());
+    let (snapshot_sequence, before) = (db.snapshot().sequence(), contents(&keyspace).len());
     keyspace.put(b"2", b"").unwrap();
     let mut feed = db.changes(0).unwrap();
-    let seen = std::iter::from_fn(|| feed.next().unwrap()).last().unwrap().last();
+    let last_consumed = std::iter::from_fn(|| feed.next().unwrap()).last().unwrap().last();
     let image = disk.after_kill();
     let db = open(&image, &settings).unwrap();
     assert_eq!((before, contents(db.default_keyspace()).len()), (1, 2));
-    for (since, missed) in [(0, 2), (copied, 1), (seen, 0)] {
+    for (since, expected_count) in [(0, 2), (snapshot_sequence, 1), (last_consumed, 0)] {
         let mut feed = db.changes(since).unwrap();
-        assert_eq!(std::iter::from_fn(|| feed.next().unwrap()).count(), missed, "since {since}");
+        assert_eq!(std::iter::from_fn(|| feed.next().unwrap()).count(), expected_count, "since {since}");
     }
 }
 
 #[test]
-fn options_change_among_writers_and_background_work() {
+fn options_change_during_writes_and_compactions() {
     // Checks the lock order, and that a background job tolerates a change of options while it runs.
-    let home = tempfile::tempdir().unwrap();
-    let db = Db::open(home.path().join("db"), tiny_options()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let db = Db::open(directory.path().join("db"), tiny_options()).unwrap();
     let keyspace = db.create_keyspace("changing", other_options()).unwrap();
     let is_done = AtomicBool::new(false);
     let written = std::thread::scope(|scope| {
@@ -315,7 +315,7 @@ fn options_change_among_writers_and_background_work() {
         });
         let mut random = Random::new(1);
         for _ in 0..150 {
-            let options = any_options(&mut random, &keyspace.options().unwrap());
+            let options = random_options(&mut random, &keyspace.options().unwrap());
             keyspace.set_options(options.clone()).unwrap();
             assert_eq!(keyspace.options().unwrap(), options);
         }

@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::world::{COUNTER, Commit, History, Map, check_prefix, contents, work};
+use common::workload::{COUNTER, Commit, History, Map, check_prefix, contents, run_workload};
 use common::{Random, open, other_options, tiny_options};
 use std::path::Path;
 use treering_lsm::io::Disk;
@@ -13,7 +13,7 @@ use treering_lsm::{
     Db, Durability, Error, Isolation, ReadOptions, Result, WriteBatch, WriteOptions,
 };
 
-fn started(seed: u64) -> (SimDisk, Db) {
+fn create_db(seed: u64) -> (SimDisk, Db) {
     let disk = SimDisk::new(seed);
     let db = open(&disk, &tiny_options()).unwrap();
     db.create_keyspace("other", other_options()).unwrap();
@@ -39,7 +39,7 @@ fn large_batch(db: &Db, random: &mut Random, model: &mut Map) -> WriteBatch {
                 let end = format!("key{:03}", random.below(500)).into_bytes();
                 if key < end {
                     batch.delete_range(keyspace, &key[..]..&end[..]).unwrap();
-                    model.retain(|(of, held), _| *of != at || *held < key || *held >= end);
+                    model.retain(|(id, stored_key), _| *id != at || *stored_key < key || *stored_key >= end);
                 }
             }
             1..4 => {
@@ -58,12 +58,12 @@ fn large_batch(db: &Db, random: &mut Random, model: &mut Map) -> WriteBatch {
 }
 
 #[test]
-fn a_large_batch_does_what_its_operations_say_in_their_order() {
+fn large_batch_applies_operations_in_order() {
     for seed in 0..20 {
-        let (disk, mut db) = started(seed);
+        let (disk, mut db) = create_db(seed);
         let (mut random, mut model) = (Random::new(seed), Map::new());
         for round in 0..12 {
-            let (snapshot, then) = (db.snapshot(), model.clone());
+            let (snapshot, at_snapshot) = (db.snapshot(), model.clone());
             let batch = large_batch(&db, &mut random, &mut model);
             let flushes = db.stats().flush_count;
             let durability = [Durability::None, Durability::Buffered, Durability::Sync];
@@ -78,16 +78,16 @@ fn a_large_batch_does_what_its_operations_say_in_their_order() {
                 model.insert((at, key), b"small".to_vec());
             }
             assert_eq!(contents(&db), model, "seed {seed} round {round}");
-            let old = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
+            let snapshot_options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
             for number in (0..500).step_by(11) {
                 let key = format!("key{number:03}").into_bytes();
-                let seen = db.default_keyspace().get_with(&key, &old).unwrap();
-                let expected = then.get(&(0, key)).cloned();
+                let seen = db.default_keyspace().get_with(&key, &snapshot_options).unwrap();
+                let expected = at_snapshot.get(&(0, key)).cloned();
                 assert_eq!(seen.map(|value| value.to_vec()), expected, "seed {seed}");
             }
             if round % 4 == 3 {
                 // The batch is not in the WAL, so it must be recovered from its tables.
-                drop(old);
+                drop(snapshot_options);
                 drop(db);
                 db = open(&disk.after_kill(), &tiny_options()).unwrap();
                 db.verify().unwrap();
@@ -102,7 +102,7 @@ fn a_large_batch_does_what_its_operations_say_in_their_order() {
 }
 
 #[test]
-fn a_large_batch_cut_or_failed_at_any_call_is_whole_or_not_there() {
+fn large_batch_is_atomic_across_power_cuts_and_io_errors() {
     let large = |random: &mut Random, number: usize| -> Commit {
         let mut commit = Commit::new();
         for key in 0..150 {
@@ -115,9 +115,9 @@ fn a_large_batch_cut_or_failed_at_any_call_is_whole_or_not_there() {
         commit
     };
     let run = |prepare: &dyn Fn(&SimDisk)| -> (SimDisk, Db, History, u64, Result<()>) {
-        let (disk, db) = started(3);
+        let (disk, db) = create_db(3);
         let (mut random, mut history) = (Random::new(3), History::default());
-        work(&db, &mut random, &mut history, 60).unwrap();
+        run_workload(&db, &mut random, &mut history, 60).unwrap();
         let commit = large(&mut random, history.commits.len());
         let keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
         let mut batch = WriteBatch::new();
@@ -132,7 +132,7 @@ fn a_large_batch_cut_or_failed_at_any_call_is_whole_or_not_there() {
         (disk, db, history, first, result)
     };
     let (disk, _db, _, first, _) = run(&|_| {});
-    let (mut with, mut without, mut failed) = (0, 0, 0);
+    let (mut survived, mut absent, mut failed) = (0, 0, 0);
     for at in first..disk.io_count() {
         let (disk, db, mut history, _, result) = run(&|disk| disk.cut_power_at(at));
         if result.is_ok() {
@@ -146,7 +146,7 @@ fn a_large_batch_cut_or_failed_at_any_call_is_whole_or_not_there() {
             let db = open(&image, &tiny_options()).unwrap();
             db.verify().unwrap();
             let found = check_prefix("after the power cut", &contents(&db), &history, history.synced);
-            *(if found == history.commits.len() { &mut with } else { &mut without }) += 1;
+            *(if found == history.commits.len() { &mut survived } else { &mut absent }) += 1;
         }
         for code in [libc::ENOSPC, libc::EIO] {
             let (disk, db, history, _, result) = run(&|disk| disk.fail_at(at, code, true));
@@ -157,19 +157,19 @@ fn a_large_batch_cut_or_failed_at_any_call_is_whole_or_not_there() {
                 let names = disk.list(Path::new("/db")).unwrap();
                 names.into_iter().filter(|name| name.ends_with(".sst")).count() as u64
             };
-            if db.health().takes_writes() {
+            if db.health().accepts_writes() {
                 while db.step().unwrap() {}
                 let levels = db.stats().keyspaces.into_iter().flat_map(|keyspace| keyspace.levels);
                 assert_eq!(tables(&disk), levels.map(|level| level.files).sum(), "call {at}");
             }
         }
     }
-    assert!(with > 0 && without > 20 && failed > 20, "{with} survived, {without} absent, {failed} failed");
+    assert!(survived > 0 && absent > 20 && failed > 20, "{survived} survived, {absent} absent, {failed} failed");
 }
 
 #[test]
-fn a_large_transaction_is_refused_like_a_small_one() {
-    let (_disk, db) = started(1);
+fn large_transaction_detects_conflicts() {
+    let (_disk, db) = create_db(1);
     let keyspace = db.default_keyspace();
     let fill = |transaction: &mut treering_lsm::Transaction| {
         for number in 0..400u32 {
@@ -181,14 +181,14 @@ fn a_large_transaction_is_refused_like_a_small_one() {
     fill(&mut first);
     fill(&mut second);
     first.commit(&WriteOptions::default()).unwrap();
-    let refused = second.commit(&WriteOptions::default());
-    assert!(matches!(refused, Err(Error::Conflict { .. })), "{refused:?}");
+    let result = second.commit(&WriteOptions::default());
+    assert!(matches!(result, Err(Error::Conflict { .. })), "{result:?}");
     assert_eq!(contents(&db).len(), 400);
     db.verify().unwrap();
 }
 
 #[test]
-fn a_large_batch_with_merges_is_applied_as_before() {
+fn large_batch_with_merges_is_applied() {
     let disk = SimDisk::new(1);
     let mut options = tiny_options();
     options.default_keyspace.merge_operator = Some("append".to_owned());

@@ -154,22 +154,22 @@ fn write_and_compact(random_percent: usize, key_count: usize, small_per_large: u
 }
 
 #[test]
-fn compaction_of_random_values_keeps_to_the_limit() {
+fn compaction_of_random_values_stays_within_limit() {
     within_limit(2, || write_and_compact(100, value_count(), 0));
 }
 
 #[test]
-fn compaction_of_compressible_values_keeps_to_the_limit() {
+fn compaction_of_compressible_values_stays_within_limit() {
     within_limit(2, || write_and_compact(0, value_count(), 0));
 }
 
 #[test]
-fn compaction_of_overwritten_values_among_small_ones_keeps_to_the_limit() {
+fn compaction_of_overwritten_values_among_small_ones_stays_within_limit() {
     within_limit(2, || write_and_compact(70, 3, 300));
 }
 
 #[test]
-fn scans_over_many_level0_tables_keep_to_the_limit() {
+fn scans_over_many_level0_tables_stay_within_limit() {
     within_limit(2, || {
         let mut store = Store::open(value_bytes(), 100, without_compactions());
         for index in 0..value_count() {
@@ -184,7 +184,7 @@ fn scans_over_many_level0_tables_keep_to_the_limit() {
         let range = || store.records.prefix(b"key", &ReadOptions::default()).unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let checked = range().enumerate().map(|(at, it)| store.check(at, &it.unwrap().1));
+                let checked = range().enumerate().map(|(at, item)| store.check(at, &item.unwrap().1));
                 assert_eq!(checked.count(), value_count());
             });
             let backward = range().rev().zip((0..value_count()).rev());
@@ -195,7 +195,7 @@ fn scans_over_many_level0_tables_keep_to_the_limit() {
 }
 
 #[test]
-fn short_scans_during_writes_keep_to_the_limit() {
+fn short_scans_during_writes_stay_within_limit() {
     within_limit(2, || {
         let mut store = Store::open(value_bytes(), 100, KeyspaceOptions::default());
         let (records, is_done) = (store.records.clone(), AtomicBool::new(false));
@@ -231,16 +231,16 @@ impl Wake for Task {
 /// Runs each future as its own task, which is polled once at first and then only when woken.
 fn run_all<F: Future + Unpin>(futures: Vec<F>, mut finish: impl FnMut(usize, F::Output)) {
     let (sender, woken) = channel();
-    let mut left = futures.len();
-    (0..left).for_each(|number| sender.send(number).unwrap());
+    let mut remaining = futures.len();
+    (0..remaining).for_each(|number| sender.send(number).unwrap());
     let mut futures: Vec<Option<F>> = futures.into_iter().map(Some).collect();
-    while left > 0 {
+    while remaining > 0 {
         let number = woken.recv().unwrap();
         let Some(future) = &mut futures[number] else { continue };
         let waker = Waker::from(Arc::new(Task(number, sender.clone())));
         if let Poll::Ready(output) = Pin::new(future).poll(&mut Context::from_waker(&waker)) {
             futures[number] = None;
-            left -= 1;
+            remaining -= 1;
             finish(number, output);
         }
     }
@@ -258,7 +258,7 @@ fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
 }
 
 #[test]
-fn concurrent_async_gets_keep_to_the_limit() {
+fn concurrent_async_gets_stay_within_limit() {
     within_limit(2, || {
         let mut store = Store::open(value_bytes(), 100, KeyspaceOptions::default());
         let count = setting("GETS", value_count());
@@ -292,7 +292,7 @@ fn async_gets_awaited_in_any_order_finish_within_the_limit() {
 }
 
 #[test]
-fn multi_gets_of_large_values_and_their_neighbours_keep_to_the_limit() {
+fn multi_gets_of_large_values_and_adjacent_keys_stay_within_limit() {
     within_limit(2, || {
         // Without a filter, each miss reads the large block next to its key.
         let mut options = KeyspaceOptions::default();
@@ -310,13 +310,13 @@ fn multi_gets_of_large_values_and_their_neighbours_keep_to_the_limit() {
             assert!(matches!(found[0], Ok(None)));
             found[1..]
                 .iter()
-                .for_each(|it| store.check(number, it.clone().unwrap().unwrap().as_ref()));
+                .for_each(|item| store.check(number, item.clone().unwrap().unwrap().as_ref()));
         });
     });
 }
 
 #[test]
-fn closing_the_database_ends_pending_large_gets() {
+fn close_completes_pending_large_gets() {
     let mut store = Store::open(1 << 20, 100, without_compactions());
     store.fill(12);
     let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
@@ -332,7 +332,7 @@ fn closing_the_database_ends_pending_large_gets() {
 /// Covers cursors that release their blocks, streamed blocks that hold several versions of a key,
 /// and direct reads of such blocks.
 #[test]
-fn cursors_and_gets_agree_with_a_model_when_sizes_are_mixed() {
+fn cursors_and_gets_match_model_with_mixed_value_sizes() {
     for direct_io in [false, true] {
         let directory = tempfile::tempdir().unwrap();
         let mut options = Options::default();
@@ -381,16 +381,16 @@ fn cursors_and_gets_agree_with_a_model_when_sizes_are_mixed() {
                     let target = key(random.below(13) as usize);
                     let found = block_on(keyspace.get_async(&target, &options)).unwrap();
                     assert!(found.as_deref() == model.get(&target).map(|value| &value[..]));
-                    let here = cursor.valid().then(|| cursor.key().to_vec());
-                    let (moved, expected) = match (random.below(10), here) {
+                    let current = cursor.valid().then(|| cursor.key().to_vec());
+                    let (moved, expected) = match (random.below(10), current) {
                         (0, _) => (cursor.seek_to_first(), model.iter().next()),
                         (1, _) => (cursor.seek_to_last(), model.iter().next_back()),
                         (2, _) => {
                             (cursor.seek_for_prev(&target), model.range(..=target).next_back())
                         }
                         (3, _) | (_, None) => (cursor.seek(&target), model.range(target..).next()),
-                        (4..7, Some(here)) => (cursor.next(), model.range(here..).nth(1)),
-                        (_, Some(here)) => (cursor.prev(), model.range(..here).next_back()),
+                        (4..7, Some(current)) => (cursor.next(), model.range(current..).nth(1)),
+                        (_, Some(current)) => (cursor.prev(), model.range(..current).next_back()),
                     };
                     assert_eq!(moved.unwrap(), expected.is_some());
                     if let Some((key, value)) = expected {

@@ -13,17 +13,17 @@ fn options() -> Options {
     options
 }
 
-fn large(length: usize, seed: u8) -> Vec<u8> {
+fn patterned_bytes(length: usize, seed: u8) -> Vec<u8> {
     (0..length).map(|i| (i as u8).wrapping_mul(31) ^ (i >> 8) as u8 ^ seed).collect()
 }
 
 /// Writes the largest key and value, alone and in a batch, with synced and buffered durability.
 /// Reads them back immediately, after a reopen and after a compaction.
 #[test]
-fn the_largest_key_and_value_come_back() {
+fn largest_key_and_value_round_trip() {
     let directory = tempfile::tempdir().unwrap();
     let db = Db::open(directory.path(), options()).unwrap();
-    let (key, value) = (large(KEY_BYTES_MAX, 1), large(VALUE_BYTES_MAX, 2));
+    let (key, value) = (patterned_bytes(KEY_BYTES_MAX, 1), patterned_bytes(VALUE_BYTES_MAX, 2));
     db.put(b"before", b"1").unwrap();
     db.default_keyspace().put_with(&key, &value, &WriteOptions::sync()).unwrap();
     let mut batch = WriteBatch::new();
@@ -48,7 +48,7 @@ fn the_largest_key_and_value_come_back() {
 }
 
 #[test]
-fn one_byte_more_is_a_typed_error_and_changes_nothing() {
+fn oversized_keys_and_values_are_rejected_without_effect() {
     let directory = tempfile::tempdir().unwrap();
     let db = Db::open(directory.path(), options()).unwrap();
     let key = vec![b'k'; KEY_BYTES_MAX + 1];
@@ -68,10 +68,10 @@ fn one_byte_more_is_a_typed_error_and_changes_nothing() {
 }
 
 #[test]
-fn wrong_options_name_the_option() {
+fn invalid_option_error_names_the_option() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
-    let refused = |change: fn(&mut Options), name: &str| {
+    let assert_rejected = |change: fn(&mut Options), name: &str| {
         let mut options = Options::default();
         change(&mut options);
         match Db::open(&path, options) {
@@ -80,26 +80,26 @@ fn wrong_options_name_the_option() {
         }
         assert!(!path.exists());
     };
-    refused(|options| options.memory_limit = 1000, "memory_limit");
-    refused(|options| options.write_buffer_bytes = Some(1), "write_buffer_bytes");
-    refused(|options| options.write_buffer_bytes = Some(400 << 20), "write_buffer_bytes");
-    refused(|options| options.background_jobs = Some(0), "background_jobs");
-    refused(|options| options.default_keyspace.block_bytes = 7, "block_bytes");
-    refused(|options| options.default_keyspace.level_fanout = 1, "level_fanout");
+    assert_rejected(|options| options.memory_limit = 1000, "memory_limit");
+    assert_rejected(|options| options.write_buffer_bytes = Some(1), "write_buffer_bytes");
+    assert_rejected(|options| options.write_buffer_bytes = Some(400 << 20), "write_buffer_bytes");
+    assert_rejected(|options| options.background_jobs = Some(0), "background_jobs");
+    assert_rejected(|options| options.default_keyspace.block_bytes = 7, "block_bytes");
+    assert_rejected(|options| options.default_keyspace.level_fanout = 1, "level_fanout");
 }
 
 /// Sequence numbers and keyspace IDs are valid only in the database that assigned them.
 #[test]
-fn a_snapshot_or_batch_of_another_database_is_refused() {
+fn snapshot_or_batch_from_another_database_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let one = Db::open(directory.path().join("one"), options()).unwrap();
     let two = Db::open(directory.path().join("two"), options()).unwrap();
     one.put(b"k", b"v").unwrap();
-    let wrong = ReadOptions { snapshot: Some(one.snapshot()), ..ReadOptions::default() };
+    let foreign_snapshot = ReadOptions { snapshot: Some(one.snapshot()), ..ReadOptions::default() };
     let keyspace = two.default_keyspace();
-    assert!(matches!(keyspace.get_with(b"k", &wrong), Err(Error::InvalidOption { .. })));
-    assert!(matches!(keyspace.cursor(&wrong), Err(Error::InvalidOption { .. })));
-    assert!(keyspace.multi_get(&[b"k"], &wrong).iter().all(Result::is_err));
+    assert!(matches!(keyspace.get_with(b"k", &foreign_snapshot), Err(Error::InvalidOption { .. })));
+    assert!(matches!(keyspace.cursor(&foreign_snapshot), Err(Error::InvalidOption { .. })));
+    assert!(keyspace.multi_get(&[b"k"], &foreign_snapshot).iter().all(Result::is_err));
     let mut batch = WriteBatch::new();
     batch.put(one.default_keyspace(), b"k", b"w").unwrap();
     assert!(matches!(

@@ -19,12 +19,12 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 /// A merge operator that joins operands with commas. It has no partial merge, and can be set to
 /// fail or panic.
 #[derive(Debug, Default)]
-struct Listing {
+struct ListOperator {
     fails: AtomicBool,
     panics: AtomicBool,
 }
 
-impl MergeOperator for Listing {
+impl MergeOperator for ListOperator {
     fn name(&self) -> &str {
         "listing"
     }
@@ -50,7 +50,7 @@ fn keyspace_options(name: &str) -> KeyspaceOptions {
     options
 }
 
-fn options(listing: &Arc<Listing>) -> Options {
+fn options(listing: &Arc<ListOperator>) -> Options {
     let mut options = tiny_options();
     options.default_keyspace = keyspace_options("listing");
     options.merge_operators = vec![listing.clone()];
@@ -59,7 +59,7 @@ fn options(listing: &Arc<Listing>) -> Options {
 
 /// Applies a merge to the model. `kind` is the keyspace's index and selects the operator: 0 is
 /// listing, 1 is counter, 2 is append and 3 is set union.
-fn add(model: &mut Map, kind: usize, key: Vec<u8>, operand: &[u8]) {
+fn apply_merge(model: &mut Map, kind: usize, key: Vec<u8>, operand: &[u8]) {
     let old = model.get(&key).map(Vec::as_slice);
     let new = match kind {
         0 => old.map_or(operand.to_vec(), |old| [old, b",", operand].concat()),
@@ -90,35 +90,35 @@ fn contents(keyspace: &Keyspace, options: &ReadOptions) -> Map {
     range.map(|entry| entry.unwrap()).map(|(key, value)| (key, value.to_vec())).collect()
 }
 
-fn check(keyspace: &Keyspace, model: &Map, snapshot: Option<&Snapshot>, place: &str) {
+fn assert_matches_model(keyspace: &Keyspace, model: &Map, snapshot: Option<&Snapshot>, context: &str) {
     let options = ReadOptions { snapshot: snapshot.cloned(), ..ReadOptions::default() };
-    assert_eq!(&contents(keyspace, &options), model, "{place}: forward");
+    assert_eq!(&contents(keyspace, &options), model, "{context}: forward");
     let backward = keyspace.range(.., &options).unwrap().rev().map(|entry| entry.unwrap());
     let backward: Vec<_> = backward.map(|(key, value)| (key, value.to_vec())).collect();
-    assert!(backward.iter().map(|(k, v)| (k, v)).eq(model.iter().rev()), "{place}: backward");
+    assert!(backward.iter().map(|(k, v)| (k, v)).eq(model.iter().rev()), "{context}: backward");
     let keys: Vec<Vec<u8>> = (0..40).map(|n| format!("key{n:02}").into_bytes()).collect();
     let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
     common::assert_memory_agrees(keyspace, &slices, &options);
     for (key, found) in slices.iter().zip(keyspace.multi_get(&slices, &options)) {
         let expected = model.get(*key).map(Vec::as_slice);
-        assert_eq!(found.unwrap().as_deref(), expected, "{place}: multi_get");
-        assert_eq!(keyspace.get_with(key, &options).unwrap().as_deref(), expected, "{place}: get");
+        assert_eq!(found.unwrap().as_deref(), expected, "{context}: multi_get");
+        assert_eq!(keyspace.get_with(key, &options).unwrap().as_deref(), expected, "{context}: get");
     }
     // Change direction on and next to merged entries.
     let mut cursor = keyspace.cursor(&options).unwrap();
     for key in &slices {
         if cursor.seek(key).unwrap() {
-            let here = cursor.key().to_vec();
-            assert_eq!(cursor.value(), &model[&here][..], "{place}: seek");
-            let expected = model.range(..here.clone()).next_back();
-            assert_eq!(cursor.prev().unwrap(), expected.is_some(), "{place}: prev");
+            let current = cursor.key().to_vec();
+            assert_eq!(cursor.value(), &model[&current][..], "{context}: seek");
+            let expected = model.range(..current.clone()).next_back();
+            assert_eq!(cursor.prev().unwrap(), expected.is_some(), "{context}: prev");
             if let Some((key, value)) = expected {
-                assert_eq!((cursor.key(), cursor.value()), (&key[..], &value[..]), "{place}: prev");
-                assert!(cursor.next().unwrap(), "{place}: next");
+                assert_eq!((cursor.key(), cursor.value()), (&key[..], &value[..]), "{context}: prev");
+                assert!(cursor.next().unwrap(), "{context}: next");
                 assert_eq!(
                     (cursor.key(), cursor.value()),
-                    (&here[..], &model[&here][..]),
-                    "{place}: next"
+                    (&current[..], &model[&current][..]),
+                    "{context}: next"
                 );
             }
         }
@@ -127,7 +127,7 @@ fn check(keyspace: &Keyspace, model: &Map, snapshot: Option<&Snapshot>, place: &
 
 const NAMES: [&str; 4] = ["default", "counters", "texts", "sets"];
 
-fn make(db: &Db) {
+fn create_keyspaces(db: &Db) {
     for (name, operator) in
         NAMES.iter().zip([None, Some(Counter::NAME), Some(Append::NAME), Some(SetUnion::NAME)])
     {
@@ -138,27 +138,27 @@ fn make(db: &Db) {
 }
 
 #[test]
-fn merges_do_what_the_model_does() {
-    let mut merged_away = 0;
+fn merges_match_model() {
+    let mut keys_dropped = 0;
     for seed in 0..16u64 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-        let listing = Arc::new(Listing::default());
+        let listing = Arc::new(ListOperator::default());
         let options = options(&listing);
         let mut db = open(&disk, &options).unwrap();
-        make(&db);
+        create_keyspaces(&db);
         let mut models: [Map; 4] = Default::default();
-        let mut held: Vec<(Snapshot, [Map; 4])> = Vec::new();
+        let mut snapshots: Vec<(Snapshot, [Map; 4])> = Vec::new();
         let keys = 1 + random.below(40);
         for step in 0..1800 {
             let at = random.below(4) as usize;
             let keyspace = db.keyspace(NAMES[at]).unwrap();
             let key = format!("key{:02}", random.below(keys)).into_bytes();
-            let place = format!("seed {seed} step {step}");
+            let context = format!("seed {seed} step {step}");
             match random.below(100) {
                 0..55 => {
                     let operand = operand(&mut random, at);
                     keyspace.merge(&key, &operand).unwrap();
-                    add(&mut models[at], at, key, &operand);
+                    apply_merge(&mut models[at], at, key, &operand);
                 }
                 55..60 => {
                     let value = operand(&mut random, at);
@@ -180,7 +180,7 @@ fn merges_do_what_the_model_does() {
                     for _ in 0..random.below(6) {
                         let operand = operand(&mut random, at);
                         batch.merge(&keyspace, &key, &operand).unwrap();
-                        add(&mut models[at], at, key.clone(), &operand);
+                        apply_merge(&mut models[at], at, key.clone(), &operand);
                         if random.one_in(6) {
                             batch.delete(&keyspace, &key).unwrap();
                             models[at].remove(&key);
@@ -191,13 +191,13 @@ fn merges_do_what_the_model_does() {
                 74..77 => db.flush().unwrap(),
                 77 if random.one_in(3) => db.compact().unwrap(),
                 78..86 => drop(db.step().unwrap()),
-                86 if held.len() < 4 => held.push((db.snapshot(), models.clone())),
-                87 if !held.is_empty() => {
-                    let index = random.below(held.len() as u64) as usize;
-                    held.remove(index);
+                86 if snapshots.len() < 4 => snapshots.push((db.snapshot(), models.clone())),
+                87 if !snapshots.is_empty() => {
+                    let index = random.below(snapshots.len() as u64) as usize;
+                    snapshots.remove(index);
                 }
                 88 if random.one_in(3) => {
-                    held.clear();
+                    snapshots.clear();
                     drop(keyspace);
                     let clean = random.one_in(2);
                     if clean {
@@ -207,10 +207,10 @@ fn merges_do_what_the_model_does() {
                     }
                     db = open(&disk, &options).unwrap();
                 }
-                89..92 => check(&keyspace, &models[at], None, &place),
+                89..92 => assert_matches_model(&keyspace, &models[at], None, &context),
                 92 => {
-                    for (snapshot, models) in &held {
-                        check(&keyspace, &models[at], Some(snapshot), &place);
+                    for (snapshot, models) in &snapshots {
+                        assert_matches_model(&keyspace, &models[at], Some(snapshot), &context);
                     }
                 }
                 // Flushes and compactions must keep the operands that the operator fails to merge.
@@ -223,23 +223,23 @@ fn merges_do_what_the_model_does() {
                 _ => {}
             }
         }
-        held.clear();
+        snapshots.clear();
         for (number, name) in NAMES.iter().enumerate() {
-            check(&db.keyspace(name).unwrap(), &models[number], None, "at the end");
+            assert_matches_model(&db.keyspace(name).unwrap(), &models[number], None, "at the end");
         }
         db.compact().unwrap();
         db.verify().unwrap();
         for (number, name) in NAMES.iter().enumerate() {
-            check(&db.keyspace(name).unwrap(), &models[number], None, "compacted");
+            assert_matches_model(&db.keyspace(name).unwrap(), &models[number], None, "compacted");
         }
-        merged_away +=
+        keys_dropped +=
             db.stats().keyspaces[1].levels.iter().map(|level| level.keys_dropped).sum::<u64>();
     }
-    assert!(merged_away > 1000, "{merged_away}");
+    assert!(keys_dropped > 1000, "{keys_dropped}");
 }
 
 #[test]
-fn operands_survive_what_their_class_says() {
+fn operands_survive_crashes_per_durability_mode() {
     for seed in 0..30 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let mut options = tiny_options();
@@ -282,7 +282,7 @@ fn operands_survive_what_their_class_says() {
 }
 
 #[test]
-fn operands_become_one_entry_as_they_sink() {
+fn flush_and_compaction_combine_operands() {
     let disk = SimDisk::new(1);
     let mut options = tiny_options();
     options.default_keyspace = keyspace_options(Counter::NAME);
@@ -295,8 +295,8 @@ fn operands_become_one_entry_as_they_sink() {
     }
     db.flush().unwrap();
     let entries = |db: &Db| {
-        let view = db.default_keyspace().estimate(..).unwrap();
-        view.entries
+        let estimate = db.default_keyspace().estimate(..).unwrap();
+        estimate.entries
     };
     assert!(entries(&db) <= 3 + 2 * db.stats().flush_count, "{} entries", entries(&db));
     assert_eq!(Counter::value(&db.get(b"a").unwrap().unwrap()), Some(1007));
@@ -307,16 +307,16 @@ fn operands_become_one_entry_as_they_sink() {
 }
 
 #[test]
-fn an_operator_that_fails_is_told_to_readers_and_loses_nothing() {
+fn operator_failure_is_returned_to_readers_and_loses_no_data() {
     let disk = SimDisk::new(1);
-    let listing = Arc::new(Listing::default());
+    let listing = Arc::new(ListOperator::default());
     let db = open(&disk, &options(&listing)).unwrap();
     db.put(b"k", b"a").unwrap();
     db.flush().unwrap();
     db.merge(b"k", b"b").unwrap();
     db.merge(b"k", b"c").unwrap();
-    for trouble in [&listing.fails, &listing.panics] {
-        trouble.store(true, Ordering::Relaxed);
+    for failure_flag in [&listing.fails, &listing.panics] {
+        failure_flag.store(true, Ordering::Relaxed);
         assert!(matches!(db.get(b"k"), Err(Error::Merge { .. })));
         let found = db.default_keyspace().multi_get(&[b"k"], &ReadOptions::default());
         assert!(matches!(found[0], Err(Error::Merge { .. })));
@@ -325,13 +325,13 @@ fn an_operator_that_fails_is_told_to_readers_and_loses_nothing() {
         assert!(!cursor.valid());
         assert!(matches!(cursor.seek_to_last(), Err(Error::Merge { .. })));
         db.compact().unwrap();
-        trouble.store(false, Ordering::Relaxed);
+        failure_flag.store(false, Ordering::Relaxed);
         assert_eq!(db.get(b"k").unwrap().as_deref(), Some(&b"a,b,c"[..]));
     }
 }
 
 #[test]
-fn operators_must_be_at_hand() {
+fn operators_must_be_registered() {
     let disk = SimDisk::new(1);
     // With an unregistered operator, the open fails and creates no database.
     let mut unknown = tiny_options();
@@ -343,7 +343,7 @@ fn operators_must_be_at_hand() {
     let mut missing = tiny_options();
     missing.create_if_missing = false;
     assert!(matches!(open(&disk, &missing), Err(Error::NotADatabase { .. })));
-    let listing = Arc::new(Listing::default());
+    let listing = Arc::new(ListOperator::default());
     let db = open(&disk, &options(&listing)).unwrap();
     assert!(db.create_keyspace("x", keyspace_options("nobody's")).is_err());
     assert!(db.keyspace("x").is_err());
@@ -358,8 +358,8 @@ fn operators_must_be_at_hand() {
     db.merge(b"k", b"v").unwrap();
     drop((db, plain));
     // Reopening without the required operator fails and leaves the database unchanged.
-    let refused = Db::open_in(Environment::manual(Arc::new(disk.clone())), "/db", tiny_options());
-    assert!(refused.unwrap_err().to_string().contains("\"listing\""));
+    let result = Db::open_in(Environment::manual(Arc::new(disk.clone())), "/db", tiny_options());
+    assert!(result.unwrap_err().to_string().contains("\"listing\""));
     let db = open(&disk, &options(&listing)).unwrap();
     assert_eq!(db.get(b"k").unwrap().as_deref(), Some(&b"v"[..]));
 }

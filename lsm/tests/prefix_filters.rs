@@ -35,7 +35,7 @@ fn key(random: &mut Random) -> Vec<u8> {
     (0..=random.below(6)).map(|_| bytes[random.below(5) as usize]).collect()
 }
 
-fn check(keyspace: &Keyspace, map: &Map, random: &mut Random, place: &str) {
+fn check_random_scan(keyspace: &Keyspace, map: &Map, random: &mut Random, context: &str) {
     let (lower, upper) = (key(random), key(random));
     let mut read = ReadOptions::default();
     let (from, to) = match random.below(3) {
@@ -44,17 +44,17 @@ fn check(keyspace: &Keyspace, map: &Map, random: &mut Random, place: &str) {
         _ => {
             let range = keyspace.prefix(&lower, &read).unwrap();
             let expected: Vec<_> = map.iter().filter(|(k, _)| k.starts_with(&lower)).collect();
-            let is_back = random.one_in(2);
-            let mut found: Vec<_> = match is_back {
+            let is_reverse = random.one_in(2);
+            let mut found: Vec<_> = match is_reverse {
                 true => range.rev().map(|entry| entry.unwrap()).collect(),
                 false => range.map(|entry| entry.unwrap()).collect(),
             };
-            if is_back {
+            if is_reverse {
                 found.reverse();
             }
             let found = found.iter().map(|(k, v)| (k, v.to_vec())).collect::<Vec<_>>();
             let expected = expected.into_iter().map(|(k, v)| (k, v.clone())).collect::<Vec<_>>();
-            assert_eq!(found, expected, "{place}: prefix {lower:?}");
+            assert_eq!(found, expected, "{context}: prefix {lower:?}");
             return;
         }
     };
@@ -66,28 +66,28 @@ fn check(keyspace: &Keyspace, map: &Map, random: &mut Random, place: &str) {
         map.range::<[u8], _>((from, to)).map(|(key, _)| key.clone()).collect();
     // Scan in both directions with one cursor, which must keep skipping the same tables.
     let mut cursor = keyspace.cursor(&read).unwrap();
-    let (mut there, mut back) = (Vec::new(), Vec::new());
+    let (mut forward, mut backward) = (Vec::new(), Vec::new());
     let mut found = cursor.seek_to_first().unwrap();
     while found {
-        there.push(cursor.key().to_vec());
+        forward.push(cursor.key().to_vec());
         found = cursor.next().unwrap();
     }
     let mut found = cursor.seek_to_last().unwrap();
     while found {
-        back.push(cursor.key().to_vec());
+        backward.push(cursor.key().to_vec());
         found = cursor.prev().unwrap();
     }
-    back.reverse();
-    assert_eq!(there, expected, "{place}: {read:?}");
-    assert_eq!(back, expected, "{place}: {read:?}");
+    backward.reverse();
+    assert_eq!(forward, expected, "{context}: {read:?}");
+    assert_eq!(backward, expected, "{context}: {read:?}");
     // Seek to a random key, inside or outside the bounds.
     let target = key(random);
     let found = cursor.seek(&target).unwrap().then(|| cursor.key().to_vec());
     let after = expected.iter().find(|key| **key >= target).cloned();
-    assert_eq!(found, after, "{place}: {read:?}, seek to {target:?}");
+    assert_eq!(found, after, "{context}: {read:?}, seek to {target:?}");
     let found = cursor.seek_for_prev(&target).unwrap().then(|| cursor.key().to_vec());
     let before = expected.iter().rfind(|key| **key <= target).cloned();
-    assert_eq!(found, before, "{place}: {read:?}, seek_for_prev to {target:?}");
+    assert_eq!(found, before, "{context}: {read:?}, seek_for_prev to {target:?}");
     if !expected.is_empty() {
         let at = random.below(expected.len() as u64) as usize;
         assert!(cursor.seek(&expected[at]).unwrap());
@@ -98,7 +98,7 @@ fn check(keyspace: &Keyspace, map: &Map, random: &mut Random, place: &str) {
 
 /// Exports `map` through `other`, a keyspace whose prefix length may differ. Returns the paths of
 /// the SST files.
-fn foreign(db: &Db, other: &Keyspace, map: &Map, number: u64) -> Vec<PathBuf> {
+fn export_via(db: &Db, other: &Keyspace, map: &Map, number: u64) -> Vec<PathBuf> {
     for (key, value) in map {
         other.put(key, value).unwrap();
     }
@@ -110,7 +110,7 @@ fn foreign(db: &Db, other: &Keyspace, map: &Map, number: u64) -> Vec<PathBuf> {
 }
 
 #[test]
-fn scans_with_prefix_filters_agree_with_a_map() {
+fn scans_with_prefix_filters_match_model() {
     // A scan must return every key, for any combination of key length, table prefix length and
     // bounds.
     for seed in 0..16 {
@@ -137,7 +137,7 @@ fn scans_with_prefix_filters_agree_with_a_map() {
                 4 if random.one_in(4) => {
                     let more: Map =
                         (0..20).map(|_| (self::key(&mut random), vec![7; 30])).collect();
-                    let paths = foreign(&db, &db.keyspace("other").unwrap(), &more, step);
+                    let paths = export_via(&db, &db.keyspace("other").unwrap(), &more, step);
                     keyspace.ingest(&paths, &IngestOptions::default()).unwrap();
                     map.extend(more);
                 }
@@ -160,7 +160,7 @@ fn scans_with_prefix_filters_agree_with_a_map() {
                     map.insert(key, value);
                 }
             }
-            check(db.default_keyspace(), &map, &mut random, &format!("seed {seed} step {step}"));
+            check_random_scan(db.default_keyspace(), &map, &mut random, &format!("seed {seed} step {step}"));
         }
         db.verify().unwrap();
     }
@@ -168,7 +168,7 @@ fn scans_with_prefix_filters_agree_with_a_map() {
 
 /// Creates a database with keys for even user IDs only, in L0 (at least 2 tables) and below. Its
 /// filters have a false positive rate of about one in several million.
-fn even_users(disk: &SimDisk, bytes: Option<u16>) -> Db {
+fn db_with_even_users(disk: &SimDisk, bytes: Option<u16>) -> Db {
     let mut options = tiny_options();
     options.default_keyspace = with_prefix(bytes);
     options.default_keyspace.filter = FilterPolicy::Blocked { bits: 40 };
@@ -187,7 +187,7 @@ fn even_users(disk: &SimDisk, bytes: Option<u16>) -> Db {
         db.put(&[&398u32.to_be_bytes()[..], &[0; 4]].concat(), &[2; 30]).unwrap();
         db.flush().unwrap();
     }
-    let levels = db.default_keyspace().shape().levels;
+    let levels = db.default_keyspace().level_summary().levels;
     assert!(levels[0].tables >= 2, "{levels:?}");
     assert!(levels[1..].iter().any(|level| level.tables > 3), "{levels:?}");
     db
@@ -211,26 +211,26 @@ fn scan_odd_users(disk: &SimDisk, db: &Db) -> (PerfContext, u64) {
 }
 
 #[test]
-fn a_scan_of_a_prefix_that_is_nowhere_reads_no_block() {
+fn scan_of_absent_prefix_reads_no_blocks() {
     // Covers L0 and the deeper levels, and both scan directions.
     let disk = SimDisk::new(1);
-    let without = even_users(&disk, None);
-    let (cost, calls) = scan_odd_users(&disk, &without);
+    let unfiltered = db_with_even_users(&disk, None);
+    let (cost, calls) = scan_odd_users(&disk, &unfiltered);
     assert_eq!(cost.prefix_negatives, 0);
     assert!(calls >= 400, "{calls} disk calls, {cost:?}");
-    drop(without);
+    drop(unfiltered);
 
     let disk = SimDisk::new(1);
-    let with = even_users(&disk, Some(4));
-    let (cost, calls) = scan_odd_users(&disk, &with);
+    let filtered = db_with_even_users(&disk, Some(4));
+    let (cost, calls) = scan_odd_users(&disk, &filtered);
     assert_eq!((cost.blocks_read, calls), (0, 0), "{cost:?}");
     assert!(cost.prefix_negatives >= 3 * 400, "{cost:?}");
 
     // A transaction's scans also use the filters, and still see its own writes.
-    let keyspace = with.default_keyspace().clone();
-    let mut transaction = with.transaction(Isolation::Snapshot);
+    let keyspace = filtered.default_keyspace().clone();
+    let mut transaction = filtered.transaction(Isolation::Snapshot);
     transaction.put(&keyspace, &7u32.to_be_bytes(), b"own").unwrap();
-    let (found, cost) = with.measure(|| {
+    let (found, cost) = filtered.measure(|| {
         let (from, to) = (7u32.to_be_bytes(), 8u32.to_be_bytes());
         transaction.range(&keyspace, &from[..]..&to[..]).unwrap().count()
     });
@@ -239,11 +239,11 @@ fn a_scan_of_a_prefix_that_is_nowhere_reads_no_block() {
 }
 
 #[test]
-fn what_filters_hold_is_that_of_the_keyspace_after_reopening_too() {
+fn prefix_length_persists_across_reopen() {
     // The manifest stores `prefix_bytes`. A different value in the options of a later open is
     // ignored.
     let disk = SimDisk::new(1);
-    let db = even_users(&disk, Some(4));
+    let db = db_with_even_users(&disk, Some(4));
     db.close().unwrap();
     let db = open(&disk, &options(2)).unwrap();
     let (cost, calls) = scan_odd_users(&disk, &db);
@@ -257,7 +257,7 @@ fn what_filters_hold_is_that_of_the_keyspace_after_reopening_too() {
 }
 
 #[test]
-fn a_prefix_that_filters_cannot_hold_is_refused() {
+fn invalid_prefix_options_are_rejected() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
     for (bytes, filter) in [
@@ -267,7 +267,7 @@ fn a_prefix_that_filters_cannot_hold_is_refused() {
     ] {
         let mut options = with_prefix(Some(bytes));
         options.filter = filter;
-        let refused = db.create_keyspace("bad", options);
-        assert!(matches!(refused, Err(Error::InvalidOption { option: "prefix_bytes", .. })));
+        let result = db.create_keyspace("bad", options);
+        assert!(matches!(result, Err(Error::InvalidOption { option: "prefix_bytes", .. })));
     }
 }

@@ -41,11 +41,11 @@ fn slices(range: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) -> (Bound<&[u8]>, Bound<&[u8
     (range.0.as_ref().map(Vec::as_slice), range.1.as_ref().map(Vec::as_slice))
 }
 
-fn remove(model: &mut Map, range: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) {
+fn apply_range_delete(model: &mut Map, range: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) {
     model.retain(|key, _| !std::ops::RangeBounds::<[u8]>::contains(&slices(range), &key[..]));
 }
 
-fn now<T>(future: impl Future<Output = T>, db: &Db) -> T {
+fn block_on<T>(future: impl Future<Output = T>, db: &Db) -> T {
     let mut future = pin!(future);
     loop {
         match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
@@ -58,7 +58,7 @@ fn now<T>(future: impl Future<Output = T>, db: &Db) -> T {
     }
 }
 
-fn check(keyspace: &Keyspace, db: &Db, model: &Map, snapshot: Option<&Snapshot>, seed: &str) {
+fn assert_matches_model(keyspace: &Keyspace, db: &Db, model: &Map, snapshot: Option<&Snapshot>, context: &str) {
     let options = ReadOptions { snapshot: snapshot.cloned(), ..ReadOptions::default() };
     let forward: Map = keyspace
         .range(.., &options)
@@ -66,22 +66,22 @@ fn check(keyspace: &Keyspace, db: &Db, model: &Map, snapshot: Option<&Snapshot>,
         .map(|e| e.unwrap())
         .map(|(k, v)| (k, v.to_vec()))
         .collect();
-    assert_eq!(&forward, model, "{seed}: forward");
+    assert_eq!(&forward, model, "{context}: forward");
     let backward: Vec<Vec<u8>> =
         keyspace.range(.., &options).unwrap().rev().map(|e| e.unwrap().0).collect();
-    assert!(backward.iter().eq(model.keys().rev()), "{seed}: backward");
+    assert!(backward.iter().eq(model.keys().rev()), "{context}: backward");
     let keys: Vec<Vec<u8>> =
         (0..400).step_by(7).map(|n| format!("key{n:04}").into_bytes()).collect();
     let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
     common::assert_memory_agrees(keyspace, &slices, &options);
     for (key, found) in slices.iter().zip(keyspace.multi_get(&slices, &options)) {
         let expected = model.get(*key).map(Vec::as_slice);
-        assert_eq!(found.unwrap().as_deref(), expected, "{seed}: multi_get");
-        assert_eq!(keyspace.get_with(key, &options).unwrap().as_deref(), expected, "{seed}: get");
+        assert_eq!(found.unwrap().as_deref(), expected, "{context}: multi_get");
+        assert_eq!(keyspace.get_with(key, &options).unwrap().as_deref(), expected, "{context}: get");
     }
     for key in &slices[..8] {
-        let found = now(keyspace.get_async(key, &options), db).unwrap();
-        assert_eq!(found.as_deref(), model.get(*key).map(Vec::as_slice), "{seed}: get_async");
+        let found = block_on(keyspace.get_async(key, &options), db).unwrap();
+        assert_eq!(found.as_deref(), model.get(*key).map(Vec::as_slice), "{context}: get_async");
     }
     let mut cursor = keyspace.cursor(&options).unwrap();
     for key in &slices {
@@ -89,28 +89,28 @@ fn check(keyspace: &Keyspace, db: &Db, model: &Map, snapshot: Option<&Snapshot>,
         assert_eq!(
             found.as_ref(),
             model.range(key.to_vec()..).next().map(|(k, _)| k),
-            "{seed}: seek"
+            "{context}: seek"
         );
         let found = cursor.seek_for_prev(key).unwrap().then(|| cursor.key().to_vec());
         let expected = model.range(..=key.to_vec()).next_back().map(|(k, _)| k);
-        assert_eq!(found.as_ref(), expected, "{seed}: seek_for_prev");
+        assert_eq!(found.as_ref(), expected, "{context}: seek_for_prev");
     }
 }
 
 #[test]
-fn range_deletes_do_what_the_model_does() {
-    let mut most_ranges = 0;
+fn range_deletes_match_model() {
+    let mut max_ranges = 0;
     for seed in 0..16u64 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let mut db = open(&disk, &tiny_options()).unwrap();
         db.create_keyspace("other", other_options()).unwrap();
         let mut models = [Map::new(), Map::new()];
-        let mut held: Vec<(Snapshot, [Map; 2])> = Vec::new();
+        let mut snapshots: Vec<(Snapshot, [Map; 2])> = Vec::new();
         let keys = 1 + random.below(400);
         for step in 0..1500 {
             let mut keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
             let at = random.below(2) as usize;
-            let place = format!("seed {seed} step {step}");
+            let context = format!("seed {seed} step {step}");
             match random.below(100) {
                 0..60 => {
                     let key = key(&mut random, keys);
@@ -126,8 +126,8 @@ fn range_deletes_do_what_the_model_does() {
                 66..76 => {
                     let range = range(&mut random, keys);
                     match keyspaces[at].delete_range(slices(&range)) {
-                        Ok(()) => remove(&mut models[at], &range),
-                        Err(error) => panic!("{place}: {range:?}: {error}"),
+                        Ok(()) => apply_range_delete(&mut models[at], &range),
+                        Err(error) => panic!("{context}: {range:?}: {error}"),
                     }
                 }
                 76..80 => {
@@ -141,7 +141,7 @@ fn range_deletes_do_what_the_model_does() {
                     batch.put(&keyspaces[at], &b, b"after").unwrap();
                     db.write(&batch, &WriteOptions::default()).unwrap();
                     models[at].insert(a, b"before".to_vec());
-                    remove(&mut models[at], &range);
+                    apply_range_delete(&mut models[at], &range);
                     models[at].insert(b, b"after".to_vec());
                 }
                 80 => db.flush().unwrap(),
@@ -149,13 +149,13 @@ fn range_deletes_do_what_the_model_does() {
                 82..90 => {
                     db.step().unwrap();
                 }
-                90 if held.len() < 4 => held.push((db.snapshot(), models.clone())),
-                91 if !held.is_empty() => {
-                    let index = random.below(held.len() as u64) as usize;
-                    held.remove(index);
+                90 if snapshots.len() < 4 => snapshots.push((db.snapshot(), models.clone())),
+                91 if !snapshots.is_empty() => {
+                    let index = random.below(snapshots.len() as u64) as usize;
+                    snapshots.remove(index);
                 }
                 92 if random.one_in(4) => {
-                    held.clear();
+                    snapshots.clear();
                     keyspaces = [keyspaces[0].clone(), keyspaces[0].clone()];
                     drop(keyspaces);
                     let clean = random.one_in(2);
@@ -166,31 +166,31 @@ fn range_deletes_do_what_the_model_does() {
                     }
                     db = open(&disk, &tiny_options()).unwrap();
                 }
-                93..95 => check(&keyspaces[at], &db, &models[at], None, &place),
+                93..95 => assert_matches_model(&keyspaces[at], &db, &models[at], None, &context),
                 95 => {
-                    for (snapshot, models) in &held {
-                        check(&keyspaces[at], &db, &models[at], Some(snapshot), &place);
+                    for (snapshot, models) in &snapshots {
+                        assert_matches_model(&keyspaces[at], &db, &models[at], Some(snapshot), &context);
                     }
                 }
                 _ => {}
             }
-            most_ranges = most_ranges.max(db.stats().keyspaces[0].range_deletes);
+            max_ranges = max_ranges.max(db.stats().keyspaces[0].range_deletes);
         }
-        held.clear();
+        snapshots.clear();
         db.compact().unwrap();
         db.verify().unwrap();
         for (number, name) in ["default", "other"].iter().enumerate() {
-            check(&db.keyspace(name).unwrap(), &db, &models[number], None, "at the end");
+            assert_matches_model(&db.keyspace(name).unwrap(), &db, &models[number], None, "at the end");
         }
-        let left: usize = db.stats().keyspaces.iter().map(|k| k.range_deletes).sum();
-        assert_eq!(left, 0, "seed {seed}: range deletes remain after a full compaction");
+        let remaining: usize = db.stats().keyspaces.iter().map(|k| k.range_deletes).sum();
+        assert_eq!(remaining, 0, "seed {seed}: range deletes remain after a full compaction");
     }
-    assert!(most_ranges > 20, "{most_ranges}");
+    assert!(max_ranges > 20, "{max_ranges}");
 }
 
 #[test]
-fn a_range_delete_survives_what_its_class_says() {
-    let mut cut_short = 0;
+fn range_deletes_survive_crashes_per_durability_mode() {
+    let mut lossy_recoveries = 0;
     for seed in 0..40 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let db = open(&disk, &tiny_options()).unwrap();
@@ -208,7 +208,7 @@ fn a_range_delete_survives_what_its_class_says() {
                 batch.delete_range(keyspace, slices(&range)).unwrap();
                 batch.put(keyspace, b"mark", &number.to_le_bytes()).unwrap();
                 db.write(&batch, &options).unwrap();
-                remove(&mut state, &range);
+                apply_range_delete(&mut state, &range);
             } else {
                 let key = key(&mut random, 300);
                 let value = vec![b'x'; random.below(300) as usize];
@@ -238,13 +238,13 @@ fn a_range_delete_survives_what_its_class_says() {
                 let survived =
                     survived.unwrap_or_else(|| panic!("seed {seed}: the recovered state never existed"));
                 assert!(survived >= synced, "seed {seed}: {survived} writes survived, but {synced} were synced");
-                cut_short += u32::from(survived < states.len() - 1);
+                lossy_recoveries += u32::from(survived < states.len() - 1);
             }
             let found = contents(&open(&disk.after_kill(), &tiny_options()).unwrap());
             assert_eq!(found, *states.last().unwrap(), "seed {seed}: after a kill");
         }
     }
-    assert!(cut_short > 50, "{cut_short}");
+    assert!(lossy_recoveries > 50, "{lossy_recoveries}");
 }
 
 fn contents(db: &Db) -> Map {
@@ -252,32 +252,32 @@ fn contents(db: &Db) -> Map {
     range.map(|entry| entry.unwrap()).map(|(key, value)| (key, value.to_vec())).collect()
 }
 
-fn numbered(n: u64) -> Vec<u8> {
+fn numbered_key(n: u64) -> Vec<u8> {
     format!("key{n:06}").into_bytes()
 }
 
-fn filled(disk: &SimDisk, count: u64) -> Db {
+fn filled_db(disk: &SimDisk, count: u64) -> Db {
     let db = open(disk, &tiny_options()).unwrap();
     for n in 0..count {
         // Use incompressible values.
         let mut random = Random::new(n);
         let value: Vec<u8> = (0..100).map(|_| random.next_u64() as u8).collect();
-        db.put(&numbered(n), &value).unwrap();
+        db.put(&numbered_key(n), &value).unwrap();
     }
     db.compact().unwrap();
     db
 }
 
 #[test]
-fn tables_that_lie_in_a_range_are_forgotten_unread() {
+fn fully_covered_tables_are_dropped_without_reads() {
     let disk = SimDisk::new(1);
-    let db = filled(&disk, 5000);
+    let db = filled_db(&disk, 5000);
     let tables =
         |db: &Db| db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum::<u64>();
     let before = tables(&db);
     assert!(before > 10);
     let snapshot = db.snapshot();
-    db.delete_range(..&numbered(4000)[..]).unwrap();
+    db.delete_range(..&numbered_key(4000)[..]).unwrap();
     db.flush().unwrap();
     db.wait_for_compactions().unwrap();
     assert_eq!(tables(&db), before, "tables were dropped while a snapshot needed them");
@@ -297,20 +297,20 @@ fn tables_that_lie_in_a_range_are_forgotten_unread() {
 }
 
 #[test]
-fn what_was_put_after_a_range_delete_stays_through_every_compaction_and_reopening() {
+fn puts_after_a_range_delete_survive_compaction_and_reopen() {
     // Compaction into the last level zeroes sequence numbers. Such entries must still count as
     // newer than a range delete that remains in the manifest.
     for seed in 0..30 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-        let mut db = filled(&disk, 300);
+        let mut db = filled_db(&disk, 300);
         let mut model = contents(&db);
         for round in 0..12 {
             let from = random.below(250);
-            let (from, to) = (numbered(from), numbered(from + random.below(120)));
+            let (from, to) = (numbered_key(from), numbered_key(from + random.below(120)));
             db.delete_range(&from[..]..&to[..]).unwrap();
             model.retain(|key, _| *key < from || *key >= to);
             for _ in 0..random.below(40) {
-                let key = numbered(random.below(300));
+                let key = numbered_key(random.below(300));
                 db.put(&key, &[round; 40]).unwrap();
                 model.insert(key, vec![round; 40]);
             }
@@ -330,12 +330,12 @@ fn what_was_put_after_a_range_delete_stays_through_every_compaction_and_reopenin
 }
 
 #[test]
-fn very_many_ranges_fill_a_memtable_and_are_forgotten_in_time() {
+fn many_range_deletes_trigger_flushes_and_are_eventually_discarded() {
     let disk = SimDisk::new(1);
-    let db = filled(&disk, 3000);
+    let db = filled_db(&disk, 3000);
     let flushes = db.stats().flush_count;
     for n in 0..3000 {
-        db.delete_range(&numbered(n)[..]..=&numbered(n)[..]).unwrap();
+        db.delete_range(&numbered_key(n)[..]..=&numbered_key(n)[..]).unwrap();
     }
     assert!(db.stats().memtable_bytes < 4 << 20);
     // Range deletes count towards the memtable's size, although they are stored outside its arena.
@@ -350,14 +350,14 @@ fn very_many_ranges_fill_a_memtable_and_are_forgotten_in_time() {
 }
 
 #[test]
-fn a_transaction_meets_range_deletes() {
+fn transactions_conflict_with_overlapping_range_deletes() {
     let disk = SimDisk::new(1);
-    let db = filled(&disk, 100);
+    let db = filled_db(&disk, 100);
     for flushed in [false, true] {
         // A concurrent range delete covers a key that the transaction writes.
         let mut transaction = db.transaction(Isolation::Snapshot);
-        transaction.put(db.default_keyspace(), &numbered(5), b"mine").unwrap();
-        db.delete_range(&numbered(3)[..]..&numbered(9)[..]).unwrap();
+        transaction.put(db.default_keyspace(), &numbered_key(5), b"mine").unwrap();
+        db.delete_range(&numbered_key(3)[..]..&numbered_key(9)[..]).unwrap();
         if flushed {
             db.flush().unwrap();
         }
@@ -371,28 +371,28 @@ fn a_transaction_meets_range_deletes() {
             [(15, 30, true), (20, 21, true), (40, 50, false), (30, 31, false)]
         {
             let mut transaction = db.transaction(Isolation::Serializable);
-            let (lower, upper) = (numbered(10), numbered(30));
+            let (lower, upper) = (numbered_key(10), numbered_key(30));
             let range = transaction.range(db.default_keyspace(), &lower[..]..&upper[..]).unwrap();
             let count = range.filter(|entry| entry.is_ok()).count();
             assert!(count > 0);
             transaction.put(db.default_keyspace(), b"zz", b"1").unwrap();
-            db.delete_range(&numbered(from)[..]..&numbered(to)[..]).unwrap();
+            db.delete_range(&numbered_key(from)[..]..&numbered_key(to)[..]).unwrap();
             if flushed {
                 db.flush().unwrap();
             }
             let result = transaction.commit(&WriteOptions::default());
             assert_eq!(result.is_err(), conflict, "{from} to {to}, flushed: {flushed}: {result:?}");
             for n in 0..100 {
-                db.put(&numbered(n), b"again").unwrap();
+                db.put(&numbered_key(n), b"again").unwrap();
             }
         }
     }
 }
 
 #[test]
-fn bad_and_empty_ranges_change_nothing() {
+fn invalid_and_empty_ranges_have_no_effect() {
     let disk = SimDisk::new(1);
-    let db = filled(&disk, 10);
+    let db = filled_db(&disk, 10);
     let sequence = db.snapshot().sequence();
     let range = |from: &'static str, to: &'static str| from.as_bytes()..to.as_bytes();
     db.delete_range(range("k", "k")).unwrap();
@@ -423,7 +423,7 @@ fn bad_and_empty_ranges_change_nothing() {
 }
 
 #[test]
-fn what_scans_stumble_over_is_compacted_away_and_nothing_else_is() {
+fn scanning_deleted_entries_triggers_their_compaction() {
     for by_range in [false, true] {
         let entries = |db: &Db| db.default_keyspace().estimate(..).unwrap().entries;
         let disk = SimDisk::new(1);
@@ -433,27 +433,27 @@ fn what_scans_stumble_over_is_compacted_away_and_nothing_else_is() {
         options.default_keyspace.level0_tables = 8;
         let db = open(&disk, &options).unwrap();
         for n in 0..8000 {
-            db.put(&numbered(n), b"v").unwrap();
+            db.put(&numbered_key(n), b"v").unwrap();
         }
         db.compact().unwrap();
         for n in 0..6000 {
             if by_range {
                 // Put the covered keys in the same memtable as the range delete and a newer entry,
                 // so that the scan cannot skip that whole source.
-                db.put(&numbered(n), b"w").unwrap();
+                db.put(&numbered_key(n), b"w").unwrap();
             } else {
-                db.delete(&numbered(n)).unwrap();
+                db.delete(&numbered_key(n)).unwrap();
             }
         }
         if by_range {
-            db.delete_range(..&numbered(6000)[..]).unwrap();
-            db.put(&numbered(7999), b"w").unwrap();
+            db.delete_range(..&numbered_key(6000)[..]).unwrap();
+            db.put(&numbered_key(7999), b"w").unwrap();
         }
         db.wait_for_compactions().unwrap();
         assert!(entries(&db) >= 8000, "compacted before any scan: {} entries", entries(&db));
         let mut cursor = db.default_keyspace().cursor(&ReadOptions::default()).unwrap();
         assert!(cursor.seek_to_first().unwrap());
-        assert_eq!(cursor.key(), numbered(6000));
+        assert_eq!(cursor.key(), numbered_key(6000));
         drop(cursor);
         db.wait_for_compactions().unwrap();
         assert!(entries(&db) <= 2001, "by_range {by_range}: {} entries remain", entries(&db));
@@ -462,7 +462,7 @@ fn what_scans_stumble_over_is_compacted_away_and_nothing_else_is() {
 }
 
 #[test]
-fn a_forgotten_range_delete_does_not_come_back() {
+fn discarded_range_delete_does_not_reappear() {
     // A discarded range delete must be removed from the manifest before a newer entry's sequence
     // number is zeroed. Otherwise it would take effect again when a compaction merges two tables
     // outside the range into one that spans it.
@@ -497,19 +497,19 @@ fn a_forgotten_range_delete_does_not_come_back() {
 }
 
 #[test]
-fn ranges_inside_one_another_stay_one() {
+fn nested_range_deletes_are_coalesced() {
     let disk = SimDisk::new(1);
-    let db = filled(&disk, 2000);
+    let db = filled_db(&disk, 2000);
     // Nested ranges in separate flushes are coalesced.
     for n in 1..400 {
-        db.delete_range(..&numbered(n)[..]).unwrap();
+        db.delete_range(..&numbered_key(n)[..]).unwrap();
         db.flush().unwrap();
     }
     assert!(db.stats().keyspaces[0].range_deletes <= 1);
     // So are nested ranges in one batch, because no reader can see a partial batch.
     let mut batch = WriteBatch::new();
     for n in 400..1900 {
-        batch.delete_range(db.default_keyspace(), ..&numbered(n)[..]).unwrap();
+        batch.delete_range(db.default_keyspace(), ..&numbered_key(n)[..]).unwrap();
     }
     db.write(&batch, &WriteOptions::default()).unwrap();
     // Keeping every sequence number in every fragment would take 9 MB.
@@ -525,7 +525,7 @@ fn ranges_inside_one_another_stay_one() {
 }
 
 #[test]
-fn ranges_that_cut_into_level_0_only_are_applied_in_time() {
+fn range_deletes_overlapping_only_level0_do_not_accumulate() {
     let disk = SimDisk::new(1);
     let mut options = tiny_options();
     options.write_buffer_bytes = Some(1 << 20);
@@ -534,26 +534,26 @@ fn ranges_that_cut_into_level_0_only_are_applied_in_time() {
     db.put(b"a", b"1").unwrap();
     db.put(b"z", b"1").unwrap();
     db.flush().unwrap();
-    let mut most = 0;
+    let mut max_ranges = 0;
     for n in 0..30_000u64 {
         let (from, to) = (format!("k{n:06}a"), format!("k{n:06}b"));
         db.delete_range(from.as_bytes()..to.as_bytes()).unwrap();
         if n % 2000 == 0 {
             db.flush().unwrap();
             db.wait_for_compactions().unwrap();
-            most = most.max(db.stats().keyspaces[0].range_deletes);
+            max_ranges = max_ranges.max(db.stats().keyspaces[0].range_deletes);
         }
     }
-    assert!((4000..16_000).contains(&most), "{most}");
+    assert!((4000..16_000).contains(&max_ranges), "{max_ranges}");
     assert_eq!(contents(&db).len(), 2);
 }
 
 #[test]
-fn what_a_snapshot_held_back_is_done_when_it_has_gone() {
+fn covered_tables_are_dropped_after_snapshot_release() {
     let directory = tempfile::tempdir().unwrap();
     let db = Db::open(directory.path(), tiny_options()).unwrap();
     for n in 0..100 {
-        db.put(&numbered(n), b"v").unwrap();
+        db.put(&numbered_key(n), b"v").unwrap();
     }
     db.flush().unwrap();
     let snapshot = db.snapshot();

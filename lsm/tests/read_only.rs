@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::world::{History, contents, work};
+use common::workload::{History, contents, run_workload};
 use common::{Random, open, other_options, tiny_options};
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ fn open_read_only(disk: &SimDisk, path: &str) -> Result<Db> {
 }
 
 /// Returns the name and contents of every file in the database directory.
-fn bytes_of(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
+fn read_all_files(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
     let directory = Path::new("/db");
     let read = |name: String| {
         let file = disk.open(&directory.join(&name), OpenMode::READ).unwrap();
@@ -30,27 +30,27 @@ fn bytes_of(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
     disk.list(directory).unwrap().into_iter().map(read).collect()
 }
 
-fn filled(seed: u64) -> (SimDisk, Db, History) {
+fn filled_db(seed: u64) -> (SimDisk, Db, History) {
     let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
     let db = open(&disk, &tiny_options()).unwrap();
     db.create_keyspace("other", other_options()).unwrap();
     let mut history = History::default();
-    work(&db, &mut random, &mut history, 200).unwrap();
+    run_workload(&db, &mut random, &mut history, 200).unwrap();
     db.delete_range(&b"key100"[..]..b"key120").unwrap();
     (disk, db, history)
 }
 
 #[test]
-fn a_reader_sees_what_the_next_opening_would_see_and_leaves_no_trace() {
+fn read_only_open_sees_recovered_state_and_modifies_nothing() {
     // Checks guarantee 3 of `db::open::startup` after a clean close, a kill and a power cut.
     for seed in 0..16 {
-        let (disk, db, _) = filled(seed);
+        let (disk, db, _) = filled_db(seed);
         let killed = disk.after_kill();
         let cut = disk.after_power_cut(seed, LossModel::Random);
         db.close().unwrap();
         for image in [disk, killed, cut] {
-            let (before, calls) = (bytes_of(&image), image.io_count());
-            image.fail_matching(|call, _| writes(call), libc::EROFS, false);
+            let (before, calls) = (read_all_files(&image), image.io_count());
+            image.fail_matching(|call, _| is_mutation(call), libc::EROFS, false);
             let reader = open_read_only(&image, "/db").unwrap();
             let second = open_read_only(&image, "/db").unwrap();
             let seen = contents(&reader);
@@ -64,20 +64,20 @@ fn a_reader_sees_what_the_next_opening_would_see_and_leaves_no_trace() {
                 assert_eq!(found.as_deref(), Some(cursor.value()));
                 (entries, is_entry) = (entries + 1, cursor.prev().unwrap());
             }
-            assert_eq!(entries, seen.keys().filter(|(of, _)| *of == 0).count());
+            assert_eq!(entries, seen.keys().filter(|(id, _)| *id == 0).count());
             while reader.step().unwrap() {}
             reader.close().unwrap();
             drop(second);
             assert!(image.io_count() > calls && image.fired() == 0, "seed {seed}: the read-only database attempted a write or did no I/O");
             image.clear_faults();
-            assert!(bytes_of(&image) == before, "seed {seed}: the read-only database modified a file");
+            assert!(read_all_files(&image) == before, "seed {seed}: the read-only database modified a file");
             let db = open(&image, &tiny_options()).unwrap();
             assert_eq!(contents(&db), seen, "seed {seed}");
         }
     }
 }
 
-fn writes(call: Call) -> bool {
+fn is_mutation(call: Call) -> bool {
     use Call::{CreateDirectory, Link, Map, Remove, Rename, SetSize, Sync, SyncDirectory, Write};
     matches!(
         call,
@@ -86,34 +86,34 @@ fn writes(call: Call) -> bool {
 }
 
 #[test]
-fn everything_that_writes_is_refused_and_changes_nothing() {
-    let (disk, db, history) = filled(1);
+fn all_write_operations_are_rejected() {
+    let (disk, db, history) = filled_db(1);
     db.close().unwrap();
     let db = open_read_only(&disk, "/db").unwrap();
-    let refused =
-        |answer: Result<()>| assert!(matches!(answer, Err(Error::ReadOnly)), "{answer:?}");
+    let assert_read_only =
+        |result: Result<()>| assert!(matches!(result, Err(Error::ReadOnly)), "{result:?}");
     let (keyspace, options) = (db.default_keyspace(), WriteOptions::default());
-    refused(db.put(b"a", b"1"));
-    refused(db.delete(b"a"));
-    refused(db.delete_range(..));
-    refused(db.flush());
-    refused(db.compact());
+    assert_read_only(db.put(b"a", b"1"));
+    assert_read_only(db.delete(b"a"));
+    assert_read_only(db.delete_range(..));
+    assert_read_only(db.flush());
+    assert_read_only(db.compact());
     db.wait_for_compactions().unwrap();
-    refused(keyspace.set_guard_keys(["a"]));
-    refused(db.create_keyspace("new", KeyspaceOptions::default()).map(drop));
-    refused(db.drop_keyspace("other"));
-    refused(db.checkpoint("/copy").map(drop));
-    refused(keyspace.ingest(&["/none"], &IngestOptions::default()).map(drop));
+    assert_read_only(keyspace.set_guard_keys(["a"]));
+    assert_read_only(db.create_keyspace("new", KeyspaceOptions::default()).map(drop));
+    assert_read_only(db.drop_keyspace("other"));
+    assert_read_only(db.checkpoint("/copy").map(drop));
+    assert_read_only(keyspace.ingest(&["/none"], &IngestOptions::default()).map(drop));
     let mut batch = WriteBatch::new();
     batch.put(keyspace, b"a", &[0; 60_000]).unwrap();
-    refused(db.write(&batch, &options));
+    assert_read_only(db.write(&batch, &options));
     batch.put(keyspace, b"b", &[0; 60_000]).unwrap();
-    refused(db.write(&batch, &options));
+    assert_read_only(db.write(&batch, &options));
     let mut transaction = db.transaction(Isolation::Serializable);
     transaction.put(keyspace, b"a", b"1").unwrap();
-    refused(transaction.commit(&options));
+    assert_read_only(transaction.commit(&options));
     let health = db.health();
-    assert!(matches!(health.state, HealthState::ReadOnly) && !health.takes_writes());
+    assert!(matches!(health.state, HealthState::ReadOnly) && !health.accepts_writes());
     assert!(health.to_string().starts_with("read-only"));
     // Reads still work, and so does an export to another directory.
     let files = keyspace.export(.., "/files", &ReadOptions::default()).unwrap();
@@ -130,8 +130,8 @@ fn everything_that_writes_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn readers_and_a_writer_keep_each_other_out() {
-    let (disk, db, _) = filled(1);
+fn read_only_and_writable_opens_exclude_each_other() {
+    let (disk, db, _) = filled_db(1);
     assert!(matches!(open_read_only(&disk, "/db"), Err(Error::Locked { .. })));
     drop(db);
     let readers = [open_read_only(&disk, "/db").unwrap(), open_read_only(&disk, "/db").unwrap()];
@@ -143,8 +143,8 @@ fn readers_and_a_writer_keep_each_other_out() {
     open(&disk, &tiny_options()).unwrap();
 
     // Repeat the checks on real files.
-    let home = tempfile::tempdir().unwrap();
-    let path = home.path().join("db");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
     let writer = Db::open(&path, tiny_options()).unwrap();
     writer.put(b"a", b"1").unwrap();
     assert!(matches!(Db::open_read_only(&path, tiny_options()), Err(Error::Locked { .. })));
@@ -159,8 +159,8 @@ fn readers_and_a_writer_keep_each_other_out() {
 }
 
 #[test]
-fn a_checkpoint_that_was_never_opened_gets_no_file_by_being_read() {
-    let (disk, db, history) = filled(2);
+fn read_only_open_of_a_checkpoint_creates_no_files() {
+    let (disk, db, history) = filled_db(2);
     db.checkpoint("/copy").unwrap();
     let names = disk.list(Path::new("/copy")).unwrap();
     let copy = open_read_only(&disk, "/copy").unwrap();
@@ -171,11 +171,11 @@ fn a_checkpoint_that_was_never_opened_gets_no_file_by_being_read() {
 }
 
 #[test]
-fn what_cannot_be_read_is_told() {
+fn missing_or_corrupt_database_is_reported() {
     let disk = SimDisk::new(1);
     assert!(matches!(open_read_only(&disk, "/db"), Err(Error::NotADatabase { .. })));
     assert!(disk.list(Path::new("/db")).is_err(), "the failed open created the directory");
-    let (disk, db, _) = filled(1);
+    let (disk, db, _) = filled_db(1);
     db.close().unwrap();
     let manifest = disk.list(Path::new("/db")).unwrap();
     let manifest = manifest.iter().find(|name| name.starts_with("MANIFEST")).unwrap();
@@ -185,7 +185,7 @@ fn what_cannot_be_read_is_told() {
 }
 
 #[test]
-fn a_log_that_memory_does_not_hold_is_refused_with_what_to_do() {
+fn wal_larger_than_memory_limit_is_rejected() {
     let disk = SimDisk::new(1);
     let mut large = Options::default();
     large.memory_limit = 64 << 20;
@@ -195,8 +195,8 @@ fn a_log_that_memory_does_not_hold_is_refused_with_what_to_do() {
         db.put(&number.to_be_bytes(), &[7; 1000]).unwrap();
     }
     drop(db);
-    let refused = open_read_only(&disk, "/db").unwrap_err();
-    assert!(matches!(refused, Error::InvalidOption { option: "memory_limit", .. }), "{refused}");
+    let error = open_read_only(&disk, "/db").unwrap_err();
+    assert!(matches!(error, Error::InvalidOption { option: "memory_limit", .. }), "{error}");
     let environment = Environment::manual(Arc::new(disk.clone()));
     let db = Db::open_read_only_in(environment, "/db", large).unwrap();
     assert_eq!(db.default_keyspace().range(.., &ReadOptions::default()).unwrap().count(), 10_000);

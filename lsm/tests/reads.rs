@@ -8,14 +8,14 @@ use common::{open, tiny_options};
 use std::path::Path;
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::SimDisk;
-use treering_lsm::{Db, Error, FilterPolicy, Place, ReadOptions};
+use treering_lsm::{Db, Error, FilterPolicy, KeyLocation, ReadOptions};
 
 fn key(number: u32) -> Vec<u8> {
     format!("key{number:04}").into_bytes()
 }
 
 /// Creates a database with 2,000 keys in tables and an empty cache.
-fn filled(disk: &SimDisk) -> Db {
+fn filled_db(disk: &SimDisk) -> Db {
     let db = open(disk, &tiny_options()).unwrap();
     (0..2000).for_each(|number| db.put(&key(number), &[7; 100]).unwrap());
     db.compact().unwrap();
@@ -25,10 +25,10 @@ fn filled(disk: &SimDisk) -> Db {
 /// Simulations must be reproducible (guarantee 6 of `io::sim`), so the order of block reads must
 /// not depend on a randomly seeded hash.
 #[test]
-fn a_multi_get_never_asks_for_its_blocks_in_another_order() {
+fn multi_get_reads_blocks_in_deterministic_order() {
     let trace = || {
         let disk = SimDisk::new(1);
-        let db = filled(&disk);
+        let db = filled_db(&disk);
         let keys: Vec<Vec<u8>> = (0..40).map(|number| key(number * 50)).collect();
         let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
         let options = ReadOptions { fill_cache: false, ..ReadOptions::default() };
@@ -42,8 +42,8 @@ fn a_multi_get_never_asks_for_its_blocks_in_another_order() {
 /// Filters are disabled, so a lookup reads each of the 3 L0 tables, and then the level below, until
 /// it finds the key.
 #[test]
-fn a_multi_get_goes_on_to_older_tables_and_reads_what_single_gets_read() {
-    let layered = |disk: &SimDisk| {
+fn multi_get_matches_single_gets_in_results_and_read_count() {
+    let layered_db = |disk: &SimDisk| {
         let mut options = tiny_options();
         options.default_keyspace.filter = FilterPolicy::None;
         let db = open(disk, &options).unwrap();
@@ -62,46 +62,46 @@ fn a_multi_get_goes_on_to_older_tables_and_reads_what_single_gets_read() {
     // duplicates and some were never written.
     let keys: Vec<Vec<u8>> = (0..300).map(|number| key(number * 37 % 2100)).collect();
     let keys: Vec<&[u8]> = keys.iter().chain(&keys[..50]).map(Vec::as_slice).collect();
-    let (one_disk, many_disk) = (SimDisk::new(3), SimDisk::new(3));
-    let (one, many) = (layered(&one_disk), layered(&many_disk));
-    let (one_began, many_began) = (one_disk.io_count(), many_disk.io_count());
-    let expected: Vec<_> = keys.iter().map(|key| one.get(key).unwrap()).collect();
-    let ask = |options: &ReadOptions| -> Vec<_> {
-        let found = many.default_keyspace().multi_get(&keys, options);
+    let (get_disk, multi_get_disk) = (SimDisk::new(3), SimDisk::new(3));
+    let (get_db, multi_get_db) = (layered_db(&get_disk), layered_db(&multi_get_disk));
+    let (get_start, multi_get_start) = (get_disk.io_count(), multi_get_disk.io_count());
+    let expected: Vec<_> = keys.iter().map(|key| get_db.get(key).unwrap()).collect();
+    let multi_get = |options: &ReadOptions| -> Vec<_> {
+        let found = multi_get_db.default_keyspace().multi_get(&keys, options);
         found.into_iter().map(Result::unwrap).collect()
     };
-    assert_eq!(ask(&ReadOptions::default()), expected);
-    let asked = many_disk.io_count() - many_began;
-    assert_eq!(asked, one_disk.io_count() - one_began);
-    assert!(asked > 100, "only {asked} reads");
-    assert_eq!(ask(&ReadOptions::default()), expected);
-    assert_eq!(many_disk.io_count() - many_began, asked, "the second multi_get should read only from the cache");
-    let nothing_kept = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-    assert_eq!(ask(&nothing_kept), expected);
+    assert_eq!(multi_get(&ReadOptions::default()), expected);
+    let read_count = multi_get_disk.io_count() - multi_get_start;
+    assert_eq!(read_count, get_disk.io_count() - get_start);
+    assert!(read_count > 100, "only {read_count} reads");
+    assert_eq!(multi_get(&ReadOptions::default()), expected);
+    assert_eq!(multi_get_disk.io_count() - multi_get_start, read_count, "the second multi_get should read only from the cache");
+    let no_fill = ReadOptions { fill_cache: false, ..ReadOptions::default() };
+    assert_eq!(multi_get(&no_fill), expected);
 }
 
 #[test]
-fn a_key_is_located_where_a_get_finds_it_and_nowhere_once_it_is_gone() {
-    let db = filled(&SimDisk::new(2));
+fn locate_returns_the_location_of_the_newest_visible_entry() {
+    let db = filled_db(&SimDisk::new(2));
     let keyspace = db.default_keyspace();
-    let now = ReadOptions::default();
-    let old = ReadOptions { snapshot: Some(db.snapshot()), ..ReadOptions::default() };
-    assert_eq!(keyspace.locate(&key(5), &now).unwrap(), Some(Place::Level(6)));
-    assert_eq!(keyspace.locate(b"never written", &now).unwrap(), None);
+    let latest = ReadOptions::default();
+    let snapshot_options = ReadOptions { snapshot: Some(db.snapshot()), ..ReadOptions::default() };
+    assert_eq!(keyspace.locate(&key(5), &latest).unwrap(), Some(KeyLocation::Level(6)));
+    assert_eq!(keyspace.locate(b"never written", &latest).unwrap(), None);
     keyspace.delete(&key(5)).unwrap();
-    assert_eq!(keyspace.locate(&key(5), &now).unwrap(), Some(Place::Memtable));
-    assert_eq!(keyspace.locate(&key(5), &old).unwrap(), Some(Place::Level(6)));
+    assert_eq!(keyspace.locate(&key(5), &latest).unwrap(), Some(KeyLocation::Memtable));
+    assert_eq!(keyspace.locate(&key(5), &snapshot_options).unwrap(), Some(KeyLocation::Level(6)));
     db.flush().unwrap();
-    assert_eq!(keyspace.locate(&key(5), &now).unwrap(), Some(Place::Level(0)));
-    drop(old);
+    assert_eq!(keyspace.locate(&key(5), &latest).unwrap(), Some(KeyLocation::Level(0)));
+    drop(snapshot_options);
     db.compact().unwrap();
-    assert_eq!(keyspace.locate(&key(5), &now).unwrap(), None);
+    assert_eq!(keyspace.locate(&key(5), &latest).unwrap(), None);
 }
 
 #[test]
-fn an_estimate_is_right_to_about_a_block_of_each_table() {
+fn estimate_is_accurate_to_about_one_block_per_table() {
     let disk = SimDisk::new(1);
-    let db = filled(&disk);
+    let db = filled_db(&disk);
     let keyspace = db.default_keyspace();
     let whole = keyspace.estimate(..).unwrap();
     assert_eq!(whole.entries, 2000);
@@ -112,47 +112,47 @@ fn an_estimate_is_right_to_about_a_block_of_each_table() {
     let right = keyspace.estimate(&middle[..]..&last[..]).unwrap();
     assert!((780..=820).contains(&left.entries), "{left:?}");
     assert!(whole.entries - left.entries - right.entries <= 2, "{left:?} {right:?}");
-    let nothing = [keyspace.estimate(&last[..]..), keyspace.estimate(&middle[..]..&first[..])];
-    assert!(nothing.iter().all(|found| found.as_ref().is_ok_and(|found| found.file_bytes == 0)));
+    let empty_ranges = [keyspace.estimate(&last[..]..), keyspace.estimate(&middle[..]..&first[..])];
+    assert!(empty_ranges.iter().all(|found| found.as_ref().is_ok_and(|found| found.file_bytes == 0)));
     // Estimates use only the manifest and the table indexes, and ignore the memtables.
     db.put(b"unflushed", b"1").unwrap();
     assert_eq!(keyspace.estimate(..).unwrap(), whole);
 }
 
 #[test]
-fn a_refreshed_cursor_sees_now_stays_on_its_key_and_lets_go_of_dead_tables() {
+fn cursor_refresh_keeps_position_and_releases_obsolete_tables() {
     let disk = SimDisk::new(1);
-    let db = filled(&disk);
+    let db = filled_db(&disk);
     let keyspace = db.default_keyspace();
     let tables =
         || disk.list(Path::new("/db")).unwrap().iter().filter(|n| n.ends_with("sst")).count();
-    let at = |snapshot| {
+    let cursor_at = |snapshot| {
         let options = ReadOptions { snapshot, upper_bound: Some(key(1999)), ..Default::default() };
         keyspace.cursor(&options).unwrap()
     };
-    let (mut now, mut then) = (at(None), at(Some(db.snapshot())));
-    assert!(now.seek(&key(700)).unwrap() && then.seek(&key(700)).unwrap());
+    let (mut latest, mut pinned) = (cursor_at(None), cursor_at(Some(db.snapshot())));
+    assert!(latest.seek(&key(700)).unwrap() && pinned.seek(&key(700)).unwrap());
     let before = tables();
     (0..2000).for_each(|number| db.put(&key(number), b"new").unwrap());
     db.delete(&key(700)).unwrap();
     db.compact().unwrap();
     assert!(tables() > before, "the cursors should pin the old tables: {} tables, {before} before", tables());
-    assert_eq!((now.key(), now.value()), (&key(700)[..], &[7; 100][..]));
-    assert!(now.refresh().unwrap() && then.refresh().unwrap());
-    assert_eq!((now.key(), now.value()), (&key(701)[..], &b"new"[..]));
-    assert_eq!((then.key(), then.value()), (&key(700)[..], &[7; 100][..]));
-    assert!(now.prev().unwrap() && then.prev().unwrap());
-    assert_eq!((now.key(), then.key()), (&key(699)[..], &key(699)[..]));
+    assert_eq!((latest.key(), latest.value()), (&key(700)[..], &[7; 100][..]));
+    assert!(latest.refresh().unwrap() && pinned.refresh().unwrap());
+    assert_eq!((latest.key(), latest.value()), (&key(701)[..], &b"new"[..]));
+    assert_eq!((pinned.key(), pinned.value()), (&key(700)[..], &[7; 100][..]));
+    assert!(latest.prev().unwrap() && pinned.prev().unwrap());
+    assert_eq!((latest.key(), pinned.key()), (&key(699)[..], &key(699)[..]));
     // A refresh keeps the bounds, and an invalid cursor stays invalid.
-    assert!(now.seek_to_last().unwrap());
-    assert_eq!(now.key(), key(1998));
-    assert!(!now.next().unwrap() && !now.refresh().unwrap());
-    drop(then);
+    assert!(latest.seek_to_last().unwrap());
+    assert_eq!(latest.key(), key(1998));
+    assert!(!latest.next().unwrap() && !latest.refresh().unwrap());
+    drop(pinned);
     (0..2000).for_each(|number| db.put(&key(number), b"newer").unwrap());
     db.compact().unwrap();
-    now.refresh().unwrap();
+    latest.refresh().unwrap();
     while db.step().unwrap() {}
     assert!(tables() <= before, "obsolete tables are still pinned: {} tables, {before} before", tables());
     db.close().unwrap();
-    assert!(matches!(now.refresh(), Err(Error::Closed)));
+    assert!(matches!(latest.refresh(), Err(Error::Closed)));
 }

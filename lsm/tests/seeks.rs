@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::watched::WatchedDisk;
+use common::recording_disk::RecordingDisk;
 use common::{Random, tiny_options};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -31,15 +31,15 @@ fn options(direct_io: bool) -> Options {
     options
 }
 
-fn open(disk: &WatchedDisk, direct_io: bool) -> Db {
+fn open(disk: &RecordingDisk, direct_io: bool) -> Db {
     let environment = Environment::manual(Arc::new(disk.clone()));
     Db::open_in(environment, "/db", options(direct_io)).unwrap()
 }
 
 /// Creates a database with 3,000 keys in one level and [`L0_COUNT`] L0 tables. Each L0 table
 /// overwrites every 8th key and deletes a few keys. The database is reopened to empty its cache.
-fn filled(seed: u64, direct_io: bool) -> (WatchedDisk, Db, Model) {
-    let disk = WatchedDisk::new(seed);
+fn filled_db(seed: u64, direct_io: bool) -> (RecordingDisk, Db, Model) {
+    let disk = RecordingDisk::new(seed);
     let (mut random, mut model) = (Random::new(seed), Model::new());
     let db = open(&disk, direct_io);
     let mut put = |db: &Db, number: u64, model: &mut Model| {
@@ -61,8 +61,8 @@ fn filled(seed: u64, direct_io: bool) -> (WatchedDisk, Db, Model) {
     db.close().unwrap();
     let db = open(&disk, direct_io);
     // Open the tables without caching any data blocks.
-    let nothing_kept = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-    let mut cursor = db.default_keyspace().cursor(&nothing_kept).unwrap();
+    let no_fill = ReadOptions { fill_cache: false, ..ReadOptions::default() };
+    let mut cursor = db.default_keyspace().cursor(&no_fill).unwrap();
     cursor.seek_to_first().unwrap();
     cursor.seek_to_last().unwrap();
     disk.take();
@@ -70,45 +70,45 @@ fn filled(seed: u64, direct_io: bool) -> (WatchedDisk, Db, Model) {
 }
 
 #[test]
-fn a_cold_seek_asks_for_the_blocks_of_all_sources_at_once() {
+fn cold_seek_reads_all_sources_in_one_batch() {
     for direct_io in [false, true] {
-        let (disk, db, model) = filled(1, direct_io);
+        let (disk, db, model) = filled_db(1, direct_io);
         for fill_cache in [false, true] {
             let options = ReadOptions { fill_cache, ..ReadOptions::default() };
             let mut cursor = db.default_keyspace().cursor(&options).unwrap();
             // Every source contains this key, so none needs to read a second block.
             assert!(cursor.seek(&key(1600)).unwrap());
             assert_eq!((cursor.key(), cursor.value()), (&key(1600)[..], &model[&key(1600)][..]));
-            let asked = disk.take();
-            assert_eq!((asked.queues.as_slice(), asked.waits()), (&[L0_COUNT + 1][..], 1));
+            let io = disk.take();
+            assert_eq!((io.queues.as_slice(), io.waits()), (&[L0_COUNT + 1][..], 1));
             // A second cursor's seek is served from the cache if `fill_cache` is set.
             let mut cursor = db.default_keyspace().cursor(&options).unwrap();
             assert!(cursor.seek(&key(1600)).unwrap());
-            let asked = disk.take();
-            assert_eq!(asked.reads.len(), if fill_cache { 0 } else { L0_COUNT + 1 });
+            let io = disk.take();
+            assert_eq!(io.reads.len(), if fill_cache { 0 } else { L0_COUNT + 1 });
         }
         let options = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-        type Move = fn(&mut Cursor) -> treering_lsm::Result<bool>;
-        let moves: [Move; 3] = [
+        type Seek = fn(&mut Cursor) -> treering_lsm::Result<bool>;
+        let seeks: [Seek; 3] = [
             |cursor| cursor.seek_for_prev(&key(801)),
             |cursor| cursor.seek_to_first(),
             |cursor| cursor.seek_to_last(),
         ];
-        for go in moves {
+        for seek in seeks {
             let mut cursor = db.default_keyspace().cursor(&options).unwrap();
-            assert!(go(&mut cursor).unwrap());
-            let asked = disk.take();
-            assert_eq!(asked.queues, [L0_COUNT + 1], "{asked:?}");
-            assert!(asked.waits() <= 2, "{asked:?}");
+            assert!(seek(&mut cursor).unwrap());
+            let io = disk.take();
+            assert_eq!(io.queues, [L0_COUNT + 1], "{io:?}");
+            assert!(io.waits() <= 2, "{io:?}");
         }
     }
 }
 
 /// A seek issues the same reads in the same order, regardless of the order in which they complete.
 #[test]
-fn a_seek_never_asks_for_its_blocks_in_another_order() {
+fn seek_reads_blocks_in_deterministic_order() {
     let trace = || {
-        let (disk, db, _) = filled(2, false);
+        let (disk, db, _) = filled_db(2, false);
         let mut cursor = db.default_keyspace().cursor(&ReadOptions::default()).unwrap();
         (0..30).for_each(|number| assert!(cursor.seek(&key(number * 99)).is_ok()));
         (disk.inner.trace(), disk.inner.io_count())
@@ -118,9 +118,9 @@ fn a_seek_never_asks_for_its_blocks_in_another_order() {
 }
 
 #[test]
-fn a_scan_after_a_cold_seek_waits_for_the_device_a_few_times() {
+fn scan_after_cold_seek_needs_few_io_waits() {
     for direct_io in [false, true] {
-        let (disk, db, _) = filled(3, direct_io);
+        let (disk, db, _) = filled_db(3, direct_io);
         for (number, reverse) in [(400, false), (1503, false), (2000, true), (1111, true)] {
             let options = ReadOptions { fill_cache: false, ..ReadOptions::default() };
             let mut cursor = db.default_keyspace().cursor(&options).unwrap();
@@ -128,18 +128,18 @@ fn a_scan_after_a_cold_seek_waits_for_the_device_a_few_times() {
             for _ in 0..100 {
                 assert!(if reverse { cursor.prev() } else { cursor.next() }.unwrap());
             }
-            let asked = disk.take();
+            let io = disk.take();
             // The seek waits once (a reverse scan seeks twice). Each source then waits once or
             // twice, because 100 entries span about 12 blocks.
-            assert!(asked.waits() <= 3 + 2 * (L0_COUNT + 1), "{number}: {asked:?}");
-            assert!(asked.reads.len() > asked.waits());
+            assert!(io.waits() <= 3 + 2 * (L0_COUNT + 1), "{number}: {io:?}");
+            assert!(io.reads.len() > io.waits());
         }
     }
 }
 
 #[test]
-fn nothing_is_read_ahead_beyond_a_bound() {
-    let (disk, db, model) = filled(4, false);
+fn readahead_stops_at_cursor_bounds() {
+    let (disk, db, model) = filled_db(4, false);
     let mut options = ReadOptions { fill_cache: false, ..ReadOptions::default() };
     let read = |options: &ReadOptions, reverse: bool| {
         let mut cursor = db.default_keyspace().cursor(options).unwrap();
@@ -157,7 +157,7 @@ fn nothing_is_read_ahead_beyond_a_bound() {
     for reverse in [false, true] {
         options.lower_bound = None;
         options.upper_bound = None;
-        let (_, free) = read(&options, reverse);
+        let (_, unbounded) = read(&options, reverse);
         let bound = Some(key(if reverse { 970 } else { 1030 }));
         if reverse {
             options.lower_bound = bound
@@ -168,11 +168,11 @@ fn nothing_is_read_ahead_beyond_a_bound() {
         assert!((25..=31).contains(&seen), "{seen}");
         // 30 entries span 4 blocks in the level, and 1 or 2 blocks in each L0 table.
         assert!(bounded <= (6 + 2 * L0_COUNT) * 1200, "{bounded} bytes read");
-        assert!(free > bounded + (16 << 10), "{free} bytes read without a bound, {bounded} with one");
+        assert!(unbounded > bounded + (16 << 10), "{unbounded} bytes read without a bound, {bounded} with one");
     }
 }
 
-fn here(cursor: &Cursor) -> Option<(Vec<u8>, Vec<u8>)> {
+fn current_entry(cursor: &Cursor) -> Option<(Vec<u8>, Vec<u8>)> {
     cursor.valid().then(|| (cursor.key().to_vec(), cursor.value().to_vec()))
 }
 
@@ -181,9 +181,9 @@ fn owned(entry: Option<(&Vec<u8>, &Vec<u8>)>) -> Option<(Vec<u8>, Vec<u8>)> {
 }
 
 #[test]
-fn cold_cursors_show_what_the_model_holds() {
+fn cold_cursors_match_model() {
     for seed in 10..16u64 {
-        let (_disk, db, model) = filled(seed, seed % 2 == 0);
+        let (_disk, db, model) = filled_db(seed, seed % 2 == 0);
         let mut random = Random::new(seed);
         for fill_cache in [false, true] {
             for read_ahead in [false, true] {
@@ -193,7 +193,7 @@ fn cold_cursors_show_what_the_model_holds() {
                     lower_bound.as_ref().is_none_or(|bound| key >= bound)
                         && upper_bound.as_ref().is_none_or(|bound| key < bound)
                 };
-                let shown: Model = model
+                let visible: Model = model
                     .iter()
                     .filter(|(key, _)| inside(key))
                     .map(|(key, value)| (key.clone(), value.clone()))
@@ -209,28 +209,28 @@ fn cold_cursors_show_what_the_model_holds() {
                 for _ in 0..60 {
                     let target = key(random.below(3100));
                     let expected = match random.below(8) {
-                        0 => (cursor.seek_to_first(), shown.iter().next()).1,
-                        1 => (cursor.seek_to_last(), shown.iter().next_back()).1,
+                        0 => (cursor.seek_to_first(), visible.iter().next()).1,
+                        1 => (cursor.seek_to_last(), visible.iter().next_back()).1,
                         2 | 3 => {
                             cursor.seek_for_prev(&target).unwrap();
-                            shown.range(..=target).next_back()
+                            visible.range(..=target).next_back()
                         }
                         _ => {
                             cursor.seek(&target).unwrap();
-                            shown.range(target..).next()
+                            visible.range(target..).next()
                         }
                     };
-                    assert_eq!(here(&cursor), owned(expected), "seed {seed}");
+                    assert_eq!(current_entry(&cursor), owned(expected), "seed {seed}");
                     for _ in 0..random.below(60) {
-                        let Some((at, _)) = here(&cursor) else { break };
+                        let Some((at, _)) = current_entry(&cursor) else { break };
                         let expected = if random.one_in(12) {
                             cursor.prev().unwrap();
-                            shown.range(..at).next_back()
+                            visible.range(..at).next_back()
                         } else {
                             cursor.next().unwrap();
-                            shown.range(at..).nth(1)
+                            visible.range(at..).nth(1)
                         };
-                        assert_eq!(here(&cursor), owned(expected), "seed {seed}");
+                        assert_eq!(current_entry(&cursor), owned(expected), "seed {seed}");
                     }
                 }
             }
@@ -239,19 +239,19 @@ fn cold_cursors_show_what_the_model_holds() {
 }
 
 #[test]
-fn an_error_under_one_block_reaches_the_caller_and_the_next_seek_is_whole() {
+fn block_read_error_is_returned_and_the_next_seek_succeeds() {
     let mut fired = 0;
     for direct_io in [false, true] {
-        let (disk, db, model) = filled(5, direct_io);
+        let (disk, db, model) = filled_db(5, direct_io);
         let names = disk.list(Path::new("/db")).unwrap();
         let tables = names.iter().filter(|name| name.ends_with(".sst"));
         for table in tables.map(|name| Path::new("/db").join(name)) {
             for fault in [Fault::Error(5), Fault::Flip, Fault::Short] {
                 let options = ReadOptions { fill_cache: false, ..ReadOptions::default() };
                 let mut cursor = db.default_keyspace().cursor(&options).unwrap();
-                let of: PathBuf = table.clone();
+                let faulty_table: PathBuf = table.clone();
                 disk.inner.fail_matching(
-                    move |call, path| call == Call::Read && path == of,
+                    move |call, path| call == Call::Read && path == faulty_table,
                     fault,
                     true,
                 );

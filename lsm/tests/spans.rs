@@ -12,22 +12,22 @@ use treering_lsm::io::sim::SimDisk;
 
 /// The names of all spans in creation order, and the number that were entered but not yet exited.
 #[derive(Default)]
-struct Seen {
+struct SpanLog {
     names: Mutex<Vec<&'static str>>,
     open: AtomicU64,
 }
 
-static SEEN: Seen = Seen { names: Mutex::new(Vec::new()), open: AtomicU64::new(0) };
+static SPANS: SpanLog = SpanLog { names: Mutex::new(Vec::new()), open: AtomicU64::new(0) };
 
-struct Watcher;
+struct RecordingSubscriber;
 
-impl Subscriber for Watcher {
+impl Subscriber for RecordingSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.target() == "treering"
     }
 
     fn new_span(&self, span: &Attributes<'_>) -> Id {
-        let mut names = SEEN.names.lock().unwrap();
+        let mut names = SPANS.names.lock().unwrap();
         names.push(span.metadata().name());
         Id::from_u64(names.len() as u64)
     }
@@ -39,25 +39,25 @@ impl Subscriber for Watcher {
     fn event(&self, _: &Event<'_>) {}
 
     fn enter(&self, _: &Id) {
-        SEEN.open.fetch_add(1, Ordering::Relaxed);
+        SPANS.open.fetch_add(1, Ordering::Relaxed);
     }
 
     fn exit(&self, _: &Id) {
-        SEEN.open.fetch_sub(1, Ordering::Relaxed);
+        SPANS.open.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 #[test]
-fn every_long_work_has_a_span_and_every_span_ends() {
-    tracing::subscriber::set_global_default(Watcher).unwrap();
+fn long_operations_emit_spans_and_exit_them() {
+    tracing::subscriber::set_global_default(RecordingSubscriber).unwrap();
     let db = open(&SimDisk::new(1), &tiny_options()).unwrap();
     db.put(b"oak", b"1").unwrap();
     db.checkpoint("/copy").unwrap();
     db.put(b"oak", b"2").unwrap();
     db.compact().unwrap();
     db.close().unwrap();
-    let names = SEEN.names.lock().unwrap().clone();
+    let names = SPANS.names.lock().unwrap().clone();
     let expected = ["open", "recovery", "checkpoint", "flush", "flush", "compaction", "close"];
     assert_eq!(names, expected);
-    assert_eq!(SEEN.open.load(Ordering::Relaxed), 0);
+    assert_eq!(SPANS.open.load(Ordering::Relaxed), 0);
 }

@@ -5,7 +5,7 @@
 
 mod common;
 
-use common::{Random, other_options, threaded, tiny_options};
+use common::{Random, other_options, open_threaded, tiny_options};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use treering_lsm::io::sim::{Call, Fault, SimDisk};
 use treering_lsm::{Durability, Error, ReadOptions, WriteBatch, WriteOptions};
@@ -26,11 +26,11 @@ fn number(value: &[u8]) -> u64 {
 /// Readers check that acknowledged writes stay visible, batches are atomic and snapshots are
 /// stable.
 #[test]
-fn what_was_acknowledged_is_seen_by_everybody_from_then_on() {
+fn acknowledged_writes_stay_visible_to_all_readers() {
     let disk = SimDisk::new(1);
     let mut options = tiny_options();
     options.background_jobs = Some(4);
-    let db = threaded(&disk, &options);
+    let db = open_threaded(&disk, &options);
     let other = db.create_keyspace("other", other_options()).unwrap();
     let acknowledged: Vec<AtomicU64> = (0..WRITERS * KEYS).map(|_| AtomicU64::new(0)).collect();
     let done = AtomicBool::new(false);
@@ -75,11 +75,11 @@ fn what_was_acknowledged_is_seen_by_everybody_from_then_on() {
                     let before = acknowledged[slot].load(Ordering::Acquire);
                     let found = db.get(&key(writer, at)).unwrap().map_or(0, |value| number(&value));
                     assert!(found >= before, "{found} < {before}");
-                    let floor: Vec<u64> =
+                    let minimum_rounds: Vec<u64> =
                         acknowledged.iter().map(|round| round.load(Ordering::Acquire)).collect();
                     let snapshot = db.snapshot();
                     let options = ReadOptions { snapshot: Some(snapshot), ..Default::default() };
-                    let all = |backward: bool| {
+                    let scan = |backward: bool| {
                         let range = other.range(.., &options).unwrap();
                         let pairs: Vec<_> = if backward {
                             let mut pairs: Vec<_> = range.rev().map(Result::unwrap).collect();
@@ -93,23 +93,23 @@ fn what_was_acknowledged_is_seen_by_everybody_from_then_on() {
                             .map(|(key, value)| (key, number(&value)))
                             .collect::<Vec<_>>()
                     };
-                    let seen = all(false);
-                    assert_eq!(seen, all(true));
+                    let seen = scan(false);
+                    assert_eq!(seen, scan(true));
                     let keys: Vec<&[u8]> = seen.iter().map(|(key, _)| &key[..]).collect();
                     let values = db.default_keyspace().multi_get(&keys, &options);
                     for ((key, round), value) in seen.iter().zip(values) {
                         let value = value.unwrap().map(|value| number(&value));
                         assert_eq!(value, Some(*round), "{}", key.escape_ascii());
                     }
-                    let seen_of = |slot: usize| {
+                    let round_of_slot = |slot: usize| {
                         let key = key(slot as u64 / KEYS, slot as u64 % KEYS);
                         seen.binary_search_by(|(other, _)| other.cmp(&key))
                             .map_or(0, |at| seen[at].1)
                     };
-                    for (slot, round) in floor.iter().enumerate() {
-                        assert!(seen_of(slot) >= *round, "slot {slot} is older than acknowledged round {round}");
+                    for (slot, round) in minimum_rounds.iter().enumerate() {
+                        assert!(round_of_slot(slot) >= *round, "slot {slot} is older than acknowledged round {round}");
                     }
-                    assert_eq!(seen, all(random.one_in(2)));
+                    assert_eq!(seen, scan(random.one_in(2)));
                 }
             });
         }
@@ -130,7 +130,7 @@ fn what_was_acknowledged_is_seen_by_everybody_from_then_on() {
     db.verify().unwrap();
     db.flush().unwrap();
     db.close().unwrap();
-    let db = threaded(&disk, &options);
+    let db = open_threaded(&disk, &options);
     for writer in 0..WRITERS {
         for at in 0..KEYS {
             assert_eq!(number(&db.get(&key(writer, at)).unwrap().unwrap()), ROUNDS);
@@ -141,17 +141,17 @@ fn what_was_acknowledged_is_seen_by_everybody_from_then_on() {
 /// If a background thread panics, callers that wait for its work must get an error instead of
 /// blocking forever.
 #[test]
-fn a_panic_in_the_background_leaves_nobody_waiting() {
+fn background_panic_poisons_the_database_and_wakes_waiters() {
     for thread in ["treering-flush", "treering-compact"] {
         let disk = SimDisk::new(3);
-        let db = threaded(&disk, &tiny_options());
+        let db = open_threaded(&disk, &tiny_options());
         db.put(b"safe", b"1").unwrap();
         disk.fail_matching(
             move |_, path| {
-                let is = |name: &str| name.starts_with(thread);
-                let there = std::thread::current().name().is_some_and(is);
-                let there = there && !std::thread::panicking();
-                assert!(!there || path.extension().is_none_or(|end| end != "sst"), "planted");
+                let is_target_name = |name: &str| name.starts_with(thread);
+                let on_target_thread = std::thread::current().name().is_some_and(is_target_name);
+                let on_target_thread = on_target_thread && !std::thread::panicking();
+                assert!(!on_target_thread || path.extension().is_none_or(|end| end != "sst"), "planted");
                 false
             },
             Fault::Short,
@@ -168,16 +168,16 @@ fn a_panic_in_the_background_leaves_nobody_waiting() {
         assert_eq!(db.get(b"safe").unwrap().unwrap(), b"1");
         disk.clear_faults();
         drop(db);
-        assert_eq!(threaded(&disk, &tiny_options()).get(b"safe").unwrap().unwrap(), b"1");
+        assert_eq!(open_threaded(&disk, &tiny_options()).get(b"safe").unwrap().unwrap(), b"1");
     }
 }
 
 /// A writer waits for a free memtable through occasional flush failures, but gets an error if
 /// flushes keep failing. Writes succeed again once the disk recovers.
 #[test]
-fn nobody_waits_for_ever_for_a_flush_that_cannot_succeed() {
+fn persistent_flush_failure_returns_an_error_to_stalled_writers() {
     let disk = SimDisk::new(1);
-    let db = threaded(&disk, &tiny_options());
+    let db = open_threaded(&disk, &tiny_options());
     let is_table = |path: &std::path::Path| path.extension().is_some_and(|name| name == "sst");
     disk.fail_matching(move |call, path| call == Call::Sync && is_table(path), 5, false);
     let mut written = 0u64;

@@ -19,44 +19,44 @@ fn key(number: u32) -> [u8; 4] {
 }
 
 /// Creates a database with 120 keys and deletes the first 100.
-fn with_run(disk: &SimDisk) -> Db {
+fn db_with_tombstone_run(disk: &SimDisk) -> Db {
     let db = common::open(disk, &tiny_options()).unwrap();
     (0..DELETED + 20).for_each(|number| db.put(&key(number), b"value").unwrap());
     (0..DELETED).for_each(|number| db.delete(&key(number)).unwrap());
     db
 }
 
-fn first(db: &Db) -> Vec<u8> {
+fn first_key(db: &Db) -> Vec<u8> {
     let mut cursor = db.default_keyspace().cursor(&ReadOptions::default()).unwrap();
     assert!(cursor.seek_to_first().unwrap());
     cursor.key().to_vec()
 }
 
-fn count(db: &Db) -> usize {
+fn count_keys(db: &Db) -> usize {
     db.default_keyspace().range(.., &ReadOptions::default()).unwrap().count()
 }
 
 #[test]
-fn a_run_is_covered_by_the_first_scan_and_by_no_other() {
+fn only_the_first_scan_covers_a_run() {
     for by_range in [false, true] {
         let disk = SimDisk::new(1);
-        let db = with_run(&disk);
+        let db = db_with_tombstone_run(&disk);
         let sequence = || db.snapshot().sequence();
         let before = sequence();
         match by_range {
-            false => assert_eq!(first(&db), key(DELETED)),
-            true => assert_eq!(count(&db), 20),
+            false => assert_eq!(first_key(&db), key(DELETED)),
+            true => assert_eq!(count_keys(&db), 20),
         }
         assert_eq!(sequence(), before + 1);
-        assert_eq!((first(&db), count(&db)), (key(DELETED).to_vec(), 20));
+        assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED).to_vec(), 20));
         assert_eq!(sequence(), before + 1);
         let db = common::open(&disk.after_kill(), &tiny_options()).unwrap();
-        assert_eq!((first(&db), count(&db)), (key(DELETED).to_vec(), 20));
+        assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED).to_vec(), 20));
     }
 }
 
 #[test]
-fn what_came_after_the_moment_of_the_scan_is_not_covered() {
+fn writes_newer_than_the_scan_are_not_covered() {
     let large = |db: &Db| {
         let mut batch = WriteBatch::new();
         batch.put(db.default_keyspace(), &key(7), b"new").unwrap();
@@ -80,18 +80,18 @@ fn what_came_after_the_moment_of_the_scan_is_not_covered() {
         &large,
     ];
     for (at, write) in writes.into_iter().enumerate() {
-        let db = with_run(&SimDisk::new(1));
+        let db = db_with_tombstone_run(&SimDisk::new(1));
         let mut cursor = db.default_keyspace().cursor(&ReadOptions::default()).unwrap();
         write(&db);
         assert!(cursor.seek_to_first().unwrap());
         assert_eq!(cursor.key(), key(DELETED), "the cursor must not see writes made after its creation");
         assert_eq!(db.get(&key(7)).unwrap().as_deref(), Some(&b"new"[..]), "write {at}");
-        assert_eq!(first(&db), key(7));
+        assert_eq!(first_key(&db), key(7));
     }
 }
 
 #[test]
-fn deletes_that_are_in_no_log_come_back_with_what_they_were_part_of() {
+fn covering_unlogged_deletes_keeps_their_batch_atomic() {
     // An unlogged batch moves keys by deleting and rewriting them, and a crash loses that batch. If
     // the range tombstone over its deletes survived, the keys would be lost from both locations.
     let disk = SimDisk::new(1);
@@ -105,25 +105,25 @@ fn deletes_that_are_in_no_log_come_back_with_what_they_were_part_of() {
     }
     let unlogged = WriteOptions { durability: Some(Durability::None) };
     db.write(&batch, &unlogged).unwrap();
-    assert_eq!((first(&db), count(&db)), (key(1000).to_vec(), 50));
+    assert_eq!((first_key(&db), count_keys(&db)), (key(1000).to_vec(), 50));
     db.default_keyspace().put_with(&key(5000), b"value", &WriteOptions::sync()).unwrap();
     let db = common::open(&disk.after_kill(), &tiny_options()).unwrap();
-    assert_eq!(count(&db), 51);
+    assert_eq!(count_keys(&db), 51);
 }
 
 #[test]
-fn a_transaction_takes_no_scan_for_a_change() {
-    let db = with_run(&SimDisk::new(1));
+fn scan_does_not_cause_a_transaction_conflict() {
+    let db = db_with_tombstone_run(&SimDisk::new(1));
     let mut transaction = db.transaction(Isolation::Serializable);
     assert_eq!(transaction.get(db.default_keyspace(), &key(7)).unwrap(), None);
-    assert_eq!((first(&db), count(&db)), (key(DELETED).to_vec(), 20));
+    assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED).to_vec(), 20));
     transaction.put(db.default_keyspace(), &key(7), b"new").unwrap();
     transaction.commit(&WriteOptions::default()).unwrap();
-    assert_eq!(first(&db), key(7));
+    assert_eq!(first_key(&db), key(7));
 }
 
 #[test]
-fn a_writer_loses_nothing_to_those_who_scan_beside_him() {
+fn concurrent_scans_do_not_hide_writes() {
     let mut environment = Environment::manual(Arc::new(SimDisk::new(1)));
     environment.background = Background::Threads;
     let db = Db::open_in(environment, "/db", tiny_options()).unwrap();
@@ -134,7 +134,7 @@ fn a_writer_loses_nothing_to_those_who_scan_beside_him() {
             let (db, is_done) = (&db, &is_done);
             scope.spawn(move || {
                 while !is_done.load(Ordering::Relaxed) {
-                    let (_all, _first) = (by_range.then(|| count(db)), first(db));
+                    let (_all, _first) = (by_range.then(|| count_keys(db)), first_key(db));
                 }
             });
         }

@@ -10,7 +10,7 @@ use treering_lsm::{Db, Durability, Error, Isolation, ReadOptions, Transaction, W
 
 const ISOLATIONS: [Isolation; 2] = [Isolation::Snapshot, Isolation::Serializable];
 
-fn fresh() -> Db {
+fn new_db() -> Db {
     open(&SimDisk::new(1), &tiny_options()).unwrap()
 }
 
@@ -18,7 +18,7 @@ fn commit(transaction: Transaction) -> Result<(), Error> {
     transaction.commit(&WriteOptions::default())
 }
 
-fn is_refused(transaction: Transaction) -> bool {
+fn commit_conflicts(transaction: Transaction) -> bool {
     match commit(transaction) {
         Ok(()) => false,
         Err(Error::Conflict { .. }) => true,
@@ -27,8 +27,8 @@ fn is_refused(transaction: Transaction) -> bool {
 }
 
 #[test]
-fn a_transaction_sees_its_own_writes_over_its_snapshot() {
-    let db = fresh();
+fn transaction_reads_its_own_writes_over_its_snapshot() {
+    let db = new_db();
     let keyspace = db.default_keyspace();
     for name in ["a", "b", "c", "d"] {
         keyspace.put(name.as_bytes(), b"old").unwrap();
@@ -53,13 +53,13 @@ fn a_transaction_sees_its_own_writes_over_its_snapshot() {
 }
 
 #[test]
-fn a_lost_update_is_refused_wherever_the_other_version_has_gone() {
+fn write_conflict_is_detected_in_memtable_and_tables() {
     // The conflicting write must be detected in a memtable, in L0 and after a compaction, whether
     // it is a put or a delete.
     for isolation in ISOLATIONS {
-        for moved in 0..4 {
+        for stage in 0..4 {
             for is_delete in [false, true] {
-                let db = fresh();
+                let db = new_db();
                 db.put(b"k", b"0").unwrap();
                 let mut loser = db.transaction(isolation);
                 let mut winner = db.transaction(isolation);
@@ -69,18 +69,18 @@ fn a_lost_update_is_refused_wherever_the_other_version_has_gone() {
                     true => winner.delete(db.default_keyspace(), b"k").unwrap(),
                 }
                 commit(winner).unwrap();
-                if moved > 0 {
+                if stage > 0 {
                     db.flush().unwrap();
                 }
-                if moved > 1 {
+                if stage > 1 {
                     db.compact().unwrap();
                 }
-                if moved > 2 {
+                if stage > 2 {
                     // Add a newer table that contains only other keys.
                     db.put(b"j", b"1").unwrap();
                     db.flush().unwrap();
                 }
-                assert!(is_refused(loser), "no conflict: {isolation:?}, stage {moved}, delete {is_delete}");
+                assert!(commit_conflicts(loser), "no conflict: {isolation:?}, stage {stage}, delete {is_delete}");
                 let expected = (!is_delete).then_some(&b"winner"[..]);
                 assert_eq!(db.get(b"k").unwrap().as_deref(), expected);
             }
@@ -89,9 +89,9 @@ fn a_lost_update_is_refused_wherever_the_other_version_has_gone() {
 }
 
 #[test]
-fn write_skew_passes_a_snapshot_and_not_a_serializable_transaction() {
+fn write_skew_is_prevented_by_serializable_or_get_for_update() {
     let skew = |isolation: Isolation, for_update: bool| {
-        let db = fresh();
+        let db = new_db();
         let keyspace = db.default_keyspace().clone();
         let (mut one, mut two) = (db.transaction(isolation), db.transaction(isolation));
         for (transaction, read, written) in [(&mut one, b"a", b"b"), (&mut two, b"b", b"a")] {
@@ -103,7 +103,7 @@ fn write_skew_passes_a_snapshot_and_not_a_serializable_transaction() {
             transaction.put(&keyspace, written, b"1").unwrap();
         }
         commit(one).unwrap();
-        is_refused(two)
+        commit_conflicts(two)
     };
     assert!(!skew(Isolation::Snapshot, false));
     assert!(skew(Isolation::Snapshot, true));
@@ -111,9 +111,9 @@ fn write_skew_passes_a_snapshot_and_not_a_serializable_transaction() {
 }
 
 #[test]
-fn a_read_for_update_is_guarded_also_where_nothing_is_written() {
+fn get_for_update_is_validated_in_a_transaction_without_writes() {
     for isolation in ISOLATIONS {
-        let db = fresh();
+        let db = new_db();
         let keyspace = db.default_keyspace();
         let begin = || {
             let mut transaction = db.transaction(isolation);
@@ -121,17 +121,17 @@ fn a_read_for_update_is_guarded_also_where_nothing_is_written() {
             transaction.get(keyspace, b"other").unwrap();
             transaction
         };
-        let (quiet, beside, lost) = (begin(), begin(), begin());
-        assert!(!is_refused(quiet));
+        let (uncontended, unrelated, contended) = (begin(), begin(), begin());
+        assert!(!commit_conflicts(uncontended));
         keyspace.put(b"other", b"1").unwrap();
-        assert!(!is_refused(beside), "plain reads must not conflict in a transaction that writes nothing");
+        assert!(!commit_conflicts(unrelated), "plain reads must not conflict in a transaction that writes nothing");
         keyspace.put(b"lease", b"taken").unwrap();
-        assert!(is_refused(lost));
+        assert!(commit_conflicts(contended));
     }
 }
 
 #[test]
-fn a_range_that_cannot_be_read_on_ends_and_shows_no_own_writes_behind_the_gap() {
+fn transaction_scan_ends_at_the_first_read_error() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
     let key = |number: u32| format!("key{number:04}").into_bytes();
@@ -158,34 +158,34 @@ fn a_range_that_cannot_be_read_on_ends_and_shows_no_own_writes_behind_the_gap() 
 }
 
 #[test]
-fn a_phantom_is_a_conflict_of_a_serializable_transaction() {
+fn serializable_transaction_detects_phantoms() {
     for flushed in [false, true] {
-        let db = fresh();
+        let db = new_db();
         let keyspace = db.default_keyspace();
-        let mut counts = db.transaction(Isolation::Serializable);
-        let mut beside = db.transaction(Isolation::Serializable);
+        let mut counting = db.transaction(Isolation::Serializable);
+        let mut unrelated = db.transaction(Isolation::Serializable);
         let (from, to) = (&b"b"[..], &b"d"[..]);
-        assert_eq!(counts.range(keyspace, from..to).unwrap().count(), 0);
-        assert_eq!(beside.range(keyspace, to..).unwrap().count(), 0);
-        counts.put(keyspace, b"count", b"0").unwrap();
-        beside.put(keyspace, b"beside", b"0").unwrap();
+        assert_eq!(counting.range(keyspace, from..to).unwrap().count(), 0);
+        assert_eq!(unrelated.range(keyspace, to..).unwrap().count(), 0);
+        counting.put(keyspace, b"count", b"0").unwrap();
+        unrelated.put(keyspace, b"beside", b"0").unwrap();
         keyspace.put(b"c", b"phantom").unwrap();
         if flushed {
             db.flush().unwrap();
         }
-        assert!(is_refused(counts));
-        assert!(!is_refused(beside), "a write outside the scanned range must not conflict");
+        assert!(commit_conflicts(counting));
+        assert!(!commit_conflicts(unrelated), "a write outside the scanned range must not conflict");
     }
 }
 
 #[test]
-fn bad_input_changes_nothing_and_an_empty_transaction_commits() {
-    let (db, other) = (fresh(), fresh());
+fn invalid_input_is_rejected_and_empty_transaction_commits() {
+    let (db, other) = (new_db(), new_db());
     let mut transaction = db.transaction(Isolation::Snapshot);
-    let refused = transaction.put(other.default_keyspace(), b"k", b"v");
-    assert!(matches!(refused, Err(Error::InvalidOption { option: "transaction", .. })));
-    let refused = transaction.put(db.default_keyspace(), b"", b"v");
-    assert!(matches!(refused, Err(Error::KeyTooLarge { .. })));
+    let result = transaction.put(other.default_keyspace(), b"k", b"v");
+    assert!(matches!(result, Err(Error::InvalidOption { option: "transaction", .. })));
+    let result = transaction.put(db.default_keyspace(), b"", b"v");
+    assert!(matches!(result, Err(Error::KeyTooLarge { .. })));
     assert!(transaction.is_empty());
     db.put(b"k", b"v").unwrap();
     commit(transaction).unwrap();
@@ -198,21 +198,21 @@ fn bad_input_changes_nothing_and_an_empty_transaction_commits() {
 type Map = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
 
 /// An open transaction and its model.
-struct Running {
+struct OpenTransaction {
     real: Transaction,
     isolation: Isolation,
-    begun: usize,
+    log_start: usize,
     snapshot: Map,
     writes: BTreeMap<(u8, Vec<u8>), Option<Vec<u8>>>,
-    read: Vec<(u8, Vec<u8>, Vec<u8>)>,
+    read_ranges: Vec<(u8, Vec<u8>, Vec<u8>)>,
 }
 
 /// Returns whether a commit made since the transaction began conflicts with it.
-fn conflicts(running: &Running, log: &[Vec<(u8, Vec<u8>)>]) -> bool {
-    log[running.begun..].iter().flatten().any(|(keyspace, key)| {
+fn model_conflicts(running: &OpenTransaction, log: &[Vec<(u8, Vec<u8>)>]) -> bool {
+    log[running.log_start..].iter().flatten().any(|(keyspace, key)| {
         let reads =
-            |(of, from, to): &(u8, Vec<u8>, Vec<u8>)| of == keyspace && from <= key && key < to;
-        let is_read = running.read.iter().any(reads);
+            |(keyspace_id, from, to): &(u8, Vec<u8>, Vec<u8>)| keyspace_id == keyspace && from <= key && key < to;
+        let is_read = running.read_ranges.iter().any(reads);
         running.writes.contains_key(&(*keyspace, key.clone()))
             || (running.isolation == Isolation::Serializable && is_read)
     })
@@ -220,16 +220,16 @@ fn conflicts(running: &Running, log: &[Vec<(u8, Vec<u8>)>]) -> bool {
 
 /// Runs interleaved transactions and plain writes against a model that logs the keys of each
 /// commit. Returns the number of transactions that committed and the number that conflicted.
-fn play(seed: u64, steps: usize) -> (usize, usize) {
+fn run_random_workload(seed: u64, steps: usize) -> (usize, usize) {
     let mut random = Random::new(seed);
     let db = open(&SimDisk::new(seed), &tiny_options()).unwrap();
     let keyspaces =
         [db.default_keyspace().clone(), db.create_keyspace("other", other_options()).unwrap()];
     let mut state = Map::new();
     let mut log: Vec<Vec<(u8, Vec<u8>)>> = Vec::new();
-    let mut running: Vec<Running> = Vec::new();
-    let (mut committed, mut refused) = (0, 0);
-    let draw = |random: &mut Random| {
+    let mut running: Vec<OpenTransaction> = Vec::new();
+    let (mut committed, mut conflicted) = (0, 0);
+    let random_key = |random: &mut Random| {
         (random.below(2) as u8, format!("key{:02}", random.below(60)).into_bytes())
     };
     for step in 0..steps {
@@ -238,17 +238,17 @@ fn play(seed: u64, steps: usize) -> (usize, usize) {
         match random.below(24) {
             0..=3 if running.len() < 6 => {
                 let isolation = ISOLATIONS[random.below(2) as usize];
-                running.push(Running {
+                running.push(OpenTransaction {
                     real: db.transaction(isolation),
                     isolation,
-                    begun: log.len(),
+                    log_start: log.len(),
                     snapshot: state.clone(),
                     writes: BTreeMap::new(),
-                    read: Vec::new(),
+                    read_ranges: Vec::new(),
                 });
             }
             4..=5 => {
-                let (id, key) = draw(&mut random);
+                let (id, key) = random_key(&mut random);
                 let keyspace = &keyspaces[usize::from(id)];
                 match random.one_in(3) {
                     true => {
@@ -267,80 +267,80 @@ fn play(seed: u64, steps: usize) -> (usize, usize) {
             8 if random.one_in(20) => db.compact().unwrap(),
             9..=14 if !running.is_empty() => {
                 let at = random.below(running.len() as u64) as usize;
-                let one = &mut running[at];
-                let (id, key) = draw(&mut random);
+                let open_transaction = &mut running[at];
+                let (id, key) = random_key(&mut random);
                 let keyspace = &keyspaces[usize::from(id)];
                 match random.one_in(4) {
                     true => {
-                        one.real.delete(keyspace, &key).unwrap();
-                        one.writes.insert((id, key), None);
+                        open_transaction.real.delete(keyspace, &key).unwrap();
+                        open_transaction.writes.insert((id, key), None);
                     }
                     false => {
-                        one.real.put(keyspace, &key, &value).unwrap();
-                        one.writes.insert((id, key), Some(value));
+                        open_transaction.real.put(keyspace, &key, &value).unwrap();
+                        open_transaction.writes.insert((id, key), Some(value));
                     }
                 }
             }
             15..=17 if !running.is_empty() => {
                 let at = random.below(running.len() as u64) as usize;
-                let one = &mut running[at];
-                let (id, key) = draw(&mut random);
-                let found = one.real.get(&keyspaces[usize::from(id)], &key).unwrap();
-                let place = (id, key);
-                let expected = match one.writes.get(&place) {
-                    Some(own) => own.as_ref(),
-                    None => one.snapshot.get(&place),
+                let open_transaction = &mut running[at];
+                let (id, key) = random_key(&mut random);
+                let found = open_transaction.real.get(&keyspaces[usize::from(id)], &key).unwrap();
+                let model_key = (id, key);
+                let expected = match open_transaction.writes.get(&model_key) {
+                    Some(pending) => pending.as_ref(),
+                    None => open_transaction.snapshot.get(&model_key),
                 };
                 assert_eq!(
                     found.as_deref(),
                     expected.map(Vec::as_slice),
                     "seed {seed} step {step}"
                 );
-                if !one.writes.contains_key(&place) {
-                    let end = [&place.1[..], &[0]].concat();
-                    one.read.push((id, place.1, end));
+                if !open_transaction.writes.contains_key(&model_key) {
+                    let end = [&model_key.1[..], &[0]].concat();
+                    open_transaction.read_ranges.push((id, model_key.1, end));
                 }
             }
             18 if !running.is_empty() => {
                 let at = random.below(running.len() as u64) as usize;
-                let one = &mut running[at];
-                let (id, from) = draw(&mut random);
+                let open_transaction = &mut running[at];
+                let (id, from) = random_key(&mut random);
                 let to = [&from[..4], b"9"].concat();
                 let range =
-                    one.real.range(&keyspaces[usize::from(id)], &from[..]..&to[..]).unwrap();
+                    open_transaction.real.range(&keyspaces[usize::from(id)], &from[..]..&to[..]).unwrap();
                 let found: Vec<_> = range
                     .map(|entry| entry.map(|(key, value)| (key, value.to_vec())).unwrap())
                     .collect();
-                let mut seen = one.snapshot.clone();
-                for (place, own) in &one.writes {
-                    match own {
-                        Some(value) => seen.insert(place.clone(), value.clone()),
-                        None => seen.remove(place),
+                let mut seen = open_transaction.snapshot.clone();
+                for (model_key, pending) in &open_transaction.writes {
+                    match pending {
+                        Some(value) => seen.insert(model_key.clone(), value.clone()),
+                        None => seen.remove(model_key),
                     };
                 }
-                let within = |(of, key): &(u8, Vec<u8>)| *of == id && from <= *key && *key < to;
+                let within = |(keyspace_id, key): &(u8, Vec<u8>)| *keyspace_id == id && from <= *key && *key < to;
                 let expected: Vec<_> = seen
                     .into_iter()
-                    .filter(|(place, _)| within(place))
+                    .filter(|(model_key, _)| within(model_key))
                     .map(|((_, key), value)| (key, value))
                     .collect();
                 assert_eq!(found, expected, "seed {seed} step {step}");
-                one.read.push((id, from, to));
+                open_transaction.read_ranges.push((id, from, to));
             }
             19..=20 if !running.is_empty() => {
                 let at = random.below(running.len() as u64) as usize;
-                let one = running.swap_remove(at);
-                let expected = !one.writes.is_empty() && conflicts(&one, &log);
-                let writes = one.writes.clone();
-                assert_eq!(is_refused(one.real), expected, "seed {seed} step {step}");
-                refused += usize::from(expected);
+                let open_transaction = running.swap_remove(at);
+                let expected = !open_transaction.writes.is_empty() && model_conflicts(&open_transaction, &log);
+                let writes = open_transaction.writes.clone();
+                assert_eq!(commit_conflicts(open_transaction.real), expected, "seed {seed} step {step}");
+                conflicted += usize::from(expected);
                 if !expected && !writes.is_empty() {
                     committed += 1;
                     log.push(writes.keys().cloned().collect());
-                    for (place, own) in writes {
-                        match own {
-                            Some(value) => state.insert(place, value),
-                            None => state.remove(&place),
+                    for (model_key, pending) in writes {
+                        match pending {
+                            Some(value) => state.insert(model_key, value),
+                            None => state.remove(&model_key),
                         };
                     }
                 }
@@ -359,29 +359,29 @@ fn play(seed: u64, steps: usize) -> (usize, usize) {
             found.map(|entry| entry.map(|(key, value)| (key, value.to_vec())).unwrap()).collect();
         let expected: Vec<_> = state
             .iter()
-            .filter(|((of, _), _)| usize::from(*of) == id)
+            .filter(|((keyspace_id, _), _)| usize::from(*keyspace_id) == id)
             .map(|((_, key), value)| (key.clone(), value.clone()))
             .collect();
         assert_eq!(found, expected, "seed {seed}");
     }
-    (committed, refused)
+    (committed, conflicted)
 }
 
 #[test]
-fn interleaved_transactions_do_what_a_model_does() {
-    let (mut committed, mut refused) = (0, 0);
+fn interleaved_transactions_match_model() {
+    let (mut committed, mut conflicted) = (0, 0);
     for seed in 0..12 {
-        let (more, fewer) = play(seed, 3000);
-        committed += more;
-        refused += fewer;
+        let (run_committed, run_conflicted) = run_random_workload(seed, 3000);
+        committed += run_committed;
+        conflicted += run_conflicted;
     }
-    assert!(committed > 500 && refused > 300, "{committed} committed, {refused} conflicted");
+    assert!(committed > 500 && conflicted > 300, "{committed} committed, {conflicted} conflicted");
 }
 
 #[test]
-fn threads_that_count_together_lose_no_count() {
+fn concurrent_increments_lose_no_updates() {
     // No other commit may run between a transaction's conflict check and its write.
-    const EACH: u32 = 300;
+    const INCREMENTS_PER_THREAD: u32 = 300;
     let directory = tempfile::tempdir().unwrap();
     let db = Db::open(directory.path(), tiny_options()).unwrap();
     let count = |found: Option<treering_lsm::PinnedSlice>| {
@@ -392,23 +392,23 @@ fn threads_that_count_together_lose_no_count() {
             let db = &db;
             scope.spawn(move || {
                 let mut done = 0;
-                while done < EACH {
+                while done < INCREMENTS_PER_THREAD {
                     let mut transaction = db.transaction(isolation);
                     let before = count(transaction.get(db.default_keyspace(), b"count").unwrap());
                     let after = (before + 1).to_be_bytes();
                     transaction.put(db.default_keyspace(), b"count", &after).unwrap();
-                    done += u32::from(!is_refused(transaction));
+                    done += u32::from(!commit_conflicts(transaction));
                 }
             });
         }
     });
-    assert_eq!(count(db.get(b"count").unwrap()), 3 * EACH);
+    assert_eq!(count(db.get(b"count").unwrap()), 3 * INCREMENTS_PER_THREAD);
 }
 
 #[test]
-fn a_transaction_is_there_whole_or_not_at_all_after_a_crash() {
+fn transaction_is_atomic_across_power_cut() {
     // A transaction survives a crash as its durability mode specifies, and never partially.
-    let mut whole = 0;
+    let mut total_survived = 0;
     for seed in 0..60 {
         let disk = SimDisk::new(seed);
         let db = open(&disk, &tiny_options()).unwrap();
@@ -449,8 +449,8 @@ fn a_transaction_is_there_whole_or_not_at_all_after_a_crash() {
                 let found = other.get(format!("entry{entry}").as_bytes()).unwrap();
                 assert_eq!(found.is_some(), entry <= survived, "seed {seed}");
             }
-            whole += survived;
+            total_survived += survived;
         }
     }
-    assert!(whole > 0);
+    assert!(total_survived > 0);
 }

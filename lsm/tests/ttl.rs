@@ -19,7 +19,7 @@ use treering_lsm::{Counter, Db, Environment, Keyspace, KeyspaceOptions, Options,
 
 const TTL: Duration = Duration::from_secs(64);
 /// The longest that an entry may remain visible after its TTL ends.
-const LATE: Duration = Duration::from_secs(8);
+const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(8);
 
 fn keyspace_options() -> KeyspaceOptions {
     let mut options = tiny_options().default_keyspace;
@@ -34,10 +34,10 @@ fn options() -> Options {
 }
 
 fn open(disk: &SimDisk, clock: &Arc<ManualClock>) -> Db {
-    open_by(disk, clock.clone())
+    open_with_clock(disk, clock.clone())
 }
 
-fn open_by(disk: &SimDisk, clock: Arc<dyn Clock>) -> Db {
+fn open_with_clock(disk: &SimDisk, clock: Arc<dyn Clock>) -> Db {
     let environment = Environment { clock, ..Environment::manual(Arc::new(disk.clone())) };
     Db::open_in(environment, "/db", options()).unwrap()
 }
@@ -48,7 +48,7 @@ fn contents(db: &Db) -> BTreeMap<Vec<u8>, Vec<u8>> {
 }
 
 /// Advances the clock by `time` in steps of up to 1 second, running all background work after each.
-fn pass(db: &Db, clock: &ManualClock, time: Duration) {
+fn advance(db: &Db, clock: &ManualClock, time: Duration) {
     let step = Duration::from_secs(1);
     let mut left = time;
     while left > Duration::ZERO {
@@ -59,7 +59,7 @@ fn pass(db: &Db, clock: &ManualClock, time: Duration) {
 }
 
 #[test]
-fn entries_live_as_long_as_they_may_and_not_much_longer() {
+fn entries_expire_soon_after_their_ttl() {
     let mut expired = 0;
     for seed in 0..12 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
@@ -68,7 +68,7 @@ fn entries_live_as_long_as_they_may_and_not_much_longer() {
         // The time and value of each key's last write.
         let mut model: BTreeMap<Vec<u8>, (Duration, Vec<u8>)> = BTreeMap::new();
         for step in 0..400 {
-            let place = format!("seed {seed} step {step}");
+            let context = format!("seed {seed} step {step}");
             for _ in 0..random.below(12) {
                 let key = format!("key{:03}", random.below(200)).into_bytes();
                 if random.one_in(8) {
@@ -80,7 +80,7 @@ fn entries_live_as_long_as_they_may_and_not_much_longer() {
                     model.insert(key, (clock.wall(), value));
                 }
             }
-            pass(&db, &clock, Duration::from_millis(random.below(3000)));
+            advance(&db, &clock, Duration::from_millis(random.below(3000)));
             match random.below(30) {
                 0 => db.compact().unwrap(),
                 1 => db.flush().unwrap(),
@@ -98,7 +98,7 @@ fn entries_live_as_long_as_they_may_and_not_much_longer() {
                     db.close().unwrap();
                     clock.sleep(Duration::from_secs(random.below(100)));
                     db = open(&disk, &clock);
-                    pass(&db, &clock, LATE);
+                    advance(&db, &clock, EXPIRY_DELAY_MAX);
                 }
                 _ => {}
             }
@@ -106,25 +106,25 @@ fn entries_live_as_long_as_they_may_and_not_much_longer() {
             let now = clock.wall();
             for (key, (written, value)) in &model {
                 match found.get(key) {
-                    Some(there) => {
-                        assert_eq!(there, value, "{place}");
-                        assert!(now < *written + TTL + LATE, "{place}: an entry outlived its TTL");
+                    Some(found_value) => {
+                        assert_eq!(found_value, value, "{context}");
+                        assert!(now < *written + TTL + EXPIRY_DELAY_MAX, "{context}: an entry outlived its TTL");
                     }
                     None => {
                         assert!(
                             now >= *written + TTL,
-                            "{place}: an entry expired {:?} too early",
+                            "{context}: an entry expired {:?} too early",
                             *written + TTL - now
                         );
                         expired += 1;
                     }
                 }
-                assert_eq!(db.get(key).unwrap().is_some(), found.contains_key(key), "{place}");
+                assert_eq!(db.get(key).unwrap().is_some(), found.contains_key(key), "{context}");
             }
-            assert!(found.keys().all(|key| model.contains_key(key)), "{place}");
+            assert!(found.keys().all(|key| model.contains_key(key)), "{context}");
             model.retain(|key, _| found.contains_key(key));
         }
-        pass(&db, &clock, TTL + LATE);
+        advance(&db, &clock, TTL + EXPIRY_DELAY_MAX);
         assert!(contents(&db).is_empty(), "seed {seed}");
         while db.step().unwrap() {}
         let tables: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
@@ -135,7 +135,7 @@ fn entries_live_as_long_as_they_may_and_not_much_longer() {
 }
 
 #[test]
-fn a_power_cut_makes_nothing_expire_that_is_written_after_it() {
+fn writes_after_a_power_cut_do_not_expire_early() {
     // Sequence numbers up to a time mark must not be reused, even if their WAL records are lost.
     for seed in 0..40 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
@@ -144,7 +144,7 @@ fn a_power_cut_makes_nothing_expire_that_is_written_after_it() {
         for n in 0..200u64 {
             db.put(format!("old{n:03}").as_bytes(), &[0; 50]).unwrap();
             if random.one_in(10) {
-                pass(&db, &clock, Duration::from_secs(3));
+                advance(&db, &clock, Duration::from_secs(3));
             }
         }
         let image = disk.after_power_cut(seed, LossModel::DropAll);
@@ -154,17 +154,17 @@ fn a_power_cut_makes_nothing_expire_that_is_written_after_it() {
             db.put(format!("new{n:03}").as_bytes(), &[1; 50]).unwrap();
         }
         let written = clock.wall();
-        pass(&db, &clock, TTL - Duration::from_secs(2));
+        advance(&db, &clock, TTL - Duration::from_secs(2));
         assert!(clock.wall() < written + TTL);
         let new = contents(&db).keys().filter(|key| key.starts_with(b"new")).count();
         assert_eq!(new, 300, "seed {seed}");
-        pass(&db, &clock, LATE + Duration::from_secs(3));
+        advance(&db, &clock, EXPIRY_DELAY_MAX + Duration::from_secs(3));
         assert!(contents(&db).is_empty(), "seed {seed}");
     }
 }
 
 #[test]
-fn operands_expire_and_other_keyspaces_keep_everything() {
+fn merge_operands_expire_and_other_keyspaces_are_unaffected() {
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -176,11 +176,11 @@ fn operands_expire_and_other_keyspaces_keep_everything() {
     for _ in 0..300 {
         recent.merge(b"events", &Counter::add(1)).unwrap();
         kept.put(b"k", b"v").unwrap();
-        pass(&db, &clock, Duration::from_secs(1));
+        advance(&db, &clock, Duration::from_secs(1));
     }
     let count = Counter::value(&recent.get(b"events").unwrap().unwrap()).unwrap();
     assert!((64..300).contains(&count), "{count}");
-    pass(&db, &clock, TTL + LATE);
+    advance(&db, &clock, TTL + EXPIRY_DELAY_MAX);
     assert!(recent.get(b"events").unwrap().is_none());
     assert_eq!(kept.get(b"k").unwrap().as_deref(), Some(&b"v"[..]));
     let mut bad = keyspace_options();
@@ -189,7 +189,7 @@ fn operands_expire_and_other_keyspaces_keep_everything() {
 }
 
 #[test]
-fn what_was_there_before_its_first_time_to_live_counts_as_written_then() {
+fn existing_entries_age_from_when_the_ttl_is_added() {
     // Entries with zeroed sequence numbers must not expire because of time marks from before the
     // TTL was added. They must still expire if the database receives no more writes.
     for is_killed in [false, true] {
@@ -201,27 +201,27 @@ fn what_was_there_before_its_first_time_to_live_counts_as_written_then() {
         for number in 0..200u32 {
             kept.put(&number.to_be_bytes(), &[1; 100]).unwrap();
             db.put(b"tick", b"1").unwrap();
-            pass(&db, &clock, Duration::from_secs(1));
+            advance(&db, &clock, Duration::from_secs(1));
         }
         db.compact().unwrap();
         // Leave one entry in an L0 table and one in the memtable.
         kept.put(b"flushed", b"1").unwrap();
         db.flush().unwrap();
         kept.put(b"fresh", b"1").unwrap();
-        pass(&db, &clock, TTL);
+        advance(&db, &clock, TTL);
         let count = |db: &Db| {
             let kept = db.keyspace("kept").unwrap();
             kept.range(.., &ReadOptions::default()).unwrap().count()
         };
         kept.set_options(keyspace_options()).unwrap();
-        pass(&db, &clock, Duration::from_secs(30));
+        advance(&db, &clock, Duration::from_secs(30));
         assert_eq!(count(&db), 202);
         let image = if is_killed { disk.after_kill() } else { disk.clone() };
         drop((kept, db));
         let db = open(&image, &clock);
-        pass(&db, &clock, TTL - Duration::from_secs(31));
+        advance(&db, &clock, TTL - Duration::from_secs(31));
         assert_eq!(count(&db), 202, "killed: {is_killed}");
-        pass(&db, &clock, LATE + Duration::from_secs(1));
+        advance(&db, &clock, EXPIRY_DELAY_MAX + Duration::from_secs(1));
         assert_eq!(count(&db), 0, "killed: {is_killed}");
         while db.step().unwrap() {}
         let tables = db.stats().keyspaces.into_iter().flat_map(|keyspace| keyspace.levels);
@@ -231,7 +231,7 @@ fn what_was_there_before_its_first_time_to_live_counts_as_written_then() {
 }
 
 #[test]
-fn a_time_to_live_that_changes_takes_nothing_too_early_and_leaves_nothing() {
+fn entries_expire_on_time_across_ttl_changes() {
     /// The time at which a key was written, and whether it may have expired.
     type Written = (Duration, bool);
     let (mut expired, mut outlived) = (0, 0);
@@ -242,15 +242,15 @@ fn a_time_to_live_that_changes_takes_nothing_too_early_and_leaves_nothing() {
         let mut model: BTreeMap<Vec<u8>, Written> = BTreeMap::new();
         let mut ttl = Some(TTL);
         // The time of the last TTL change, and the last time that the keyspace had no TTL.
-        let (mut set_at, mut begun_at) = (Duration::ZERO, Duration::ZERO);
+        let (mut set_at, mut enabled_at) = (Duration::ZERO, Duration::ZERO);
         for step in 0..500 {
-            let place = format!("seed {seed} step {step}");
+            let context = format!("seed {seed} step {step}");
             for _ in 0..random.below(6) {
                 let key = format!("key{:03}", random.below(100)).into_bytes();
                 db.put(&key, &[1; 100]).unwrap();
                 model.insert(key, (clock.wall(), false));
             }
-            pass(&db, &clock, Duration::from_millis(random.below(4000)));
+            advance(&db, &clock, Duration::from_millis(random.below(4000)));
             match random.below(30) {
                 0 => db.compact().unwrap(),
                 1 => db.flush().unwrap(),
@@ -261,17 +261,17 @@ fn a_time_to_live_that_changes_takes_nothing_too_early_and_leaves_nothing() {
                 _ => {}
             }
             let (now, found) = (clock.wall(), contents(&db));
-            for (key, (written, may_go)) in &mut model {
-                *may_go |= ttl.is_some_and(|ttl| now >= begun_at.max(*written) + ttl);
-                let is_there = found.contains_key(key);
-                assert!(is_there || *may_go, "{place}: {} expired too early", key.escape_ascii());
+            for (key, (written, may_expire)) in &mut model {
+                *may_expire |= ttl.is_some_and(|ttl| now >= enabled_at.max(*written) + ttl);
+                let is_present = found.contains_key(key);
+                assert!(is_present || *may_expire, "{context}: {} expired too early", key.escape_ascii());
                 let until = ttl.map(|ttl| set_at.max(*written) + ttl + ttl / 8);
                 let is_late = until.is_some_and(|until| now >= until);
-                assert!(!is_there || !is_late, "{place}: {} outlived its TTL", key.escape_ascii());
-                expired += u32::from(!is_there);
-                outlived += u32::from(is_there && now > *written + 4 * TTL);
+                assert!(!is_present || !is_late, "{context}: {} outlived its TTL", key.escape_ascii());
+                expired += u32::from(!is_present);
+                outlived += u32::from(is_present && now > *written + 4 * TTL);
             }
-            assert!(found.keys().all(|key| model.contains_key(key)), "{place}: an expired key reappeared");
+            assert!(found.keys().all(|key| model.contains_key(key)), "{context}: an expired key reappeared");
             model.retain(|key, _| found.contains_key(key));
             if random.one_in(25) {
                 let next = [None, Some(TTL / 2), Some(TTL), Some(3 * TTL)];
@@ -280,7 +280,7 @@ fn a_time_to_live_that_changes_takes_nothing_too_early_and_leaves_nothing() {
                     let mut options = db.default_keyspace().options().unwrap();
                     options.ttl = next;
                     db.default_keyspace().set_options(options).unwrap();
-                    begun_at = if ttl.is_none() { now } else { begun_at };
+                    enabled_at = if ttl.is_none() { now } else { enabled_at };
                     (ttl, set_at) = (next, now);
                 }
             }
@@ -291,7 +291,7 @@ fn a_time_to_live_that_changes_takes_nothing_too_early_and_leaves_nothing() {
 }
 
 #[test]
-fn what_a_range_deleted_does_not_come_back_when_the_rest_expires() {
+fn expiry_does_not_resurrect_range_deleted_keys() {
     // An expiry tombstone must not replace a range delete for readers that cannot see the
     // tombstone.
     let disk = SimDisk::new(1);
@@ -303,20 +303,20 @@ fn what_a_range_deleted_does_not_come_back_when_the_rest_expires() {
     db.default_keyspace().delete_range(&b"x"[..]..&b"y"[..]).unwrap();
     db.put(b"z", b"1").unwrap();
     for second in 0..90 {
-        pass(&db, &clock, Duration::from_secs(1));
+        advance(&db, &clock, Duration::from_secs(1));
         assert!(db.get(b"x").unwrap().is_none(), "the deleted key reappeared after {second} s");
     }
 }
 
 #[test]
-fn a_held_snapshot_does_not_keep_an_idle_keyspace_from_expiring() {
+fn snapshot_does_not_block_expiry_of_an_idle_keyspace() {
     // The most recently written entries must expire too, and must stay expired after a crash.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
     db.put(b"x", b"1").unwrap();
     let held = db.snapshot();
-    pass(&db, &clock, TTL + LATE);
+    advance(&db, &clock, TTL + EXPIRY_DELAY_MAX);
     assert!(db.get(b"x").unwrap().is_none());
     let image = disk.after_kill();
     drop((held, db));
@@ -327,7 +327,7 @@ fn a_held_snapshot_does_not_keep_an_idle_keyspace_from_expiring() {
 }
 
 #[test]
-fn a_snapshot_keeps_not_seeing_what_was_deleted_when_an_expiry_comes_before_a_flush() {
+fn expiry_before_flush_keeps_range_delete_visible_to_snapshots() {
     // A table must not record a range delete as applied while that delete is still in a memtable.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
@@ -338,7 +338,7 @@ fn a_snapshot_keeps_not_seeing_what_was_deleted_when_an_expiry_comes_before_a_fl
         db.default_keyspace().flush().unwrap();
     }
     db.default_keyspace().delete_range(&b"x"[..]..&b"y"[..]).unwrap();
-    let then = ReadOptions { snapshot: Some(db.snapshot()), ..ReadOptions::default() };
+    let snapshot_options = ReadOptions { snapshot: Some(db.snapshot()), ..ReadOptions::default() };
     db.put(b"zz", b"1").unwrap();
     // Fail the pending compaction once, to delay it until after the expiry.
     let is_table = |path: &std::path::Path| path.extension().is_some_and(|e| e == "sst");
@@ -350,19 +350,19 @@ fn a_snapshot_keeps_not_seeing_what_was_deleted_when_an_expiry_comes_before_a_fl
     db.put(b"w", b"1").unwrap();
     for step in 0..10 {
         db.step().unwrap();
-        let found = db.default_keyspace().get_with(b"x", &then).unwrap();
+        let found = db.default_keyspace().get_with(b"x", &snapshot_options).unwrap();
         assert!(found.is_none(), "step {step}");
     }
 }
 
 /// A clock whose wall time can be set ahead of its monotonic time.
 #[derive(Debug, Default)]
-struct Settable {
+struct SkewedClock {
     inner: ManualClock,
     ahead_seconds: AtomicU64,
 }
 
-impl Clock for Settable {
+impl Clock for SkewedClock {
     fn now(&self) -> Duration {
         self.inner.now()
     }
@@ -377,52 +377,52 @@ impl Clock for Settable {
 }
 
 #[test]
-fn a_clock_that_was_ahead_for_a_moment_does_not_end_expiry() {
+fn expiry_continues_after_a_wall_clock_jump() {
     // Entries must expire on time even if the wall clock is years behind the last time mark,
     // including a mark from before a reopen.
     let disk = SimDisk::new(1);
-    let clock = Arc::new(Settable::default());
-    let db = open_by(&disk, clock.clone());
+    let clock = Arc::new(SkewedClock::default());
+    let db = open_with_clock(&disk, clock.clone());
     clock.ahead_seconds.store(10 * 365 * 86_400, Ordering::Relaxed);
     db.put(b"a", b"1").unwrap();
-    pass(&db, &clock.inner, Duration::from_secs(5));
+    advance(&db, &clock.inner, Duration::from_secs(5));
     clock.ahead_seconds.store(0, Ordering::Relaxed);
     let check = |db: &Db| {
         db.put(b"x", b"1").unwrap();
         for second in 0..72u64 {
-            pass(db, &clock.inner, Duration::from_secs(1));
+            advance(db, &clock.inner, Duration::from_secs(1));
             db.put(b"tick", b"1").unwrap();
             assert!(second > 62 || db.get(b"x").unwrap().is_some(), "expired after only {second} s");
         }
-        pass(db, &clock.inner, Duration::from_secs(2));
+        advance(db, &clock.inner, Duration::from_secs(2));
         assert!(db.get(b"x").unwrap().is_none());
     };
     check(&db);
     db.close().unwrap();
-    check(&open_by(&disk, clock.clone()));
+    check(&open_with_clock(&disk, clock.clone()));
 }
 
 /// A clock that runs a callback whenever it is read, so that a test can observe the database in the
 /// middle of background work.
 #[derive(Default)]
-struct Watched {
+struct HookedClock {
     inner: ManualClock,
-    look: Mutex<Option<Box<dyn FnMut() + Send>>>,
+    hook: Mutex<Option<Box<dyn FnMut() + Send>>>,
 }
 
-impl std::fmt::Debug for Watched {
+impl std::fmt::Debug for HookedClock {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("HookedClock")
     }
 }
 
-impl Clock for Watched {
+impl Clock for HookedClock {
     fn now(&self) -> Duration {
         // Remove the callback while it runs, so that it is not called recursively.
-        let look = self.look.lock().unwrap().take();
-        if let Some(mut look) = look {
-            look();
-            *self.look.lock().unwrap() = Some(look);
+        let hook = self.hook.lock().unwrap().take();
+        if let Some(mut hook) = hook {
+            hook();
+            *self.hook.lock().unwrap() = Some(hook);
         }
         self.inner.now()
     }
@@ -433,33 +433,33 @@ impl Clock for Watched {
 }
 
 #[test]
-fn what_has_expired_in_memory_does_not_come_back_when_expired_tables_are_dropped() {
+fn dropping_expired_tables_does_not_resurrect_memtable_entries() {
     // An expiry tombstone is discarded with the last table that it covers. It must therefore never
     // be all that hides an unflushed entry.
     let disk = SimDisk::new(1);
-    let clock = Arc::new(Watched::default());
-    let db = open_by(&disk, clock.clone());
+    let clock = Arc::new(HookedClock::default());
+    let db = open_with_clock(&disk, clock.clone());
     db.put(b"in a table", b"1").unwrap();
     db.flush().unwrap();
     db.put(b"in memory", b"1").unwrap();
-    let seen = Arc::new(Mutex::new(Vec::new()));
-    let (reader, saw) = (db.clone(), Arc::clone(&seen));
-    *clock.look.lock().unwrap() = Some(Box::new(move || {
-        let is_there = reader.get(b"in memory").unwrap().is_some();
-        let mut saw = saw.lock().unwrap();
-        if saw.last() != Some(&is_there) {
-            saw.push(is_there);
+    let observed = Arc::new(Mutex::new(Vec::new()));
+    let (reader, hook_observed) = (db.clone(), Arc::clone(&observed));
+    *clock.hook.lock().unwrap() = Some(Box::new(move || {
+        let is_present = reader.get(b"in memory").unwrap().is_some();
+        let mut hook_observed = hook_observed.lock().unwrap();
+        if hook_observed.last() != Some(&is_present) {
+            hook_observed.push(is_present);
         }
     }));
-    pass(&db, &clock.inner, TTL + LATE);
+    advance(&db, &clock.inner, TTL + EXPIRY_DELAY_MAX);
     clock.now();
-    *clock.look.lock().unwrap() = None;
-    assert_eq!(*seen.lock().unwrap(), [true, false]);
+    *clock.hook.lock().unwrap() = None;
+    assert_eq!(*observed.lock().unwrap(), [true, false]);
 }
 
 /// Runs background work one step at a time until `time` has passed. Checks after each step that
 /// none of `keys` has reappeared.
-fn watch(db: &Db, keyspace: &Keyspace, clock: &ManualClock, time: Duration, keys: &[&[u8]]) {
+fn assert_no_resurrection(db: &Db, keyspace: &Keyspace, clock: &ManualClock, time: Duration, keys: &[&[u8]]) {
     let mut gone = vec![false; keys.len()];
     let until = clock.wall() + time;
     while clock.wall() < until {
@@ -467,9 +467,9 @@ fn watch(db: &Db, keyspace: &Keyspace, clock: &ManualClock, time: Duration, keys
         loop {
             let worked = db.step().unwrap();
             for (key, gone) in keys.iter().zip(&mut gone) {
-                let is_there = keyspace.get(key).unwrap().is_some();
-                assert!(!(*gone && is_there), "{} reappeared", key.escape_ascii());
-                *gone = !is_there;
+                let is_present = keyspace.get(key).unwrap().is_some();
+                assert!(!(*gone && is_present), "{} reappeared", key.escape_ascii());
+                *gone = !is_present;
             }
             if !worked {
                 break;
@@ -479,39 +479,39 @@ fn watch(db: &Db, keyspace: &Keyspace, clock: &ManualClock, time: Duration, keys
 }
 
 #[test]
-fn a_range_delete_makes_nothing_outlive_its_time() {
+fn range_delete_does_not_delay_expiry() {
     // An expiry tombstone has an old sequence number. It must still apply to a table that has
     // already had a newer range delete applied.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
     db.put(b"x", b"1").unwrap();
-    pass(&db, &clock, Duration::from_secs(50));
+    advance(&db, &clock, Duration::from_secs(50));
     db.default_keyspace().delete_range(&b"a"[..]..&b"b"[..]).unwrap();
     db.flush().unwrap();
-    pass(&db, &clock, TTL + LATE - Duration::from_secs(50));
+    advance(&db, &clock, TTL + EXPIRY_DELAY_MAX - Duration::from_secs(50));
     assert!(db.get(b"x").unwrap().is_none(), "the entry outlived its TTL");
 }
 
 #[test]
-fn what_has_expired_does_not_come_back_with_the_last_table_that_needed_its_range() {
+fn expiry_tombstone_is_kept_while_a_table_needs_it() {
     // An expiry tombstone must be kept while any table holds an older entry, regardless of which
     // range deletes were applied to that table.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
     // Prevent L0 compactions in this keyspace.
-    let mut alone = keyspace_options();
-    alone.level0_tables = 64;
-    let keyspace = db.create_keyspace("alone", alone).unwrap();
+    let mut uncompacted = keyspace_options();
+    uncompacted.level0_tables = 64;
+    let keyspace = db.create_keyspace("alone", uncompacted).unwrap();
     keyspace.put(b"y", b"1").unwrap();
     db.flush().unwrap();
     keyspace.put(b"x", b"1").unwrap();
-    pass(&db, &clock, Duration::from_secs(50));
+    advance(&db, &clock, Duration::from_secs(50));
     keyspace.put(b"z", b"1").unwrap();
     keyspace.delete_range(&b"a"[..]..&b"b"[..]).unwrap();
     db.flush().unwrap();
-    watch(&db, &keyspace, &clock, TTL + LATE - Duration::from_secs(50), &[b"x", b"y"]);
+    assert_no_resurrection(&db, &keyspace, &clock, TTL + EXPIRY_DELAY_MAX - Duration::from_secs(50), &[b"x", b"y"]);
     assert!(keyspace.get(b"x").unwrap().is_none() && keyspace.get(b"y").unwrap().is_none());
     assert!(keyspace.get(b"z").unwrap().is_some());
     db.close().unwrap();
@@ -521,7 +521,7 @@ fn what_has_expired_does_not_come_back_with_the_last_table_that_needed_its_range
 }
 
 #[test]
-fn nothing_expires_early_in_the_first_moments_of_1970() {
+fn nothing_expires_early_near_the_unix_epoch() {
     // A machine without a real-time clock boots at the Unix epoch, so no earlier time exists.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
@@ -532,12 +532,12 @@ fn nothing_expires_early_in_the_first_moments_of_1970() {
         while db.step().unwrap() {}
         clock.sleep(Duration::from_micros(100));
     }
-    pass(&db, &clock, TTL - Duration::from_secs(1));
+    advance(&db, &clock, TTL - Duration::from_secs(1));
     assert_eq!(contents(&db).len(), 20);
 }
 
 #[test]
-fn what_was_written_just_before_a_close_is_not_young_again_afterwards() {
+fn reopen_does_not_reset_the_age_of_recent_writes() {
     // Closing must record a time mark, even within the same millisecond as the previous mark.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
@@ -549,25 +549,25 @@ fn what_was_written_just_before_a_close_is_not_young_again_afterwards() {
     assert!(clock.wall() < Duration::from_millis(1));
     clock.sleep(TTL);
     let db = open(&disk, &clock);
-    pass(&db, &clock, LATE);
+    advance(&db, &clock, EXPIRY_DELAY_MAX);
     assert!(contents(&db).is_empty());
 }
 
 #[test]
-fn what_has_expired_stays_gone_when_its_time_to_live_is_taken_away() {
+fn removing_the_ttl_does_not_resurrect_expired_entries() {
     // An expiry tombstone can be written after range deletes with higher sequence numbers. Recovery
     // must still distinguish it from an ordinary range delete.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
-    pass(&db, &clock, Duration::from_secs(5));
+    advance(&db, &clock, Duration::from_secs(5));
     db.put(b"old", b"1").unwrap();
-    pass(&db, &clock, Duration::from_secs(20));
+    advance(&db, &clock, Duration::from_secs(20));
     db.put(b"young", b"1").unwrap();
     db.default_keyspace().delete_range("x".."y").unwrap();
     db.put(b"zebra", b"1").unwrap();
     db.compact().unwrap();
-    pass(&db, &clock, TTL - Duration::from_secs(10));
+    advance(&db, &clock, TTL - Duration::from_secs(10));
     assert!(db.get(b"old").unwrap().is_none() && db.get(b"young").unwrap().is_some());
     let mut options = db.default_keyspace().options().unwrap();
     options.ttl = None;
@@ -586,14 +586,14 @@ fn what_has_expired_stays_gone_when_its_time_to_live_is_taken_away() {
 }
 
 #[test]
-fn what_is_written_after_a_time_to_live_was_taken_away_is_not_hidden_by_its_last_expiry() {
+fn writes_after_ttl_removal_are_not_hidden_by_old_expiry() {
     // Without a TTL, compaction zeroes sequence numbers. A discarded expiry tombstone would hide
     // such entries, so it must not reappear in the next manifest.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let mut db = open(&disk, &clock);
     db.put(b"old", b"1").unwrap();
-    pass(&db, &clock, TTL + LATE);
+    advance(&db, &clock, TTL + EXPIRY_DELAY_MAX);
     assert!(contents(&db).is_empty());
     let mut options = db.default_keyspace().options().unwrap();
     options.ttl = None;

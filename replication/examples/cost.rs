@@ -30,12 +30,12 @@ use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Cluster, Command, RETRY_MS, Settings};
-use treering_replication::engine::{Action, Answer, Entry, Level, Now, Request, RequestId, Write};
-use treering_replication::node::{Event, Node, make_engine};
-use treering_replication::placement::Factor;
-use treering_replication::sim::Chance;
+use treering_replication::engine::{Action, Response, Entry, Level, Now, Request, RequestId, Write};
+use treering_replication::node::{Event, Node, create_engine};
+use treering_replication::placement::ReplicationFactor;
+use treering_replication::sim::SimRandom;
 use treering_replication::store::{
-    Call, Change, Key, LsmStore, Reply, Store, StoreError, Table, are_held,
+    Call, Change, Key, LsmStore, Reply, Store, StoreError, Table, matches_hashes,
 };
 use treering_replication::version::{Conflict, OperationId};
 
@@ -45,19 +45,19 @@ const VALUE_BYTES: usize = 100;
 /// The number of keys in the `steps` benchmark. Each round writes all of them.
 const KEY_COUNT: u64 = 20_000;
 /// The numbers of concurrent writes to measure. Concurrency affects cache and allocator behaviour.
-const WAVES: [u64; 3] = [1, 8, 64];
+const CONCURRENCY_LEVELS: [u64; 3] = [1, 8, 64];
 /// The simulated time per write.
 const WRITE_US: u64 = 10;
 /// The number of keys in the `sums` benchmark. Each variant writes all of them twice per round.
-const BATCH_COUNT: u64 = 250_007;
+const LSM_KEY_COUNT: u64 = 250_007;
 /// The wall clock at simulated time 0, a date in 2026.
 const WALL_MS: u64 = 1_790_000_000_000;
 
 /// Wraps the server's allocator to count allocations per thread.
-struct Counting;
+struct CountingAllocator;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 thread_local! {
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
@@ -65,7 +65,7 @@ thread_local! {
 
 // SAFETY: All calls are forwarded to `MiMalloc`. The counter neither allocates nor has a
 // destructor.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
         // SAFETY: The caller upholds the contract of `GlobalAlloc::alloc`.
@@ -89,28 +89,28 @@ fn key(number: u64) -> Key {
 }
 
 /// Formats samples as "median (minimum to maximum)".
-fn spread(mut figures: Vec<f64>) -> String {
-    figures.sort_unstable_by(f64::total_cmp);
-    let (first, last) = (figures[0], figures[figures.len() - 1]);
-    format!("{:.2} ({first:.2} to {last:.2})", figures[figures.len() / 2])
+fn summarize(mut samples: Vec<f64>) -> String {
+    samples.sort_unstable_by(f64::total_cmp);
+    let (first, last) = (samples[0], samples[samples.len() - 1]);
+    format!("{:.2} ({first:.2} to {last:.2})", samples[samples.len() / 2])
 }
 
 /// Returns the CPU time that the thread or process has used, depending on `clock`.
-fn cpu(clock: ClockId) -> Duration {
+fn cpu_time(clock: ClockId) -> Duration {
     let time = clock_gettime(clock);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
 /// Returns the median cost of reading the thread's CPU clock.
-fn look() -> Duration {
-    let mut looks: Vec<Duration> = (0..10_001)
+fn clock_overhead() -> Duration {
+    let mut samples: Vec<Duration> = (0..10_001)
         .map(|_| {
-            let began = cpu(ClockId::ThreadCPUTime);
-            cpu(ClockId::ThreadCPUTime) - began
+            let began = cpu_time(ClockId::ThreadCPUTime);
+            cpu_time(ClockId::ThreadCPUTime) - began
         })
         .collect();
-    looks.sort_unstable();
-    looks[looks.len() / 2]
+    samples.sort_unstable();
+    samples[samples.len() / 2]
 }
 
 /// An in-memory store that keeps only records. It copies values in and out, as a real store does.
@@ -147,7 +147,7 @@ impl Store for Records {
             Call::Scan(..) => Reply::Page { entries: Vec::new(), is_last: true },
             Call::Write { changes, .. } => self.write(changes),
             Call::WriteIf { keys, hashes, changes, .. } => match self.read(keys) {
-                Reply::Values(values) if are_held(&values, hashes) => self.write(changes),
+                Reply::Values(values) if matches_hashes(&values, hashes) => self.write(changes),
                 differs => differs,
             },
         })
@@ -155,33 +155,33 @@ impl Store for Records {
 }
 
 /// A node index, whether a client write caused the event, and the event.
-type Happening = (usize, bool, Event);
+type QueuedEvent = (usize, bool, Event);
 
-struct Machines<S> {
+struct Harness<S> {
     nodes: Vec<Node>,
     stores: Vec<S>,
     /// Whether to drop the Merkle digest updates from store calls.
     skips_sums: bool,
     key_count: u64,
     now_us: u64,
-    next: Vec<Happening>,
+    queue: Vec<QueuedEvent>,
     /// A buffer that is reused across batches, as in the server.
     actions: Vec<Action>,
-    answered: u64,
+    acknowledged: u64,
     /// The CPU time of steps caused by writes, and of background steps.
-    taken: [Duration; 2],
+    step_time: [Duration; 2],
     steps: [u64; 2],
     /// The allocations in steps caused by writes.
     allocations: u64,
     /// The cost of reading the clock, which is subtracted from each measurement.
-    look: Duration,
+    clock_overhead: Duration,
     /// The wall time and CPU time spent building requests.
-    making: (Duration, Duration),
+    request_build_time: (Duration, Duration),
 }
 
-impl<S: Store> Machines<S> {
+impl<S: Store> Harness<S> {
     /// Creates one node per store, and a keyspace that is replicated to all nodes.
-    fn new(stores: Vec<S>, key_count: u64) -> Result<(Machines<S>, KeyspaceId), Failure> {
+    fn new(stores: Vec<S>, key_count: u64) -> Result<(Harness<S>, KeyspaceId), Failure> {
         let node_count = stores.len() as u64;
         let mut cluster = Cluster::default();
         for _ in 0..node_count {
@@ -191,71 +191,71 @@ impl<S: Store> Machines<S> {
         cluster.apply(&Command::CreateKeyspace(Settings {
             name: "cost".to_owned(),
             engine: "quorum".to_owned(),
-            factor: Factor::Total(node_count as u16),
+            factor: ReplicationFactor::Total(node_count as u16),
             tablets: Tablets::new(256)?,
             conflict: Conflict::Siblings,
             retry_ms: RETRY_MS,
         }))?;
-        let mut machines = Machines {
-            nodes: (1..=node_count).map(|id| Node::new(NodeId(id), id, make_engine)).collect(),
+        let mut harness = Harness {
+            nodes: (1..=node_count).map(|id| Node::new(NodeId(id), id, create_engine)).collect(),
             stores,
             skips_sums: false,
             key_count,
             now_us: 1_000_000,
-            next: Vec::new(),
+            queue: Vec::new(),
             actions: Vec::new(),
-            answered: 0,
-            taken: [Duration::ZERO; 2],
+            acknowledged: 0,
+            step_time: [Duration::ZERO; 2],
             steps: [0; 2],
             allocations: 0,
-            look: look(),
-            making: (Duration::ZERO, Duration::ZERO),
+            clock_overhead: clock_overhead(),
+            request_build_time: (Duration::ZERO, Duration::ZERO),
         };
-        let told = (0..node_count as usize).map(|at| (at, false, Event::Cluster(cluster.clone())));
-        machines.next = told.collect();
+        let state_events = (0..node_count as usize).map(|at| (at, false, Event::Cluster(cluster.clone())));
+        harness.queue = state_events.collect();
         for _ in 0..2000 {
-            machines.pass(1000);
+            harness.advance(1000);
         }
         let keyspace = cluster.find_keyspace("cost")?;
-        Ok((machines, keyspace))
+        Ok((harness, keyspace))
     }
 
     /// Advances time, then processes the queued events and all events that they cause.
-    fn pass(&mut self, after_us: u64) {
+    fn advance(&mut self, after_us: u64) {
         self.now_us += after_us;
         let is_due = |node: &Node| node.next_us().is_some_and(|next_us| next_us <= self.now_us);
         let due = self.nodes.iter().enumerate().filter(|(_, node)| is_due(node));
         // Fire the timers first, so that their work is not charged to a write.
-        let mut wave: Vec<Happening> = due.map(|(at, _)| (at, false, Event::Time)).collect();
+        let mut batch: Vec<QueuedEvent> = due.map(|(at, _)| (at, false, Event::Time)).collect();
         let now = Now { steady_us: self.now_us, wall_us: WALL_MS * 1000 + self.now_us };
-        while !wave.is_empty() || !self.next.is_empty() {
-            if wave.is_empty() {
-                wave = std::mem::take(&mut self.next);
+        while !batch.is_empty() || !self.queue.is_empty() {
+            if batch.is_empty() {
+                batch = std::mem::take(&mut self.queue);
             }
             for is_write in [false, true] {
-                let some = wave.extract_if(.., |happening| happening.1 == is_write);
-                let some: Vec<Happening> = some.collect();
-                if some.is_empty() {
+                let events = batch.extract_if(.., |queued| queued.1 == is_write);
+                let events: Vec<QueuedEvent> = events.collect();
+                if events.is_empty() {
                     continue;
                 }
                 // For each step, the node and the end index of its actions.
-                let mut done = Vec::with_capacity(some.len());
+                let mut done = Vec::with_capacity(events.len());
                 let mut actions = std::mem::take(&mut self.actions);
-                self.steps[usize::from(!is_write)] += some.len() as u64;
+                self.steps[usize::from(!is_write)] += events.len() as u64;
                 let allocated = ALLOCATIONS.get();
-                let began = cpu(ClockId::ThreadCPUTime);
-                for (at, _, event) in some {
+                let began = cpu_time(ClockId::ThreadCPUTime);
+                for (at, _, event) in events {
                     self.nodes[at].step_into(now, event, &mut actions);
                     done.push((at, actions.len()));
                 }
                 self.allocations += u64::from(is_write) * (ALLOCATIONS.get() - allocated);
-                self.taken[usize::from(!is_write)] +=
-                    (cpu(ClockId::ThreadCPUTime) - began).saturating_sub(self.look);
+                self.step_time[usize::from(!is_write)] +=
+                    (cpu_time(ClockId::ThreadCPUTime) - began).saturating_sub(self.clock_overhead);
                 let mut taken = actions.drain(..);
                 let mut first = 0;
                 for (at, end) in done {
                     let own = taken.by_ref().take(end - first);
-                    own.for_each(|action| self.carry_out(at, is_write, action));
+                    own.for_each(|action| self.execute_action(at, is_write, action));
                     first = end;
                 }
                 drop(taken);
@@ -264,20 +264,20 @@ impl<S: Store> Machines<S> {
         }
     }
 
-    fn carry_out(&mut self, at: usize, is_write: bool, action: Action) {
+    fn execute_action(&mut self, at: usize, is_write: bool, action: Action) {
         match action {
             Action::Send { to, message } => {
                 let from = self.nodes[at].id();
-                self.next.push((to.0 as usize - 1, is_write, Event::Message { from, message }));
+                self.queue.push((to.0 as usize - 1, is_write, Event::Message { from, message }));
             }
             Action::Store { ticket, mut call } => {
                 if let Call::Write { changes, .. } | Call::WriteIf { changes, .. } = &mut call {
                     changes.retain(|change| !self.skips_sums || !matches!(change, Change::Add(..)));
                 }
                 let reply = self.stores[at].carry_out(&call);
-                self.next.push((at, is_write, Event::Stored { ticket, reply }));
+                self.queue.push((at, is_write, Event::Stored { ticket, reply }));
             }
-            Action::Answer { answer: Answer::Written(_), .. } => self.answered += 1,
+            Action::Answer { answer: Response::Written(_), .. } => self.acknowledged += 1,
             Action::Answer { answer, .. } => panic!("a write failed: {answer:?}"),
             Action::Propose(_) => {}
         }
@@ -285,21 +285,21 @@ impl<S: Store> Machines<S> {
 
     /// Writes every key once in scattered order, `concurrency` at a time. Returns the microseconds
     /// per write spent in write steps and in background steps.
-    fn round(&mut self, keyspace: KeyspaceId, chance: &mut Chance, at_once: u64) -> [f64; 2] {
-        (self.taken, self.steps, self.answered) = ([Duration::ZERO; 2], [0; 2], 0);
+    fn round(&mut self, keyspace: KeyspaceId, random: &mut SimRandom, concurrency: u64) -> [f64; 2] {
+        (self.step_time, self.steps, self.acknowledged) = ([Duration::ZERO; 2], [0; 2], 0);
         self.allocations = 0;
         let (key_count, node_count) = (self.key_count, self.nodes.len() as u64);
-        let first = chance.below(key_count);
-        for from in (0..key_count).step_by(at_once as usize) {
-            let began = (Instant::now(), cpu(ClockId::ThreadCPUTime));
-            let numbers = from..(from + at_once).min(key_count);
+        let first = random.below(key_count);
+        for from in (0..key_count).step_by(concurrency as usize) {
+            let began = (Instant::now(), cpu_time(ClockId::ThreadCPUTime));
+            let numbers = from..(from + concurrency).min(key_count);
             for number in numbers {
                 // 7919 is coprime to the key count, so each key occurs once.
                 let key = key((first + number * 7919) % key_count);
                 let value = Some(Bytes::from(vec![number as u8; VALUE_BYTES]));
                 let write = Write {
                     entries: vec![Entry { key, value, seen: None, expires: None }],
-                    operation: OperationId(chance.next_u64().max(1)),
+                    operation: OperationId(random.next_u64().max(1)),
                     age_ms: None,
                     level: Level::Quorum,
                     is_synced: false,
@@ -309,40 +309,40 @@ impl<S: Store> Machines<S> {
                 };
                 let request = Request::Write(write);
                 let event = Event::Request { id: RequestId(number), keyspace, request };
-                self.next.push((chance.below(node_count) as usize, true, event));
+                self.queue.push((random.below(node_count) as usize, true, event));
             }
-            self.making.0 += began.0.elapsed();
-            self.making.1 += cpu(ClockId::ThreadCPUTime) - began.1;
-            self.pass(at_once * WRITE_US);
+            self.request_build_time.0 += began.0.elapsed();
+            self.request_build_time.1 += cpu_time(ClockId::ThreadCPUTime) - began.1;
+            self.advance(concurrency * WRITE_US);
         }
-        assert_eq!(self.answered, key_count, "every write must be acknowledged");
-        self.taken.map(|taken| taken.as_secs_f64() * 1e6 / key_count as f64)
+        assert_eq!(self.acknowledged, key_count, "every write must be acknowledged");
+        self.step_time.map(|taken| taken.as_secs_f64() * 1e6 / key_count as f64)
     }
 }
 
 fn steps(rounds: usize) -> Result<(), Failure> {
     let stores = (0..3).map(|_| Records::default()).collect();
-    let (mut machines, keyspace) = Machines::new(stores, KEY_COUNT)?;
-    let mut chance = Chance::new(1);
-    machines.round(keyspace, &mut chance, 64);
-    let mut figures = WAVES.map(|_| Vec::new());
+    let (mut harness, keyspace) = Harness::new(stores, KEY_COUNT)?;
+    let mut random = SimRandom::new(1);
+    harness.round(keyspace, &mut random, 64);
+    let mut samples = CONCURRENCY_LEVELS.map(|_| Vec::new());
     let mut background = Vec::new();
     for _ in 0..rounds {
-        for (at_once, figures) in WAVES.into_iter().zip(&mut figures) {
-            let [taken, beside] = machines.round(keyspace, &mut chance, at_once);
-            figures.push(taken);
-            background.push(beside);
+        for (concurrency, samples) in CONCURRENCY_LEVELS.into_iter().zip(&mut samples) {
+            let [taken, background_us] = harness.round(keyspace, &mut random, concurrency);
+            samples.push(taken);
+            background.push(background_us);
         }
     }
     println!(
         "step time per quorum write in us, summed over replicas, with mimalloc: median (min to max)"
     );
-    for (at_once, figures) in WAVES.into_iter().zip(figures) {
-        println!("  {at_once:2} in flight:    {}", spread(figures));
+    for (concurrency, samples) in CONCURRENCY_LEVELS.into_iter().zip(samples) {
+        println!("  {concurrency:2} in flight:    {}", summarize(samples));
     }
-    println!("  background:      {}", spread(background));
-    println!("  steps per write: {:.2}", machines.steps[0] as f64 / KEY_COUNT as f64);
-    println!("  allocations:     {:.2}", machines.allocations as f64 / KEY_COUNT as f64);
+    println!("  background:      {}", summarize(background));
+    println!("  steps per write: {:.2}", harness.steps[0] as f64 / KEY_COUNT as f64);
+    println!("  allocations:     {:.2}", harness.allocations as f64 / KEY_COUNT as f64);
     Ok(())
 }
 
@@ -354,33 +354,33 @@ fn write_locally(has_sums: bool, seed: u64) -> Result<[f64; 2], Failure> {
     // Use small memtables, so that each run has about 12 flushes and some compactions.
     options.write_buffer_bytes = Some(8 << 20);
     let store = LsmStore::new(Db::open(&directory, options)?, KeyspaceOptions::default());
-    let (mut machines, keyspace) = Machines::new(vec![store], BATCH_COUNT)?;
-    machines.skips_sums = !has_sums;
-    let mut chance = Chance::new(seed);
-    let began = (Instant::now(), cpu(ClockId::ProcessCPUTime));
+    let (mut harness, keyspace) = Harness::new(vec![store], LSM_KEY_COUNT)?;
+    harness.skips_sums = !has_sums;
+    let mut random = SimRandom::new(seed);
+    let began = (Instant::now(), cpu_time(ClockId::ProcessCPUTime));
     for _ in 0..2 {
-        machines.round(keyspace, &mut chance, 64);
+        harness.round(keyspace, &mut random, 64);
     }
-    let taken = began.0.elapsed() - machines.making.0;
-    let worked = cpu(ClockId::ProcessCPUTime) - began.1 - machines.making.1;
-    drop(machines);
+    let taken = began.0.elapsed() - harness.request_build_time.0;
+    let cpu_used = cpu_time(ClockId::ProcessCPUTime) - began.1 - harness.request_build_time.1;
+    drop(harness);
     std::fs::remove_dir_all(&directory)?;
-    let count = 2.0 * BATCH_COUNT as f64;
-    Ok([count / taken.as_secs_f64() / 1e3, worked.as_secs_f64() * 1e6 / count])
+    let count = 2.0 * LSM_KEY_COUNT as f64;
+    Ok([count / taken.as_secs_f64() / 1e3, cpu_used.as_secs_f64() * 1e6 / count])
 }
 
 fn sums(rounds: usize) -> Result<(), Failure> {
     // One entry per round: the results without and with digests.
-    let mut figures = Vec::new();
+    let mut samples = Vec::new();
     for round in 0..rounds {
         // Alternate the order, because the first run of a pair has an idle disk.
         let mut pair = [[0.0; 2]; 2];
         for has_sums in [round % 2 == 0, round % 2 != 0] {
             pair[usize::from(has_sums)] = write_locally(has_sums, round as u64)?;
         }
-        figures.push(pair);
+        samples.push(pair);
     }
-    let column = |of: &dyn Fn(&[[f64; 2]; 2]) -> f64| spread(figures.iter().map(of).collect());
+    let column = |of: &dyn Fn(&[[f64; 2]; 2]) -> f64| summarize(samples.iter().map(of).collect());
     println!("writes to a single node on the LSM engine: median (min to max)");
     println!("  without digests, 1000 writes/s:   {}", column(&|it| it[0][0]));
     println!("  with digests, 1000 writes/s:      {}", column(&|it| it[1][0]));
@@ -398,13 +398,13 @@ fn sums(rounds: usize) -> Result<(), Failure> {
 }
 
 fn main() -> Result<(), Failure> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let rounds = words.iter().find_map(|word| word.parse().ok()).unwrap_or(7);
-    let wants = |part: &str| words.iter().all(|word| word.parse::<usize>().is_ok() || word == part);
-    if wants("steps") {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let rounds = args.iter().find_map(|arg| arg.parse().ok()).unwrap_or(7);
+    let is_selected = |part: &str| args.iter().all(|arg| arg.parse::<usize>().is_ok() || arg == part);
+    if is_selected("steps") {
         steps(rounds)?;
     }
-    if wants("sums") {
+    if is_selected("sums") {
         sums(rounds)?;
     }
     Ok(())

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
-use treering_replication::placement::{Factor, Node, Placement, Request, Shares, place};
+use treering_replication::placement::{ReplicationFactor, Node, Placement, Request, Shares, place};
 
 type Failure = Box<dyn std::error::Error>;
 
@@ -57,14 +57,14 @@ fn copies(before: &Placement, next: &Placement) -> usize {
 
 /// Returns a lower bound on the copies for any algorithm: the replicas that nodes lack of their
 /// shares, or the replicas on nodes whose share is 0, whichever is larger.
-fn copies_at_least(before: &Placement, nodes: &[Node], factor: &Factor) -> Result<u32, Failure> {
+fn copies_lower_bound(before: &Placement, nodes: &[Node], factor: &ReplicationFactor) -> Result<u32, Failure> {
     let shares = Shares::of(before, nodes, factor)?.nodes;
     let lacking = shares.iter().map(|s| (s.ideal.floor() as u32).saturating_sub(s.replicas));
     let stranded = shares.iter().filter(|s| s.ideal == 0.0).map(|s| s.replicas);
     Ok(lacking.sum::<u32>().max(stranded.sum()))
 }
 
-fn table(title: &str, nodes: &[Node], factor: &Factor, tablet_count: u32) -> Result<(), Failure> {
+fn print_table(title: &str, nodes: &[Node], factor: &ReplicationFactor, tablet_count: u32) -> Result<(), Failure> {
     let tablets = Tablets::new(tablet_count)?;
     println!("\n{title}: {} nodes, {tablet_count} tablets, {factor:?}", nodes.len());
     println!(
@@ -83,7 +83,7 @@ fn table(title: &str, nodes: &[Node], factor: &Factor, tablet_count: u32) -> Res
         let all = f64::from(tablet_count) * f64::from(factor.replica_count());
         println!(
             "{event:<12} {copies:>8} {:>8} {:>7.1}% {:>7.2}% {ms:>8.1}",
-            copies_at_least(before, &nodes, factor)?,
+            copies_lower_bound(before, &nodes, factor)?,
             copies as f64 / all * 100.0,
             Shares::of(&placement, &nodes, factor)?.error_percent_max(),
         );
@@ -93,7 +93,7 @@ fn table(title: &str, nodes: &[Node], factor: &Factor, tablet_count: u32) -> Res
 
 fn main() -> Result<(), Failure> {
     let mut nodes = cluster(7, 1, 3);
-    let factor = Factor::Total(3);
+    let factor = ReplicationFactor::Total(3);
     let tablets = Tablets::new(256)?;
     let mut placement = place(&Request { nodes: &nodes, factor: &factor, tablets, holders: &[] })?;
     println!("{}", Shares::of(&placement, &nodes, &factor)?);
@@ -107,10 +107,10 @@ fn main() -> Result<(), Failure> {
     println!("{}", Shares::of(&placement, &nodes, &factor)?);
 
     let both = BTreeMap::from([("dc0".to_owned(), 3), ("dc1".to_owned(), 2)]);
-    table("one rack", &cluster(4, 1, 1), &factor, 1024)?;
-    table("three racks", &cluster(9, 1, 3), &factor, 1024)?;
-    table("five racks", &cluster(25, 1, 5), &factor, 1024)?;
-    table("two datacenters", &cluster(24, 2, 4), &Factor::PerDatacenter(both), 1024)?;
-    table("three datacenters", &cluster(64, 3, 5), &Factor::Total(5), 4096)?;
+    print_table("one rack", &cluster(4, 1, 1), &factor, 1024)?;
+    print_table("three racks", &cluster(9, 1, 3), &factor, 1024)?;
+    print_table("five racks", &cluster(25, 1, 5), &factor, 1024)?;
+    print_table("two datacenters", &cluster(24, 2, 4), &ReplicationFactor::PerDatacenter(both), 1024)?;
+    print_table("three datacenters", &cluster(64, 3, 5), &ReplicationFactor::Total(5), 4096)?;
     Ok(())
 }

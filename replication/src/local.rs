@@ -8,27 +8,27 @@
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::time::Timestamp;
 use crate::engine::{
-    Answer, Capabilities, DirectReads, Engine, Found, Level, PAGE_BYTES_MAX, Page, Receipt,
-    Refusal, Request, RequestId, Scope, Value, What,
+    Response, Capabilities, DirectReads, Engine, Found, Level, PAGE_BYTES_MAX, Page, Receipt,
+    RequestError, Request, RequestId, EngineContext, Value, ReadTarget,
 };
 use crate::store::{Call, Change, Key, Reply, StoreError, Table};
-use crate::version::{Glance, OperationId, Seen};
+use crate::version::{RecordView, OperationId, CausalContext};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The interval at which incoming tablets are reported as copied. There is no data to copy.
-const ACCEPT_US: u64 = 500_000;
+const ACCEPT_INTERVAL_US: u64 = 500_000;
 
 /// The `local` engine for one keyspace on one node.
 #[derive(Debug, Default)]
 pub struct Local {
     last_id: u64,
     /// Requests in flight, by the token of their store call.
-    open: BTreeMap<u64, (RequestId, Asked)>,
+    in_flight: BTreeMap<u64, (RequestId, PendingRequest)>,
     /// Set when the engine starts.
-    direct: Option<Arc<Direct>>,
+    direct: Option<Arc<LocalReads>>,
     /// The store reported a full disk. Writes are rejected until a probe succeeds.
     is_disk_full: bool,
     /// The token of the probe in flight.
@@ -40,11 +40,11 @@ pub struct Local {
 /// The fast path for reads. Reads never need coordination, so it only checks that the keyspace
 /// still exists.
 #[derive(Debug)]
-struct Direct {
+struct LocalReads {
     is_dropped: AtomicBool,
 }
 
-impl DirectReads for Direct {
+impl DirectReads for LocalReads {
     fn begin(&self, _: &[u8], level: Level) -> Option<u32> {
         matches!(level, Level::ONE | Level::Quorum | Level::All).then_some(0)
     }
@@ -56,16 +56,16 @@ impl DirectReads for Direct {
         _: Level,
         stored: Option<&'a [u8]>,
         _: u64,
-    ) -> Option<Glance<'a>> {
+    ) -> Option<RecordView<'a>> {
         // Check the flag after the store read. It is set before the keyspace's records are deleted.
-        let is_there = !self.is_dropped.load(Ordering::Acquire);
-        is_there.then_some(Glance::plain(stored))
+        let exists = !self.is_dropped.load(Ordering::Acquire);
+        exists.then_some(RecordView::unversioned(stored))
     }
 }
 
 fn found(key: Key, value: Option<Bytes>) -> Found {
     let value = value.map(|value| Value { value, time: Timestamp(0), expires: None });
-    let (values, seen) = (value.into_iter().collect(), Seen::NOTHING);
+    let (values, seen) = (value.into_iter().collect(), CausalContext::EMPTY);
     Found { key, values, seen, time: Timestamp(0) }
 }
 
@@ -75,7 +75,7 @@ fn page(entries: impl Iterator<Item = (Key, Option<Bytes>)>) -> Page {
 }
 
 #[derive(Debug)]
-enum Asked {
+enum PendingRequest {
     Write { operation: OperationId, is_synced: bool },
     Read(Vec<Key>),
 }
@@ -94,15 +94,15 @@ impl Local {
     }
 
     /// Returns the error for a write that hit a full disk and may have been applied.
-    fn unknown_for_lack_of_space(&self, operation: OperationId) -> Refusal {
+    fn unknown_for_lack_of_space(&self, operation: OperationId) -> RequestError {
         match self.reports_full_disk {
-            true => Refusal::UnknownNoSpace { operation, acknowledged: 0 },
-            false => Refusal::Unknown { operation, acknowledged: 0 },
+            true => RequestError::UnknownNoSpace { operation, acknowledged: 0 },
+            false => RequestError::Unknown { operation, acknowledged: 0 },
         }
     }
 
     /// Checks with an empty synced write whether a full disk has space again.
-    fn probe_disk(&mut self, scope: &mut Scope<'_>) {
+    fn probe_disk(&mut self, scope: &mut EngineContext<'_>) {
         if self.is_disk_full && self.probe.is_none() {
             self.last_id += 1;
             self.probe = Some(self.last_id);
@@ -116,12 +116,12 @@ impl Engine for Local {
         Capabilities { scans: true, ..Capabilities::default() }
     }
 
-    fn start(&mut self, scope: &mut Scope<'_>) {
-        self.direct = Some(Arc::new(Direct { is_dropped: AtomicBool::new(false) }));
+    fn start(&mut self, scope: &mut EngineContext<'_>) {
+        self.direct = Some(Arc::new(LocalReads { is_dropped: AtomicBool::new(false) }));
         scope.wake_after(0, 0);
     }
 
-    fn request(&mut self, scope: &mut Scope<'_>, id: RequestId, request: Request) {
+    fn request(&mut self, scope: &mut EngineContext<'_>, id: RequestId, request: Request) {
         let level = match &request {
             Request::Write(write) => write.level,
             Request::Read(read) => read.level,
@@ -132,22 +132,22 @@ impl Engine for Local {
             let detail = format!(
                 "the consistency level requires {count} replicas, but the replication engine \"local\" has only 1"
             );
-            return scope.refuse(id, Refusal::invalid(detail));
+            return scope.respond_error(id, RequestError::invalid(detail));
         }
         let table = Table::Records(scope.id);
-        let (asked, call) = match request {
+        let (pending, call) = match request {
             Request::Write(write) => {
                 if write.entries.iter().any(|entry| entry.expires.is_some()) {
                     let detail = "the replication engine \"local\" does not support TTLs";
-                    return scope.refuse(id, Refusal::invalid(detail));
+                    return scope.respond_error(id, RequestError::invalid(detail));
                 }
                 if self.is_disk_full {
-                    let refusal = match write.age_ms {
+                    let error = match write.age_ms {
                         // An earlier attempt may have been applied.
                         Some(_) => self.unknown_for_lack_of_space(write.operation),
-                        None => Refusal::NoSpace,
+                        None => RequestError::NoSpace,
                     };
-                    return scope.refuse(id, refusal);
+                    return scope.respond_error(id, error);
                 }
                 let change = |entry: crate::engine::Entry| match entry.value {
                     Some(value) => Change::Put(table, entry.key.stored().clone(), value),
@@ -155,76 +155,76 @@ impl Engine for Local {
                 };
                 let changes = write.entries.into_iter().map(change).collect();
                 let (operation, is_synced) = (write.operation, write.is_synced);
-                (Asked::Write { operation, is_synced }, Call::Write { changes, is_synced })
+                (PendingRequest::Write { operation, is_synced }, Call::Write { changes, is_synced })
             }
             Request::Read(read) => match read.what {
-                What::Keys(keys) => {
+                ReadTarget::Keys(keys) => {
                     let stored = keys.iter().map(|key| key.stored().clone()).collect();
-                    (Asked::Read(keys), Call::Read(table, stored))
+                    (PendingRequest::Read(keys), Call::Read(table, stored))
                 }
-                What::Span { span, bytes_max } => {
+                ReadTarget::Span { span, bytes_max } => {
                     let bytes_max = bytes_max.min(PAGE_BYTES_MAX) as usize;
-                    (Asked::Read(Vec::new()), Call::Scan(table, span, bytes_max))
+                    (PendingRequest::Read(Vec::new()), Call::Scan(table, span, bytes_max))
                 }
             },
         };
         self.last_id += 1;
-        self.open.insert(self.last_id, (id, asked));
+        self.in_flight.insert(self.last_id, (id, pending));
         scope.store(self.last_id, call);
     }
 
-    fn receive(&mut self, _: &mut Scope<'_>, _: NodeId, _: Epoch, _: Bytes) {}
+    fn receive(&mut self, _: &mut EngineContext<'_>, _: NodeId, _: Epoch, _: Bytes) {}
 
-    fn stored(&mut self, scope: &mut Scope<'_>, token: u64, reply: Result<Reply, StoreError>) {
+    fn stored(&mut self, scope: &mut EngineContext<'_>, token: u64, reply: Result<Reply, StoreError>) {
         if reply == Err(StoreError::NoSpace) {
             self.is_disk_full = true;
         }
         if self.probe.take_if(|probe| *probe == token).is_some() {
             self.is_disk_full = reply == Err(StoreError::NoSpace);
         }
-        let Some((request, asked)) = self.open.remove(&token) else { return };
-        let answer = match (asked, reply) {
-            (Asked::Write { is_synced, .. }, Ok(_)) => {
+        let Some((request, pending)) = self.in_flight.remove(&token) else { return };
+        let response = match (pending, reply) {
+            (PendingRequest::Write { is_synced, .. }, Ok(_)) => {
                 let (replica_count, rack_count, synced_count) = (1, 1, u8::from(is_synced));
                 let counts =
                     Receipt { replica_count, rack_count, synced_count, ..Receipt::default() };
-                Answer::Written(counts)
+                Response::Written(counts)
             }
-            (Asked::Read(keys), Ok(Reply::Values(values))) => {
-                Answer::Read(page(keys.into_iter().zip(values)))
+            (PendingRequest::Read(keys), Ok(Reply::Values(values))) => {
+                Response::Read(page(keys.into_iter().zip(values)))
             }
-            (Asked::Read(_), Ok(Reply::Page { entries, is_last })) => {
+            (PendingRequest::Read(_), Ok(Reply::Page { entries, is_last })) => {
                 let last = entries.last().filter(|_| !is_last);
                 let next = last.map(|(key, _)| Bytes::from([&key[..], &[0]].concat()));
                 let entry = |(key, value)| Some((Key::from_stored(key).ok()?, Some(value)));
-                Answer::Read(Page { next, ..page(entries.into_iter().filter_map(entry)) })
+                Response::Read(Page { next, ..page(entries.into_iter().filter_map(entry)) })
             }
-            (Asked::Read(_), Ok(Reply::Written)) => unreachable!("the store returned a write reply to a read"),
+            (PendingRequest::Read(_), Ok(Reply::Written)) => unreachable!("the store returned a write reply to a read"),
             // Excludes synced writes, which may have been applied before the sync ran out of space.
-            (Asked::Read(_) | Asked::Write { is_synced: false, .. }, Err(StoreError::NoSpace)) => {
-                Answer::Refused(Refusal::NoSpace)
+            (PendingRequest::Read(_) | PendingRequest::Write { is_synced: false, .. }, Err(StoreError::NoSpace)) => {
+                Response::Refused(RequestError::NoSpace)
             }
-            (Asked::Write { operation, .. }, Err(StoreError::NoSpace)) => {
-                Answer::Refused(self.unknown_for_lack_of_space(operation))
+            (PendingRequest::Write { operation, .. }, Err(StoreError::NoSpace)) => {
+                Response::Refused(self.unknown_for_lack_of_space(operation))
             }
             // The write may still appear when the store is reopened.
-            (Asked::Write { operation, .. }, Err(_)) => {
-                Answer::Refused(Refusal::Unknown { operation, acknowledged: 0 })
+            (PendingRequest::Write { operation, .. }, Err(_)) => {
+                Response::Refused(RequestError::Unknown { operation, acknowledged: 0 })
             }
-            (Asked::Read(_), Err(error)) => {
-                Answer::Refused(Refusal::StoreFailed { detail: error.to_string() })
+            (PendingRequest::Read(_), Err(error)) => {
+                Response::Refused(RequestError::StoreFailed { detail: error.to_string() })
             }
         };
-        scope.answer(request, answer);
+        scope.respond(request, response);
     }
 
-    fn wake(&mut self, scope: &mut Scope<'_>, _: u64) {
+    fn wake(&mut self, scope: &mut EngineContext<'_>, _: u64) {
         scope.accept_tablets();
-        scope.wake_after(ACCEPT_US, 0);
+        scope.wake_after(ACCEPT_INTERVAL_US, 0);
         self.probe_disk(scope);
     }
 
-    fn cluster_changed(&mut self, scope: &mut Scope<'_>) {
+    fn cluster_changed(&mut self, scope: &mut EngineContext<'_>) {
         scope.accept_tablets();
     }
 
@@ -232,12 +232,12 @@ impl Engine for Local {
         self.direct.clone().map(|direct| direct as Arc<dyn DirectReads>)
     }
 
-    fn dropped(&mut self, scope: &mut Scope<'_>) {
+    fn dropped(&mut self, scope: &mut EngineContext<'_>) {
         if let Some(direct) = &self.direct {
             direct.is_dropped.store(true, Ordering::Release);
         }
-        for (request, _) in std::mem::take(&mut self.open).into_values() {
-            scope.refuse(request, Refusal::dropped());
+        for (request, _) in std::mem::take(&mut self.in_flight).into_values() {
+            scope.respond_error(request, RequestError::dropped());
         }
     }
 }

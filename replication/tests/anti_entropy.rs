@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
-use treering_replication::node::make_engine;
+use treering_replication::node::create_engine;
 use treering_replication::sim::Stores;
 use treering_replication::store::{Call, Change, Key, Leaf, Reply, Span, Table};
 use treering_replication::version::{
@@ -52,14 +52,14 @@ struct Replicas {
 impl Replicas {
     /// Creates identical replicas in which every key was written twice.
     fn equal(node_count: u16, tablet_count: u32) -> Replicas {
-        let mut mini = MiniCluster::new(make_engine, u64::from(node_count));
+        let mut mini = MiniCluster::new(create_engine, u64::from(node_count));
         let keyspace = mini.create("quorum", node_count, tablet_count);
         let tablets = Tablets::new(tablet_count).unwrap();
         let replicas = Replicas { mini, keyspace, tablets };
         let numbers: Vec<u64> = (0..key_count()).collect();
-        for some in numbers.chunks(1000) {
+        for chunk in numbers.chunks(1000) {
             let change = |number| replicas.changes(number, 0, 2);
-            let changes = some.iter().flat_map(|number| change(*number)).collect();
+            let changes = chunk.iter().flat_map(|number| change(*number)).collect();
             let call = Call::Write { changes, is_synced: true };
             for (_, store) in replicas.mini.nodes.values() {
                 store.carry_out(&call).unwrap();
@@ -108,14 +108,14 @@ impl Replicas {
 }
 
 #[test]
-fn equal_replicas_say_so_in_a_few_bytes() {
+fn comparing_equal_replicas_sends_few_bytes() {
     let mut replicas = Replicas::equal(3, 16);
     let rounds = |replicas: &Replicas| replicas.gauge("rounds completed");
     while rounds(&replicas) == 0 {
-        replicas.mini.pass_time(100_000);
+        replicas.mini.advance_time(100_000);
     }
     let (round_count, bytes) = (rounds(&replicas), replicas.mini.message_bytes);
-    replicas.mini.pass_time(10_000_000);
+    replicas.mini.advance_time(10_000_000);
     let round_count = rounds(&replicas) - round_count;
     assert!(round_count >= 16, "{round_count} rounds are too few to cover every tablet");
     // This includes heartbeats.
@@ -126,7 +126,7 @@ fn equal_replicas_say_so_in_a_few_bytes() {
 }
 
 #[test]
-fn a_hundred_keys_that_differ_do_not_send_the_others_on_their_way() {
+fn repair_traffic_is_proportional_to_the_differences() {
     for (node_count, tablet_count) in [(2, 1), (3, 16)] {
         let mut replicas = Replicas::equal(node_count, tablet_count);
         let node = NodeId(u64::from(node_count));
@@ -148,7 +148,7 @@ fn a_hundred_keys_that_differ_do_not_send_the_others_on_their_way() {
         assert!(!replicas.are_equal(sums));
         let begin_us = replicas.mini.now_us;
         while !replicas.are_equal(sums) {
-            replicas.mini.pass_time(100_000);
+            replicas.mini.advance_time(100_000);
             assert!(replicas.mini.now_us < begin_us + 60_000_000, "the replicas did not converge within 60 s");
         }
         let bytes = replicas.mini.message_bytes - before;

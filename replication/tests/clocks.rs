@@ -6,8 +6,8 @@ mod common;
 use common::{MiniCluster, entry, key, page, read, write};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Command, Outcome, Settings};
-use treering_replication::engine::{Answer, Entry, Level, What};
-use treering_replication::node::make_engine;
+use treering_replication::engine::{Response, Entry, Level, ReadTarget};
+use treering_replication::node::create_engine;
 use treering_replication::store::{Call, Reply, Span, Table};
 use treering_replication::version::Conflict;
 
@@ -20,18 +20,18 @@ const SHORT_TTL_MS: u64 = 1000;
 fn put_with_ttl(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId, name: &str, ttl_ms: u64) {
     let expires = Some(mini.cluster_time_ms(NodeId(node)).unwrap() + ttl_ms);
     let entry = Entry { expires, ..entry(&key(name, ""), Some("value")) };
-    let written = mini.ask(node, keyspace, write(vec![entry], Level::All, true));
-    assert!(matches!(written, Answer::Written(_)), "{written:?}");
+    let written = mini.execute(node, keyspace, write(vec![entry], Level::All, true));
+    assert!(matches!(written, Response::Written(_)), "{written:?}");
 }
 
 /// Returns a cluster with one tablet that holds the keys "live" and, past its TTL, "expired".
 fn cluster_with_ttls(node_count: u64, replicas: u16) -> (MiniCluster, KeyspaceId) {
-    let mut mini = MiniCluster::new(make_engine, node_count);
+    let mut mini = MiniCluster::new(create_engine, node_count);
     let keyspace = mini.create("quorum", replicas, 1);
-    mini.pass_time(SECOND_US);
+    mini.advance_time(SECOND_US);
     put_with_ttl(&mut mini, 1, keyspace, "live", LONG_TTL_MS);
     put_with_ttl(&mut mini, 1, keyspace, "expired", SHORT_TTL_MS);
-    mini.pass_time(2 * SECOND_US);
+    mini.advance_time(2 * SECOND_US);
     (mini, keyspace)
 }
 
@@ -42,8 +42,8 @@ fn assert_ttls_hold(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId, lev
     for (name, value_count) in [("live", 1), ("expired", 0)] {
         let key = key(name, "");
         let span = Span::partition(name.as_bytes());
-        for what in [What::Keys(vec![key]), What::Span { span, bytes_max: 1000 }] {
-            let found = page(mini.ask(node, keyspace, read(what, level)));
+        for what in [ReadTarget::Keys(vec![key]), ReadTarget::Span { span, bytes_max: 1000 }] {
+            let found = page(mini.execute(node, keyspace, read(what, level)));
             let values = found.entries.iter().flat_map(|entry| &entry.values);
             assert_eq!(values.count(), value_count, "{name}: {context}");
         }
@@ -79,10 +79,10 @@ fn skewed_coordinator_or_replica_neither_hides_nor_revives_values() {
                     assert_ttls_hold(&mut mini, node, keyspace, Level::ONE);
                     assert_ttls_hold(&mut mini, node, keyspace, Level::Quorum);
                 }
-                mini.pass_time(SECOND_US);
+                mini.advance_time(SECOND_US);
             }
             mini.clock_offsets_ms.clear();
-            mini.pass_time(SECOND_US);
+            mini.advance_time(SECOND_US);
         }
     }
 }
@@ -92,10 +92,10 @@ fn skewed_node_computes_the_right_expiry() {
     for offset_ms in [HOUR_MS, -HOUR_MS] {
         let (mut mini, keyspace) = cluster_with_ttls(3, 3);
         mini.clock_offsets_ms.insert(NodeId(3), offset_ms);
-        mini.pass_time(SECOND_US);
+        mini.advance_time(SECOND_US);
         put_with_ttl(&mut mini, 3, keyspace, "live", LONG_TTL_MS);
         put_with_ttl(&mut mini, 3, keyspace, "expired", SHORT_TTL_MS);
-        mini.pass_time(2 * SECOND_US);
+        mini.advance_time(2 * SECOND_US);
         assert_ttls_hold(&mut mini, 1, keyspace, Level::Quorum);
     }
 }
@@ -118,8 +118,8 @@ fn skewed_node_keeps_the_cluster_time_during_a_partition() {
     for offset_ms in [HOUR_MS, -HOUR_MS] {
         let (mut mini, keyspace) = cluster_with_ttls(3, 3);
         mini.clock_offsets_ms.insert(NodeId(3), offset_ms);
-        mini.divide(&[1, 2], &[3]);
-        mini.pass_time(10 * SECOND_US);
+        mini.partition(&[1, 2], &[3]);
+        mini.advance_time(10 * SECOND_US);
         assert_ttls_hold(&mut mini, 3, keyspace, Level::ONE);
     }
 }
@@ -132,7 +132,7 @@ fn two_disagreeing_nodes_keep_the_cluster_time_across_restarts() {
         mini.clock_offsets_ms.insert(NodeId(3), offset_ms);
         for restarted in [2, 3] {
             restart(&mut mini, restarted);
-            mini.pass_time(3 * SECOND_US);
+            mini.advance_time(3 * SECOND_US);
             for node in [2, 3] {
                 assert_ttls_hold(&mut mini, node, keyspace, Level::Quorum);
             }
@@ -146,7 +146,7 @@ fn unconfirmed_time_covers_the_later_clock() {
     (1..=3).for_each(|node| mini.stop(NodeId(node), false, 0));
     mini.clock_offsets_ms.insert(NodeId(3), -HOUR_MS);
     (2..=3).for_each(|node| mini.start(NodeId(node)));
-    mini.pass_time(5 * SECOND_US);
+    mini.advance_time(5 * SECOND_US);
     for node in [2, 3].map(NodeId) {
         let uncertainty_ms = mini.nodes[&node].0.peers().time_uncertainty_ms();
         let latest_ms = mini.cluster_time_ms(node).unwrap() + uncertainty_ms;
@@ -165,13 +165,13 @@ fn only_replica_with_a_clock_ahead_purges_only_expired_values() {
         if is_isolated {
             // Restart the replica in isolation, so that it has no other clock to compare with.
             let others: Vec<u64> = (1..=3).filter(|node| *node != replica.0).collect();
-            mini.divide(&[replica.0], &others);
+            mini.partition(&[replica.0], &others);
             restart(&mut mini, replica.0);
-            mini.pass_time(purge_us);
+            mini.advance_time(purge_us);
             assert_eq!(stored(&mini, replica, keyspace), [true, true]);
             mini.cut.clear();
         }
-        mini.pass_time(purge_us);
+        mini.advance_time(purge_us);
         assert_eq!(stored(&mini, replica, keyspace), [true, false]);
         mini.clock_offsets_ms.clear();
         assert_ttls_hold(&mut mini, replica.0, keyspace, Level::Quorum);
@@ -183,7 +183,7 @@ fn every_node_measures_the_skew_until_the_clock_is_corrected() {
     let (mut mini, _) = cluster_with_ttls(3, 3);
     for offset_ms in [HOUR_MS, -HOUR_MS, 0] {
         mini.clock_offsets_ms.insert(NodeId(3), offset_ms);
-        mini.pass_time(SECOND_US);
+        mini.advance_time(SECOND_US);
         let peers = |node| mini.nodes[&NodeId(node)].0.peers();
         let own = |node| peers(node).own_clock_skew_ms(mini.now_us, mini.wall_ms(NodeId(node)));
         assert_eq!([own(1), own(2), own(3)], [Some(0), Some(0), Some(offset_ms)]);
@@ -193,44 +193,44 @@ fn every_node_measures_the_skew_until_the_clock_is_corrected() {
 }
 
 #[test]
-fn a_clock_that_was_set_right_lets_nobody_win_an_hour_longer() {
+fn corrected_clock_does_not_leave_future_timestamps() {
     // A timestamp from a fast clock is harmless in a keyspace with siblings. It must not advance
     // the node's later timestamps in a last-writer-wins keyspace.
-    let mut mini = MiniCluster::new(make_engine, 3);
+    let mut mini = MiniCluster::new(create_engine, 3);
     let siblings = mini.create("quorum", 3, 1);
     let settings = mini.cluster.keyspace(siblings).unwrap().settings().clone();
     let (name, conflict) = ("last".to_owned(), Conflict::LastWriterWins);
     let created = mini.command(&Command::CreateKeyspace(Settings { name, conflict, ..settings }));
     let Outcome::Keyspace(last) = created else { panic!("{created:?}") };
-    mini.tell_all();
-    mini.pass_time(1_000_000);
+    mini.broadcast_state();
+    mini.advance_time(1_000_000);
 
     let tree = key("tree", "");
     let put = |value| write(vec![entry(&tree, Some(value))], Level::ONE, false);
     mini.clock_offsets_ms.insert(NodeId(1), HOUR_MS);
-    assert!(matches!(mini.ask(1, siblings, put("oak")), Answer::Written(_)));
+    assert!(matches!(mini.execute(1, siblings, put("oak")), Response::Written(_)));
     mini.clock_offsets_ms.clear();
-    assert!(matches!(mini.ask(1, last, put("elm")), Answer::Written(_)));
-    let found = page(mini.ask(1, last, read(What::Keys(vec![tree.clone()]), Level::ONE)));
+    assert!(matches!(mini.execute(1, last, put("elm")), Response::Written(_)));
+    let found = page(mini.execute(1, last, read(ReadTarget::Keys(vec![tree.clone()]), Level::ONE)));
     let written_ms = found.entries[0].values[0].time.millis();
     assert!(written_ms <= mini.wall_ms(NodeId(1)), "{written_ms}");
 }
 
 #[test]
-fn a_node_whose_clock_is_off_dates_its_writes_by_the_others() {
+fn skewed_node_timestamps_writes_with_the_cluster_time() {
     // A value timestamped 1 hour ahead would outrank the writes that follow it.
-    let mut mini = MiniCluster::new(make_engine, 3);
+    let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
-    mini.pass_time(1_000_000);
+    mini.advance_time(1_000_000);
     let tree = key("tree", "");
     for offset_ms in [HOUR_MS, -HOUR_MS] {
         mini.clock_offsets_ms.insert(NodeId(1), offset_ms);
         // Check right after the jump, and again after heartbeats have been exchanged.
         for _ in 0..2 {
-            let written = mini.ask(1, keyspace, write(vec![entry(&tree, None)], Level::ONE, false));
-            let Answer::Written(receipt) = written else { panic!("{written:?}") };
+            let written = mini.execute(1, keyspace, write(vec![entry(&tree, None)], Level::ONE, false));
+            let Response::Written(receipt) = written else { panic!("{written:?}") };
             assert!(receipt.time.millis().abs_diff(mini.wall_ms(NodeId(2))) < 1000, "{offset_ms}");
-            mini.pass_time(1_000_000);
+            mini.advance_time(1_000_000);
         }
     }
 }

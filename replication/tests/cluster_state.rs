@@ -7,8 +7,8 @@ use treering_replication::Error;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Cluster, Command, Outcome, Phase, RETRY_MS, Settings, Tablet};
-use treering_replication::placement::{Factor, Node, WEIGHT_MAX};
-use treering_replication::sim::Chance;
+use treering_replication::placement::{ReplicationFactor, Node, WEIGHT_MAX};
+use treering_replication::sim::SimRandom;
 use treering_replication::version::Conflict;
 
 /// The replicas that finished copying a tablet, by keyspace, tablet and epoch of the move.
@@ -16,23 +16,23 @@ type Copied = BTreeMap<(KeyspaceId, TabletId, Epoch), BTreeSet<NodeId>>;
 
 /// A cluster state whose invariants are checked after each command.
 #[derive(Default)]
-struct Watched {
+struct CheckedCluster {
     cluster: Cluster,
     copied: Copied,
     nodes: BTreeSet<NodeId>,
     keyspaces: BTreeSet<KeyspaceId>,
     /// The tablet phase transitions observed so far.
-    steps: BTreeSet<(u8, u8)>,
+    transitions: BTreeSet<(u8, u8)>,
 }
 
-impl Watched {
-    fn of(node_count: usize, factor: u16, tablets: u32) -> Watched {
-        let mut watched = Watched::default();
+impl CheckedCluster {
+    fn new(node_count: usize, factor: u16, tablets: u32) -> CheckedCluster {
+        let mut checked = CheckedCluster::default();
         for _ in 0..node_count {
-            watched.apply(&add_node(100)).unwrap();
+            checked.apply(&add_node(100)).unwrap();
         }
-        watched.apply(&create("k", factor, tablets)).unwrap();
-        watched
+        checked.apply(&create("k", factor, tablets)).unwrap();
+        checked
     }
 
     fn apply(&mut self, command: &Command) -> Result<Outcome, Error> {
@@ -55,9 +55,9 @@ impl Watched {
             let Ok(old) = before.keyspace(id) else { continue };
             for (tablet, new) in keyspace.tablets() {
                 let old = old.tablet(tablet);
-                self.steps.insert((old.phase() as u8, new.phase() as u8));
+                self.transitions.insert((old.phase() as u8, new.phase() as u8));
                 let what = format!("{command:?}: {tablet} went from {old:?} to {new:?}");
-                check_members(&before, &self.cluster, old, new, &what);
+                check_replica_sets(&before, &self.cluster, old, new, &what);
                 self.check_switch((id, tablet), old, new, &what);
             }
         }
@@ -72,9 +72,9 @@ impl Watched {
         let copied = self.copied.get(&(at.0, at.1, old.members().since));
         let has_all = |node: &NodeId| copied.is_some_and(|copied| copied.contains(node));
         let [source, _] = new.members().write;
-        for asked in majorities(new.members().read) {
-            let is_told = asked.iter().any(has_all) || meets_majorities(&asked, &[source]);
-            assert!(is_told, "{what}; a read from {asked:?} may miss a write");
+        for quorum in majorities(new.members().read) {
+            let sees_all_writes = quorum.iter().any(has_all) || intersects_write_quorums(&quorum, &[source]);
+            assert!(sees_all_writes, "{what}; a read from {quorum:?} may miss a write");
         }
     }
 
@@ -95,16 +95,16 @@ impl Watched {
 
     /// Applies progress reports in random order, including duplicate and stale ones, until no
     /// tablet is moving. Returns the number of stale `Copied` reports.
-    fn come_to_rest(&mut self, chance: &mut Chance) -> usize {
-        let (mut said, mut late_count): (Vec<Command>, usize) = (Vec::new(), 0);
+    fn finish_moves(&mut self, random: &mut SimRandom) -> usize {
+        let (mut sent, mut late_count): (Vec<Command>, usize) = (Vec::new(), 0);
         for _ in 0..20_000 {
             if !self.cluster.is_moving() {
                 return late_count;
             }
             let reports = self.reports();
-            let new = chance.pick(&reports).unwrap().clone();
-            let report = match chance.pick(&said) {
-                Some(old) if chance.in_thousand(500) => old.clone(),
+            let new = random.pick(&reports).unwrap().clone();
+            let report = match random.pick(&sent) {
+                Some(old) if random.per_mille(500) => old.clone(),
                 _ => new,
             };
             let is_late = matches!(report, Command::Copied { .. }) && !reports.contains(&report);
@@ -114,7 +114,7 @@ impl Watched {
                 assert_eq!(self.cluster, before, "the stale or duplicate report {report:?} changed the state");
                 late_count += 1;
             }
-            said.push(report);
+            sent.push(report);
         }
         panic!("rebalancing did not finish; pending reports: {:?}", self.reports());
     }
@@ -140,9 +140,9 @@ fn majorities(set: &[NodeId]) -> Vec<Vec<NodeId>> {
 }
 
 /// Returns true if `quorum` intersects every write that reached a majority of each write set.
-fn meets_majorities(asked: &[NodeId], write_sets: &[&[NodeId]]) -> bool {
+fn intersects_write_quorums(quorum: &[NodeId], write_sets: &[&[NodeId]]) -> bool {
     write_sets.iter().any(|set| {
-        let others = set.iter().filter(|node| !asked.contains(node)).count();
+        let others = set.iter().filter(|node| !quorum.contains(node)).count();
         others < set.len() / 2 + 1
     })
 }
@@ -150,17 +150,17 @@ fn meets_majorities(asked: &[NodeId], write_sets: &[&[NodeId]]) -> bool {
 /// Checks that read and write quorums intersect even if one coordinator has the old state and the
 /// other has the new one. Also checks that the tablet's epoch advances exactly when its replicas
 /// change.
-fn check_members(before: &Cluster, after: &Cluster, old: &Tablet, new: &Tablet, what: &str) {
+fn check_replica_sets(before: &Cluster, after: &Cluster, old: &Tablet, new: &Tablet, what: &str) {
     let (old, new) = (old.members(), new.members());
     for (reads, writes) in [(new.read, old), (old.read, new), (new.read, new)] {
         let write_sets: Vec<&[NodeId]> = writes.write_sets().collect();
         // A removed node cannot be part of a read quorum.
-        let can_answer = |asked: &Vec<NodeId>| asked.iter().all(|node| after.node(*node).is_some());
-        for asked in majorities(reads).into_iter().filter(can_answer) {
-            assert!(meets_majorities(&asked, &write_sets), "{what}; the read quorum {asked:?} may miss a write quorum");
+        let can_answer = |quorum: &Vec<NodeId>| quorum.iter().all(|node| after.node(*node).is_some());
+        for quorum in majorities(reads).into_iter().filter(can_answer) {
+            assert!(intersects_write_quorums(&quorum, &write_sets), "{what}; the read quorum {quorum:?} may miss a write quorum");
         }
     }
-    let sets = |members: treering_replication::cluster::Members<'_>| {
+    let sets = |members: treering_replication::cluster::ReplicaSet<'_>| {
         let set = |nodes: &[NodeId]| nodes.iter().copied().collect::<BTreeSet<NodeId>>();
         (set(members.read), members.write.map(set))
     };
@@ -183,10 +183,10 @@ fn check_stopped(cluster: &Cluster) {
     for (_, keyspace) in cluster.keyspaces() {
         for (id, tablet) in keyspace.tablets() {
             let (goal, read) = (keyspace.goal().replicas(id), tablet.members().read);
-            let is_gone = |node: &NodeId| cluster.node(*node).is_none();
-            if read.iter().any(is_gone) {
-                assert!(!goal.iter().any(is_gone), "the goal of {id} includes a dead replica: {goal:?}");
-                assert!(read.iter().all(|node| is_gone(node) || goal.contains(node)), "{id} moves away from a live replica");
+            let is_removed = |node: &NodeId| cluster.node(*node).is_none();
+            if read.iter().any(is_removed) {
+                assert!(!goal.iter().any(is_removed), "the goal of {id} includes a dead replica: {goal:?}");
+                assert!(read.iter().all(|node| is_removed(node) || goal.contains(node)), "{id} moves away from a live replica");
                 continue;
             }
             let stays = tablet.phase() != Phase::Copying
@@ -205,7 +205,7 @@ fn create(name: &str, factor: u16, tablets: u32) -> Command {
     Command::CreateKeyspace(Settings {
         name: name.to_owned(),
         engine: "quorum".to_owned(),
-        factor: Factor::Total(factor),
+        factor: ReplicationFactor::Total(factor),
         tablets: Tablets::new(tablets).unwrap(),
         conflict: Conflict::Siblings,
         retry_ms: RETRY_MS,
@@ -213,46 +213,46 @@ fn create(name: &str, factor: u16, tablets: u32) -> Command {
 }
 
 /// Returns a random command, which may be invalid.
-fn draw(watched: &Watched, chance: &mut Chance) -> Command {
-    let node = NodeId(1 + chance.below(watched.nodes.len() as u64 + 1));
-    let keyspace = KeyspaceId(1 + chance.below(watched.keyspaces.len() as u64 + 1) as u32);
-    let weight = [0, 50, 100, 100, 300, WEIGHT_MAX + 1][chance.below(6) as usize];
-    match chance.below(40) {
+fn random_command(checked: &CheckedCluster, random: &mut SimRandom) -> Command {
+    let node = NodeId(1 + random.below(checked.nodes.len() as u64 + 1));
+    let keyspace = KeyspaceId(1 + random.below(checked.keyspaces.len() as u64 + 1) as u32);
+    let weight = [0, 50, 100, 100, 300, WEIGHT_MAX + 1][random.below(6) as usize];
+    match random.below(40) {
         0..=2 => add_node(weight),
         3..=4 => Command::ChangeNode(Node::new(node, weight, "east", "b")),
-        5..=6 => Command::RemoveNode { node, is_dead: chance.in_thousand(300) },
-        7 => create(["k", "l", "m", ""][chance.below(4) as usize], chance.below(6) as u16, 8),
+        5..=6 => Command::RemoveNode { node, is_dead: random.per_mille(300) },
+        7 => create(["k", "l", "m", ""][random.below(4) as usize], random.below(6) as u16, 8),
         8 => Command::DropKeyspace(keyspace),
-        9..=10 => Command::SetFactor { keyspace, factor: Factor::Total(chance.below(6) as u16) },
+        9..=10 => Command::SetFactor { keyspace, factor: ReplicationFactor::Total(random.below(6) as u16) },
         11 => Command::StopMoves,
         12 => {
-            let (tablet, since) = (TabletId(chance.below(10) as u32), Epoch(chance.below(99)));
+            let (tablet, since) = (TabletId(random.below(10) as u32), Epoch(random.below(99)));
             Command::Copied { keyspace, tablet, node, since }
         }
-        _ => chance.pick(&watched.reports()).cloned().unwrap_or_else(|| add_node(100)),
+        _ => random.pick(&checked.reports()).cloned().unwrap_or_else(|| add_node(100)),
     }
 }
 
 #[test]
-fn whatever_is_commanded_errors_change_nothing_and_readers_meet_writers() {
-    let (mut errors, mut steps) = (BTreeSet::new(), BTreeSet::new());
+fn random_commands_preserve_invariants() {
+    let (mut errors, mut transitions) = (BTreeSet::new(), BTreeSet::new());
     for seed in 0..150 {
-        let mut chance = Chance::new(seed);
-        let mut watched = Watched::of(3 + chance.below(4) as usize, 1 + chance.below(3) as u16, 8);
+        let mut random = SimRandom::new(seed);
+        let mut checked = CheckedCluster::new(3 + random.below(4) as usize, 1 + random.below(3) as u16, 8);
         for _ in 0..150 {
-            let command = draw(&watched, &mut chance);
-            if let Err(error) = watched.apply(&command) {
+            let command = random_command(&checked, &mut random);
+            if let Err(error) = checked.apply(&command) {
                 let text = format!("{error:?}");
                 errors.insert(text.split([' ', '{']).next().unwrap().to_owned());
             } else if command == Command::StopMoves {
-                check_stopped(&watched.cluster);
+                check_stopped(&checked.cluster);
             }
             // Continue from the decoded state. It must behave identically and must not reuse ids.
-            let decoded = Cluster::decode(&watched.cluster.encode()).unwrap();
-            assert_eq!(decoded, watched.cluster, "seed {seed}");
-            watched.cluster = decoded;
+            let decoded = Cluster::decode(&checked.cluster.encode()).unwrap();
+            assert_eq!(decoded, checked.cluster, "seed {seed}");
+            checked.cluster = decoded;
         }
-        steps.append(&mut watched.steps);
+        transitions.append(&mut checked.transitions);
     }
     let expected = [
         "InvalidSetting",
@@ -264,69 +264,69 @@ fn whatever_is_commanded_errors_change_nothing_and_readers_meet_writers() {
     ];
     assert_eq!(errors, expected.map(str::to_owned).into(), "every kind of error must occur");
     for step in [(0, 1), (1, 0), (1, 2), (2, 0)] {
-        assert!(steps.contains(&step), "no tablet made the phase transition {step:?}; observed {steps:?}");
+        assert!(transitions.contains(&step), "no tablet made the phase transition {step:?}; observed {transitions:?}");
     }
 }
 
 #[test]
-fn an_id_is_never_given_out_again_not_even_that_of_the_last_one() {
+fn node_and_keyspace_ids_are_never_reused() {
     // A new node with a reused id could be confused with a dead node whose writes still exist.
-    let mut watched = Watched::of(3, 1, 8);
+    let mut checked = CheckedCluster::new(3, 1, 8);
     for _ in 0..3 {
-        let Ok(Outcome::Node(node)) = watched.apply(&add_node(0)) else { panic!("expected a new node") };
-        watched.apply(&Command::RemoveNode { node, is_dead: false }).unwrap();
-        watched.apply(&Command::DropKeyspace(watched.keyspace())).unwrap();
-        watched.cluster = Cluster::decode(&watched.cluster.encode()).unwrap();
-        watched.apply(&create("k", 1, 8)).unwrap();
+        let Ok(Outcome::Node(node)) = checked.apply(&add_node(0)) else { panic!("expected a new node") };
+        checked.apply(&Command::RemoveNode { node, is_dead: false }).unwrap();
+        checked.apply(&Command::DropKeyspace(checked.keyspace())).unwrap();
+        checked.cluster = Cluster::decode(&checked.cluster.encode()).unwrap();
+        checked.apply(&create("k", 1, 8)).unwrap();
     }
-    assert_eq!((watched.nodes.len(), watched.keyspaces.len()), (6, 4));
+    assert_eq!((checked.nodes.len(), checked.keyspaces.len()), (6, 4));
 }
 
 #[test]
-fn a_drained_node_ends_with_nothing_however_reports_arrive() {
+fn drain_completes_with_reports_in_any_order() {
     let mut late_count = 0;
     for seed in 0..60 {
-        let mut chance = Chance::new(seed);
-        let factor = 1 + chance.below(3) as u16;
-        let mut watched =
-            Watched::of(usize::from(factor) + 1 + chance.below(3) as usize, factor, 8);
+        let mut random = SimRandom::new(seed);
+        let factor = 1 + random.below(3) as u16;
+        let mut checked =
+            CheckedCluster::new(usize::from(factor) + 1 + random.below(3) as usize, factor, 8);
         let node = NodeId(1);
-        assert!(watched.is_held_by(node));
-        watched.apply(&Command::ChangeNode(Node::new(node, 0, "east", "a"))).unwrap();
-        let too_early = watched.apply(&Command::RemoveNode { node, is_dead: false });
+        assert!(checked.is_held_by(node));
+        checked.apply(&Command::ChangeNode(Node::new(node, 0, "east", "a"))).unwrap();
+        let too_early = checked.apply(&Command::RemoveNode { node, is_dead: false });
         assert_eq!(too_early, Err(Error::NodeHoldsData { node }), "seed {seed}");
-        late_count += watched.come_to_rest(&mut chance);
-        assert!(!watched.is_held_by(node), "seed {seed}");
-        watched.apply(&Command::RemoveNode { node, is_dead: false }).unwrap();
+        late_count += checked.finish_moves(&mut random);
+        assert!(!checked.is_held_by(node), "seed {seed}");
+        checked.apply(&Command::RemoveNode { node, is_dead: false }).unwrap();
     }
     assert!(late_count > 100, "only {late_count} reports were stale");
 }
 
 #[test]
-fn a_dead_node_does_not_keep_its_tablets_from_finding_new_members() {
+fn tablets_of_a_dead_node_get_new_replicas() {
     for factor in 1..=4 {
-        let mut watched = Watched::of(6, factor, 8);
+        let mut checked = CheckedCluster::new(6, factor, 8);
         let node = NodeId(2);
-        let alive = watched.apply(&Command::RemoveNode { node, is_dead: false });
+        let alive = checked.apply(&Command::RemoveNode { node, is_dead: false });
         assert_eq!(alive, Err(Error::NodeHoldsData { node }));
-        watched.apply(&Command::RemoveNode { node, is_dead: true }).unwrap();
-        watched.come_to_rest(&mut Chance::new(u64::from(factor)));
-        assert!(!watched.is_held_by(node));
-        let keyspace = watched.cluster.keyspace(watched.keyspace()).unwrap();
+        checked.apply(&Command::RemoveNode { node, is_dead: true }).unwrap();
+        checked.finish_moves(&mut SimRandom::new(u64::from(factor)));
+        assert!(!checked.is_held_by(node));
+        let keyspace = checked.cluster.keyspace(checked.keyspace()).unwrap();
         assert!(keyspace.tablets().all(|it| it.1.members().read.len() == usize::from(factor)));
     }
 }
 
 #[test]
-fn every_factor_leads_to_every_other() {
+fn replication_factor_can_change_between_any_values() {
     for (from, to) in (1..=5).flat_map(|from| (1..=5).map(move |to| (from, to))) {
-        let mut watched = Watched::of(6, from, 8);
-        let keyspace = watched.keyspace();
-        let set = |factor| Command::SetFactor { keyspace, factor: Factor::Total(factor) };
-        assert!(matches!(watched.apply(&set(7)), Err(Error::TooFewNodes { .. })));
-        watched.apply(&set(to)).unwrap();
-        watched.come_to_rest(&mut Chance::new(u64::from(from * 10 + to)));
-        let keyspace = watched.cluster.keyspace(keyspace).unwrap();
+        let mut checked = CheckedCluster::new(6, from, 8);
+        let keyspace = checked.keyspace();
+        let set = |factor| Command::SetFactor { keyspace, factor: ReplicationFactor::Total(factor) };
+        assert!(matches!(checked.apply(&set(7)), Err(Error::TooFewNodes { .. })));
+        checked.apply(&set(to)).unwrap();
+        checked.finish_moves(&mut SimRandom::new(u64::from(from * 10 + to)));
+        let keyspace = checked.cluster.keyspace(keyspace).unwrap();
         for (id, tablet) in keyspace.tablets() {
             assert_eq!(tablet.members().read, keyspace.goal().replicas(id), "from {from} to {to}");
             assert_eq!(tablet.members().read.len(), usize::from(to));
@@ -335,14 +335,14 @@ fn every_factor_leads_to_every_other() {
 }
 
 #[test]
-fn a_node_that_comes_and_goes_at_once_moves_next_to_nothing() {
+fn adding_and_immediately_draining_a_node_moves_nothing() {
     // Placement must start from the tablets' current replicas, not from their previous goals.
     for factor in 1..=3 {
-        let mut watched = Watched::of(4, factor, 256);
-        let before = watched.cluster.keyspace(watched.keyspace()).unwrap().clone();
-        let Ok(Outcome::Node(node)) = watched.apply(&add_node(100)) else { panic!("expected a new node") };
-        watched.apply(&Command::ChangeNode(Node::new(node, 0, "east", "a"))).unwrap();
-        let after = watched.cluster.keyspace(watched.keyspace()).unwrap();
+        let mut checked = CheckedCluster::new(4, factor, 256);
+        let before = checked.cluster.keyspace(checked.keyspace()).unwrap().clone();
+        let Ok(Outcome::Node(node)) = checked.apply(&add_node(100)) else { panic!("expected a new node") };
+        checked.apply(&Command::ChangeNode(Node::new(node, 0, "east", "a"))).unwrap();
+        let after = checked.cluster.keyspace(checked.keyspace()).unwrap();
         let joins = |(id, tablet): (TabletId, &Tablet)| {
             let goal = after.goal().replicas(id).iter();
             goal.filter(|node| !tablet.members().read.contains(node)).count()
@@ -352,39 +352,39 @@ fn a_node_that_comes_and_goes_at_once_moves_next_to_nothing() {
 }
 
 #[test]
-fn no_node_copies_more_than_a_few_tablets_at_a_time() {
+fn concurrent_copies_per_node_are_limited() {
     for (from, to) in [(1, 3), (3, 1), (5, 1), (5, 2), (2, 5)] {
-        let mut watched = Watched::of(6, from, 64);
-        let (keyspace, factor) = (watched.keyspace(), Factor::Total(to));
-        watched.apply(&Command::SetFactor { keyspace, factor }).unwrap();
-        while watched.cluster.is_moving() {
+        let mut checked = CheckedCluster::new(6, from, 64);
+        let (keyspace, factor) = (checked.keyspace(), ReplicationFactor::Total(to));
+        checked.apply(&Command::SetFactor { keyspace, factor }).unwrap();
+        while checked.cluster.is_moving() {
             let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
-            let keyspace = watched.cluster.keyspace(keyspace).unwrap();
+            let keyspace = checked.cluster.keyspace(keyspace).unwrap();
             for node in keyspace.tablets().flat_map(|(_, tablet)| tablet.copying()) {
                 *counts.entry(node).or_default() += 1;
             }
             assert!(counts.values().all(|count| *count <= 4), "from {from} to {to}: {counts:?}");
-            for report in watched.reports() {
-                watched.apply(&report).unwrap();
+            for report in checked.reports() {
+                checked.apply(&report).unwrap();
             }
         }
     }
 }
 
 #[test]
-fn moves_that_are_stopped_half_way_go_nowhere_else() {
+fn stop_moves_keeps_tablets_on_their_current_replicas() {
     // Midway through the change, some tablets have the new replica count and some the old one. A
     // placement cannot mix the two, so the command must then be rejected.
-    let (mut stopped_count, mut refused_count) = (0, 0);
+    let (mut stopped_count, mut rejected_count) = (0, 0);
     for seed in 0..50 {
-        let mut chance = Chance::new(seed);
-        let mut watched = Watched::of(12, 1 + chance.below(3) as u16, 8);
-        let (keyspace, factor) = (watched.keyspace(), Factor::Total(1 + chance.below(3) as u16));
-        watched.apply(&Command::SetFactor { keyspace, factor }).unwrap();
-        while watched.cluster.is_moving() {
-            let report = chance.pick(&watched.reports()).unwrap().clone();
-            watched.apply(&report).unwrap();
-            let mut stopped = watched.cluster.clone();
+        let mut random = SimRandom::new(seed);
+        let mut checked = CheckedCluster::new(12, 1 + random.below(3) as u16, 8);
+        let (keyspace, factor) = (checked.keyspace(), ReplicationFactor::Total(1 + random.below(3) as u16));
+        checked.apply(&Command::SetFactor { keyspace, factor }).unwrap();
+        while checked.cluster.is_moving() {
+            let report = random.pick(&checked.reports()).unwrap().clone();
+            checked.apply(&report).unwrap();
+            let mut stopped = checked.cluster.clone();
             match stopped.apply(&Command::StopMoves) {
                 Ok(_) => {
                     check_stopped(&stopped);
@@ -392,36 +392,36 @@ fn moves_that_are_stopped_half_way_go_nowhere_else() {
                 }
                 Err(error) => {
                     assert!(error.to_string().contains("set the factor"), "{error}");
-                    refused_count += 1;
+                    rejected_count += 1;
                 }
             }
         }
     }
-    assert!(stopped_count > 100 && refused_count > 100, "{stopped_count}, {refused_count}");
+    assert!(stopped_count > 100 && rejected_count > 100, "{stopped_count}, {rejected_count}");
 }
 
 #[test]
-fn a_damaged_state_is_an_error_and_never_a_panic() {
-    let bytes = Watched::of(4, 3, 8).cluster.encode();
+fn corrupt_state_fails_to_decode() {
+    let bytes = CheckedCluster::new(4, 3, 8).cluster.encode();
     for length in 0..bytes.len() {
         assert!(Cluster::decode(&bytes[..length]).is_err(), "{length} of {} bytes", bytes.len());
     }
-    let mut chance = Chance::new(1);
+    let mut random = SimRandom::new(1);
     for _ in 0..20_000 {
-        let mut damaged = bytes.clone();
-        let at = chance.below(damaged.len() as u64) as usize;
-        damaged[at] = chance.below(256) as u8;
+        let mut corrupt = bytes.clone();
+        let at = random.below(corrupt.len() as u64) as usize;
+        corrupt[at] = random.below(256) as u8;
         // An undetected bit flip could drop a keyspace and its data.
-        assert!(damaged == bytes || Cluster::decode(&damaged).is_err(), "byte {at}");
+        assert!(corrupt == bytes || Cluster::decode(&corrupt).is_err(), "byte {at}");
     }
 }
 
 #[test]
-fn a_state_that_contradicts_itself_is_no_state() {
+fn inconsistent_state_fails_to_decode() {
     // If a keyspace had fewer tablets than its settings specify, a lookup would be out of bounds.
-    let whole = Watched::of(4, 3, 8).cluster;
-    let bytes = whole.encode();
-    let mut other = Watched::default();
+    let valid = CheckedCluster::new(4, 3, 8).cluster;
+    let bytes = valid.encode();
+    let mut other = CheckedCluster::default();
     for _ in 0..4 {
         other.apply(&add_node(100)).unwrap();
     }
@@ -440,22 +440,22 @@ fn a_state_that_contradicts_itself_is_no_state() {
     let checksum = xxhash_rust::xxh3::xxh3_64(&mixed);
     mixed.extend_from_slice(&checksum.to_le_bytes());
     assert!(matches!(Cluster::decode(&mixed), Err(Error::Malformed { .. })));
-    assert_eq!(Cluster::decode(&bytes), Ok(whole));
+    assert_eq!(Cluster::decode(&bytes), Ok(valid));
 }
 
 #[test]
-fn stopped_moves_leave_no_tablet_with_a_dead_member() {
+fn stop_moves_still_replaces_dead_replicas() {
     for seed in 0..40 {
-        let mut chance = Chance::new(seed);
-        let mut watched = Watched::of(8, 1 + chance.below(4) as u16, 8);
-        let node = NodeId(1 + chance.below(8));
-        let before = watched.cluster.clone();
-        watched.apply(&Command::RemoveNode { node, is_dead: true }).unwrap();
-        watched.apply(&Command::StopMoves).unwrap();
-        watched.come_to_rest(&mut chance);
-        assert!(!watched.is_held_by(node), "seed {seed}");
+        let mut random = SimRandom::new(seed);
+        let mut checked = CheckedCluster::new(8, 1 + random.below(4) as u16, 8);
+        let node = NodeId(1 + random.below(8));
+        let before = checked.cluster.clone();
+        checked.apply(&Command::RemoveNode { node, is_dead: true }).unwrap();
+        checked.apply(&Command::StopMoves).unwrap();
+        checked.finish_moves(&mut random);
+        assert!(!checked.is_held_by(node), "seed {seed}");
         let (old, new) =
-            (before.keyspace(watched.keyspace()), watched.cluster.keyspace(watched.keyspace()));
+            (before.keyspace(checked.keyspace()), checked.cluster.keyspace(checked.keyspace()));
         for ((_, old), (id, new)) in old.unwrap().tablets().zip(new.unwrap().tablets()) {
             let (old, new) = (old.members().read, new.members().read);
             assert_eq!(old.len(), new.len());
@@ -466,69 +466,69 @@ fn stopped_moves_leave_no_tablet_with_a_dead_member() {
 }
 
 #[test]
-fn after_stopped_moves_the_factor_is_what_tablets_have() {
+fn stop_moves_resets_the_replication_factor() {
     // Otherwise the next node change would restart the moves toward the abandoned replication
     // factor.
-    let mut watched = Watched::of(6, 2, 8);
-    let keyspace = watched.keyspace();
-    let set = |factor| Command::SetFactor { keyspace, factor: Factor::Total(factor) };
-    watched.apply(&set(4)).unwrap();
-    watched.apply(&Command::StopMoves).unwrap();
+    let mut checked = CheckedCluster::new(6, 2, 8);
+    let keyspace = checked.keyspace();
+    let set = |factor| Command::SetFactor { keyspace, factor: ReplicationFactor::Total(factor) };
+    checked.apply(&set(4)).unwrap();
+    checked.apply(&Command::StopMoves).unwrap();
     let factor =
-        |watched: &Watched| watched.cluster.keyspace(keyspace).unwrap().settings().factor.clone();
-    assert_eq!(factor(&watched), Factor::Total(2));
-    watched.apply(&add_node(100)).unwrap();
-    watched.come_to_rest(&mut Chance::new(1));
-    let tablets = watched.cluster.keyspace(keyspace).unwrap().tablets();
+        |checked: &CheckedCluster| checked.cluster.keyspace(keyspace).unwrap().settings().factor.clone();
+    assert_eq!(factor(&checked), ReplicationFactor::Total(2));
+    checked.apply(&add_node(100)).unwrap();
+    checked.finish_moves(&mut SimRandom::new(1));
+    let tablets = checked.cluster.keyspace(keyspace).unwrap().tablets();
     assert!(tablets.into_iter().all(|(_, tablet)| tablet.members().read.len() == 2));
 }
 
 #[test]
-fn a_tablet_settles_when_no_datacenter_has_a_majority_that_serves_the_old_members() {
+fn tablet_settles_once_no_datacenter_has_a_stale_quorum() {
     // A coordinator that has not learned of the move could read a local quorum of old replicas.
-    let mut watched = Watched::default();
+    let mut checked = CheckedCluster::default();
     for datacenter in ["east", "west"] {
         for _ in 0..4 {
             let (datacenter, rack) = (datacenter.to_owned(), "a".to_owned());
-            watched.apply(&Command::AddNode { weight: 100, datacenter, rack }).unwrap();
+            checked.apply(&Command::AddNode { weight: 100, datacenter, rack }).unwrap();
         }
     }
     let Command::CreateKeyspace(settings) = create("k", 6, 8) else { unreachable!() };
     let counts = BTreeMap::from([("east".to_owned(), 3), ("west".to_owned(), 3)]);
     let settings = Settings {
-        factor: Factor::PerDatacenter(counts),
+        factor: ReplicationFactor::PerDatacenter(counts),
         tablets: Tablets::new(1).unwrap(),
         ..settings
     };
-    watched.apply(&Command::CreateKeyspace(settings)).unwrap();
-    let (keyspace, id) = (watched.keyspace(), TabletId(0));
-    let tablet = |watched: &Watched| watched.cluster.keyspace(keyspace).unwrap().tablet(id).clone();
-    let old = tablet(&watched).members().read.to_vec();
+    checked.apply(&Command::CreateKeyspace(settings)).unwrap();
+    let (keyspace, id) = (checked.keyspace(), TabletId(0));
+    let tablet = |checked: &CheckedCluster| checked.cluster.keyspace(keyspace).unwrap().tablet(id).clone();
+    let old = tablet(&checked).members().read.to_vec();
     let east: Vec<NodeId> = old.iter().copied().filter(|node| node.0 <= 4).collect();
-    watched.apply(&Command::ChangeNode(Node::new(east[0], 0, "east", "a"))).unwrap();
-    while tablet(&watched).phase() == Phase::Copying {
-        let copied = watched.reports().into_iter().find(|it| matches!(it, Command::Copied { .. }));
-        watched.apply(&copied.unwrap()).unwrap();
+    checked.apply(&Command::ChangeNode(Node::new(east[0], 0, "east", "a"))).unwrap();
+    while tablet(&checked).phase() == Phase::Copying {
+        let copied = checked.reports().into_iter().find(|it| matches!(it, Command::Copied { .. }));
+        checked.apply(&copied.unwrap()).unwrap();
     }
-    let epoch = watched.cluster.epoch();
-    let heard = |node| Command::Adopted { node, epoch };
+    let epoch = checked.cluster.epoch();
+    let adopted = |node| Command::Adopted { node, epoch };
     for node in old.iter().copied().filter(|node| node.0 > 4).chain([east[0]]) {
-        watched.apply(&heard(node)).unwrap();
+        checked.apply(&adopted(node)).unwrap();
     }
     assert_eq!(
-        tablet(&watched).phase(),
+        tablet(&checked).phase(),
         Phase::Switched,
         "2 old replicas in the east still form a local quorum"
     );
-    watched.apply(&heard(east[1])).unwrap();
-    assert_eq!(tablet(&watched).phase(), Phase::Settled);
+    checked.apply(&adopted(east[1])).unwrap();
+    assert_eq!(tablet(&checked).phase(), Phase::Settled);
 }
 
 #[test]
-fn a_keyspace_in_which_no_request_has_time_is_refused() {
+fn zero_retry_window_is_rejected() {
     let Command::CreateKeyspace(settings) = create("k", 1, 8) else { unreachable!() };
-    let mut cluster = Watched::of(1, 1, 8).cluster;
-    let hasty = Settings { name: "hasty".to_owned(), retry_ms: 0, ..settings };
-    let refused = cluster.apply(&Command::CreateKeyspace(hasty)).unwrap_err();
-    assert!(refused.to_string().contains("retry_ms"), "{refused}");
+    let mut cluster = CheckedCluster::new(1, 1, 8).cluster;
+    let zero_window = Settings { name: "hasty".to_owned(), retry_ms: 0, ..settings };
+    let error = cluster.apply(&Command::CreateKeyspace(zero_window)).unwrap_err();
+    assert!(error.to_string().contains("retry_ms"), "{error}");
 }

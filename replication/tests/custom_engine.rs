@@ -19,24 +19,24 @@
 mod common;
 
 use bytes::Bytes;
-use common::{MiniCluster, entry, invalid, key, page, read, values, write};
+use common::{MiniCluster, entry, invalid_message, key, page, read, values, write};
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::engine::{
-    Answer, Capabilities, Engine, Entry, Found, Level, Page, Receipt, Refusal, Request, RequestId,
-    Scope, Value, What,
+    Response, Capabilities, Engine, Entry, Found, Level, Page, Receipt, RequestError, Request, RequestId,
+    EngineContext, Value, ReadTarget,
 };
 use treering_replication::store::{Call, Change, Key, Reply, Span, StoreError, Table};
-use treering_replication::version::Seen;
+use treering_replication::version::CausalContext;
 
 /// The store token for writes replicated from another node. They need no response.
-const FROM_AFAR: u64 = u64::MAX;
+const REPLICATED_WRITE: u64 = u64::MAX;
 
 #[derive(Debug, Default)]
 struct Mirror {
     /// The requests that are waiting for the store, each with its keys if it is a read.
-    open: BTreeMap<u64, Vec<Key>>,
+    in_flight: BTreeMap<u64, Vec<Key>>,
 }
 
 impl Engine for Mirror {
@@ -45,71 +45,71 @@ impl Engine for Mirror {
         Capabilities::default()
     }
 
-    fn start(&mut self, scope: &mut Scope<'_>) {
-        scope.wake_after(0, 0);
+    fn start(&mut self, context: &mut EngineContext<'_>) {
+        context.wake_after(0, 0);
     }
 
-    fn request(&mut self, scope: &mut Scope<'_>, id: RequestId, request: Request) {
+    fn request(&mut self, context: &mut EngineContext<'_>, id: RequestId, request: Request) {
         let (keys, call) = match request {
             Request::Write(write) => {
-                if let Err(refusal) = write.check() {
-                    return scope.refuse(id, refusal);
+                if let Err(error) = write.check() {
+                    return context.respond_error(id, error);
                 }
                 let message = postcard::to_allocvec(&write.entries).unwrap();
-                let (cluster, own) = (scope.cluster, scope.node);
+                let (cluster, own) = (context.cluster, context.node);
                 for other in cluster.nodes().filter(|node| node.id != own) {
-                    scope.send(other.id, &message);
+                    context.send(other.id, &message);
                 }
-                (Vec::new(), store(scope, write.entries, write.is_synced))
+                (Vec::new(), store(context, write.entries, write.is_synced))
             }
             Request::Read(read) => {
-                let What::Keys(keys) = read.what else { unreachable!("the node rejects scans for this engine") };
+                let ReadTarget::Keys(keys) = read.what else { unreachable!("the node rejects scans for this engine") };
                 let stored = keys.iter().map(|key| key.stored().clone()).collect();
-                (keys, Call::Read(Table::Records(scope.id), stored))
+                (keys, Call::Read(Table::Records(context.id), stored))
             }
         };
-        self.open.insert(id.0, keys);
-        scope.store(id.0, call);
+        self.in_flight.insert(id.0, keys);
+        context.store(id.0, call);
     }
 
-    fn receive(&mut self, scope: &mut Scope<'_>, _from: NodeId, _epoch: Epoch, message: Bytes) {
+    fn receive(&mut self, context: &mut EngineContext<'_>, _from: NodeId, _epoch: Epoch, message: Bytes) {
         // Ignore a message that does not decode. This engine did not send it.
         let Ok(entries) = postcard::from_bytes(&message) else { return };
-        let call = store(scope, entries, false);
-        scope.store(FROM_AFAR, call);
+        let call = store(context, entries, false);
+        context.store(REPLICATED_WRITE, call);
     }
 
-    fn stored(&mut self, scope: &mut Scope<'_>, token: u64, reply: Result<Reply, StoreError>) {
-        let Some(keys) = self.open.remove(&token) else { return };
-        let answer = match reply {
+    fn stored(&mut self, context: &mut EngineContext<'_>, token: u64, reply: Result<Reply, StoreError>) {
+        let Some(keys) = self.in_flight.remove(&token) else { return };
+        let response = match reply {
             Ok(Reply::Values(values)) => {
                 let entries = keys.into_iter().zip(values).map(found).collect();
-                Answer::Read(Page { entries, next: None, replica_count: 1 })
+                Response::Read(Page { entries, next: None, replica_count: 1 })
             }
-            Ok(_) => Answer::Written(Receipt { replica_count: 1, ..Receipt::default() }),
-            Err(error) => Answer::Refused(Refusal::StoreFailed { detail: error.to_string() }),
+            Ok(_) => Response::Written(Receipt { replica_count: 1, ..Receipt::default() }),
+            Err(error) => Response::Refused(RequestError::StoreFailed { detail: error.to_string() }),
         };
-        scope.answer(RequestId(token), answer);
+        context.respond(RequestId(token), response);
     }
 
-    fn wake(&mut self, scope: &mut Scope<'_>, _token: u64) {
+    fn wake(&mut self, context: &mut EngineContext<'_>, _token: u64) {
         // A new replica has nothing to copy, so report its tablets as complete. Otherwise tablet
         // moves would never finish, and no node could leave.
-        scope.accept_tablets();
-        scope.wake_after(500_000, 0);
+        context.accept_tablets();
+        context.wake_after(500_000, 0);
     }
 
-    fn cluster_changed(&mut self, scope: &mut Scope<'_>) {
-        scope.accept_tablets();
+    fn cluster_changed(&mut self, context: &mut EngineContext<'_>) {
+        context.accept_tablets();
     }
 
-    fn dropped(&mut self, scope: &mut Scope<'_>) {
-        self.open.keys().for_each(|id| scope.refuse(RequestId(*id), Refusal::dropped()));
+    fn dropped(&mut self, context: &mut EngineContext<'_>) {
+        self.in_flight.keys().for_each(|id| context.respond_error(RequestId(*id), RequestError::dropped()));
     }
 }
 
-fn store(scope: &Scope<'_>, entries: Vec<Entry>, is_synced: bool) -> Call {
-    let table = Table::Records(scope.id);
+fn store(context: &EngineContext<'_>, entries: Vec<Entry>, is_synced: bool) -> Call {
+    let table = Table::Records(context.id);
     let change = |entry: Entry| match entry.value {
         Some(value) => Change::Put(table, entry.key.stored().clone(), value),
         None => Change::Delete(table, entry.key.stored().clone()),
@@ -119,66 +119,66 @@ fn store(scope: &Scope<'_>, entries: Vec<Entry>, is_synced: bool) -> Call {
 
 fn found((key, value): (Key, Option<Bytes>)) -> Found {
     let value = value.map(|value| Value { value, time: Timestamp(0), expires: None });
-    Found { key, values: value.into_iter().collect(), seen: Seen::NOTHING, time: Timestamp(0) }
+    Found { key, values: value.into_iter().collect(), seen: CausalContext::EMPTY, time: Timestamp(0) }
 }
 
 /// Creates the `mirror` engine or one of the built-in engines.
-fn make_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
+fn create_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
     match name {
         "mirror" => Some(Box::new(Mirror::default())),
-        other => treering_replication::node::make_engine(other),
+        other => treering_replication::node::create_engine(other),
     }
 }
 
 #[test]
-fn what_one_node_is_told_all_know() {
-    let mut mini = MiniCluster::new(make_engine, 3);
+fn write_reaches_every_node() {
+    let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("mirror", 1, 1);
     let (tree, ring) = (key("tree", ""), key("ring", ""));
     let entries = vec![entry(&tree, Some("oak"))];
-    let written = mini.ask(1, keyspace, write(entries, Level::ONE, false));
-    assert!(matches!(written, Answer::Written(_)), "{written:?}");
+    let written = mini.execute(1, keyspace, write(entries, Level::ONE, false));
+    assert!(matches!(written, Response::Written(_)), "{written:?}");
     for node in 1..=3 {
-        let what = What::Keys(vec![tree.clone(), ring.clone()]);
-        let page = page(mini.ask(node, keyspace, read(what, Level::ONE)));
+        let what = ReadTarget::Keys(vec![tree.clone(), ring.clone()]);
+        let page = page(mini.execute(node, keyspace, read(what, Level::ONE)));
         assert_eq!(values(&page), [Some("oak"), None], "n{node}");
     }
-    mini.ask(3, keyspace, write(vec![entry(&tree, None)], Level::ONE, false));
-    let page = page(mini.ask(2, keyspace, read(What::Keys(vec![tree]), Level::ONE)));
+    mini.execute(3, keyspace, write(vec![entry(&tree, None)], Level::ONE, false));
+    let page = page(mini.execute(2, keyspace, read(ReadTarget::Keys(vec![tree]), Level::ONE)));
     assert_eq!(values(&page), [None]);
 }
 
 #[test]
-fn what_an_engine_cannot_do_is_refused_by_name_before_it_sees_it() {
-    let mut mini = MiniCluster::new(make_engine, 2);
+fn node_rejects_requests_that_the_engine_does_not_support() {
+    let mut mini = MiniCluster::new(create_engine, 2);
     let keyspace = mini.create("mirror", 1, 1);
     let tree = key("tree", "");
-    let keys = || What::Keys(vec![tree.clone()]);
-    let scan = What::Span { span: Span::partition(b"tree"), bytes_max: 1000 };
-    let with_context = Entry { seen: Some(Seen::NOTHING), ..entry(&tree, Some("oak")) };
+    let keys = || ReadTarget::Keys(vec![tree.clone()]);
+    let scan = ReadTarget::Span { span: Span::partition(b"tree"), bytes_max: 1000 };
+    let with_context = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree, Some("oak")) };
     for (request, missing) in [
         (read(scan, Level::ONE), "scans"),
         (read(keys(), Level::Linearizable), "linearizable reads and writes"),
         (read(keys(), Level::LocalQuorum), "datacenter-aware consistency levels"),
         (write(vec![with_context], Level::ONE, false), "contexts"),
     ] {
-        let refused = invalid(mini.ask(1, keyspace, request));
+        let message = invalid_message(mini.execute(1, keyspace, request));
         let expected =
             format!("the replication engine \"mirror\" of this keyspace does not support {missing}");
-        assert_eq!(refused, expected);
+        assert_eq!(message, expected);
     }
 }
 
 #[test]
-fn a_node_without_the_engine_says_so_and_serves_the_other_keyspaces() {
+fn node_without_the_engine_reports_it_and_serves_other_keyspaces() {
     // This happens while a new engine is being rolled out to the nodes.
-    let mut mini = MiniCluster::new(treering_replication::node::make_engine, 1);
+    let mut mini = MiniCluster::new(treering_replication::node::create_engine, 1);
     let (mirror, local) = (mini.create("mirror", 1, 1), mini.create("local", 1, 1));
-    let keys = || What::Keys(vec![key("tree", "")]);
-    let refused = invalid(mini.ask(1, mirror, read(keys(), Level::ONE)));
+    let keys = || ReadTarget::Keys(vec![key("tree", "")]);
+    let message = invalid_message(mini.execute(1, mirror, read(keys(), Level::ONE)));
     assert_eq!(
-        refused,
+        message,
         "the keyspace uses the replication engine \"mirror\", which this node does not have"
     );
-    assert_eq!(values(&page(mini.ask(1, local, read(keys(), Level::ONE)))), [None]);
+    assert_eq!(values(&page(mini.execute(1, local, read(keys(), Level::ONE)))), [None]);
 }

@@ -7,36 +7,36 @@ mod common;
 use common::{MiniCluster, entry, key, page, read, values, write};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
-use treering_replication::engine::{Answer, Level, What};
-use treering_replication::node::make_engine;
+use treering_replication::engine::{Response, Level, ReadTarget};
+use treering_replication::node::create_engine;
 
 #[test]
-fn a_tablet_that_has_lost_half_of_its_members_or_all_serves_again() {
+fn tablet_recovers_after_losing_some_or_all_replicas() {
     for (factor, dead) in [(1, &[2][..]), (2, &[2]), (3, &[2]), (3, &[2, 5])] {
-        let mut mini = MiniCluster::new(make_engine, 5);
+        let mut mini = MiniCluster::new(create_engine, 5);
         let keyspace = mini.create("quorum", factor, 8);
         let keys: Vec<_> = (0..50).map(|number| key(&format!("tree {number}"), "")).collect();
         for key in &keys {
             let request = write(vec![entry(key, Some("oak"))], Level::All, false);
-            let answer = mini.ask(1, keyspace, request);
-            assert!(matches!(answer, Answer::Written(_)), "{answer:?}");
+            let response = mini.execute(1, keyspace, request);
+            assert!(matches!(response, Response::Written(_)), "{response:?}");
         }
         for node in dead.iter().copied().map(NodeId) {
             mini.stop(node, true, 0);
             mini.command(&Command::RemoveNode { node, is_dead: true });
         }
-        mini.tell_all();
-        mini.pass_time(20_000_000);
+        mini.broadcast_state();
+        mini.advance_time(20_000_000);
         assert!(!mini.cluster.is_moving(), "factor {factor}: {:?}", mini.cluster);
         let mut lost_count = 0;
         for key in &keys {
-            let what = || What::Keys(vec![key.clone()]);
-            let found = page(mini.ask(3, keyspace, read(what(), Level::Quorum)));
+            let what = || ReadTarget::Keys(vec![key.clone()]);
+            let found = page(mini.execute(3, keyspace, read(what(), Level::Quorum)));
             lost_count += usize::from(values(&found) == [None]);
             let request = write(vec![entry(key, Some("elm"))], Level::All, false);
-            let answer = mini.ask(4, keyspace, request);
-            assert!(matches!(answer, Answer::Written(_)), "factor {factor}: {answer:?}");
-            let found = page(mini.ask(1, keyspace, read(what(), Level::ONE)));
+            let response = mini.execute(4, keyspace, request);
+            assert!(matches!(response, Response::Written(_)), "factor {factor}: {response:?}");
+            let found = page(mini.execute(1, keyspace, read(what(), Level::ONE)));
             assert_eq!(values(&found), [Some("elm")]);
         }
         match factor {

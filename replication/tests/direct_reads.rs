@@ -7,22 +7,22 @@
 mod common;
 
 use bytes::Bytes;
-use common::{MiniCluster, entry, key, values, weigh, write};
+use common::{MiniCluster, entry, key, values, set_weight, write};
 use std::sync::Arc;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
-use treering_replication::engine::{Answer, DirectReads, Entry, Level, Read, RequestId};
-use treering_replication::node::make_engine;
+use treering_replication::engine::{Response, DirectReads, Entry, Level, Read, RequestId};
+use treering_replication::node::create_engine;
 use treering_replication::store::{Call, Key, Reply, StoreError, Table};
-use treering_replication::version::Seen;
+use treering_replication::version::CausalContext;
 
 /// A direct read that has read the store but has not been validated yet.
-struct Begun {
+struct PendingRead {
     node: NodeId,
     reads: Arc<dyn DirectReads>,
     key: Bytes,
     level: Level,
-    word: u32,
+    token: u32,
     stored: Option<Bytes>,
 }
 
@@ -32,40 +32,40 @@ fn begin(
     keyspace: KeyspaceId,
     key: &Key,
     level: Level,
-) -> Option<Begun> {
+) -> Option<PendingRead> {
     let node = NodeId(node);
     let reads = mini.nodes[&node].0.direct_reads().remove(&keyspace)?;
     let key = key.stored().clone();
-    let word = reads.begin(&key, level)?;
+    let token = reads.begin(&key, level)?;
     let call = Call::Read(Table::Records(keyspace), [key.clone()].into());
     let Ok(Reply::Values(mut stored)) = mini.nodes[&node].1.carry_out(&call) else { panic!() };
-    Some(Begun { node, reads, key, level, word, stored: stored.remove(0) })
+    Some(PendingRead { node, reads, key, level, token, stored: stored.remove(0) })
 }
 
 /// Completes a direct read. Returns the value, which is empty if the key has none, or `None` if the
 /// read must fall back to the node.
-fn end(mini: &MiniCluster, begun: Begun) -> Option<String> {
-    let Begun { node, reads, key, level, word, stored } = begun;
-    let glance = reads.end(word, &key, level, stored.as_deref(), mini.wall_ms(node))?;
-    Some(String::from_utf8_lossy(glance.value.unwrap_or_default()).into_owned())
+fn end(mini: &MiniCluster, pending: PendingRead) -> Option<String> {
+    let PendingRead { node, reads, key, level, token, stored } = pending;
+    let view = reads.end(token, &key, level, stored.as_deref(), mini.wall_ms(node))?;
+    Some(String::from_utf8_lossy(view.value.unwrap_or_default()).into_owned())
 }
 
 fn put(mini: &mut MiniCluster, keyspace: KeyspaceId, key: &Key, value: &'static str) -> RequestId {
-    mini.begin(1, keyspace, write(vec![entry(key, Some(value))], Level::ONE, true))
+    mini.submit(1, keyspace, write(vec![entry(key, Some(value))], Level::ONE, true))
 }
 
 #[test]
-fn a_level_that_needs_others_is_left_to_the_node() {
+fn level_that_needs_other_replicas_falls_back_to_the_node() {
     let tree = key("tree", "");
-    for (replicas, alone) in [(1, true), (2, false), (3, false)] {
-        let mut mini = MiniCluster::new(make_engine, replicas);
+    for (replicas, is_only_replica) in [(1, true), (2, false), (3, false)] {
+        let mut mini = MiniCluster::new(create_engine, replicas);
         let keyspace = mini.create("quorum", replicas as u16, 4);
         put(&mut mini, keyspace, &tree, "oak");
-        let levels = [(Level::ONE, true), (Level::Quorum, alone), (Level::All, alone)];
+        let levels = [(Level::ONE, true), (Level::Quorum, is_only_replica), (Level::All, is_only_replica)];
         let others = [Level::TWO, Level::Linearizable, Level::LocalQuorum, Level::EachQuorum];
         for (level, is_direct) in levels.into_iter().chain(others.map(|level| (level, false))) {
             let found = begin(&mini, 1, keyspace, &tree, level);
-            let found = found.map(|begun| end(&mini, begun).unwrap());
+            let found = found.map(|pending| end(&mini, pending).unwrap());
             assert_eq!(found.is_some(), is_direct, "{level:?} with {replicas} replicas");
             assert!(found.is_none_or(|value| value == "oak"));
         }
@@ -73,101 +73,101 @@ fn a_level_that_needs_others_is_left_to_the_node() {
 }
 
 #[test]
-fn what_is_not_on_the_device_yet_is_left_to_the_node() {
+fn quorum_read_of_an_unsynced_value_falls_back_to_the_node() {
     // A power failure could otherwise lose a value that a quorum read has returned.
-    let mut mini = MiniCluster::new(make_engine, 1);
+    let mut mini = MiniCluster::new(create_engine, 1);
     let (tree, keyspace) = (key("tree", ""), mini.create("quorum", 1, 1));
     put(&mut mini, keyspace, &tree, "oak");
     mini.stuck.insert(NodeId(1), |call| matches!(call, Call::Write { is_synced: true, .. }));
     put(&mut mini, keyspace, &tree, "elm");
-    let begun = begin(&mini, 1, keyspace, &tree, Level::Quorum).unwrap();
-    assert_eq!(end(&mini, begun), None);
-    let begun = begin(&mini, 1, keyspace, &tree, Level::ONE).unwrap();
-    assert_eq!(end(&mini, begun).unwrap(), "elm", "a read at ONE may return an unsynced value");
+    let pending = begin(&mini, 1, keyspace, &tree, Level::Quorum).unwrap();
+    assert_eq!(end(&mini, pending), None);
+    let pending = begin(&mini, 1, keyspace, &tree, Level::ONE).unwrap();
+    assert_eq!(end(&mini, pending).unwrap(), "elm", "a read at ONE may return an unsynced value");
 }
 
 #[test]
-fn a_tablet_that_leaves_meanwhile_is_not_taken_for_empty() {
-    let mut mini = MiniCluster::new(make_engine, 2);
-    weigh(&mut mini, 2, 0);
+fn tablet_move_invalidates_a_pending_read() {
+    let mut mini = MiniCluster::new(create_engine, 2);
+    set_weight(&mut mini, 2, 0);
     let (tree, keyspace) = (key("tree", ""), mini.create("quorum", 1, 1));
     put(&mut mini, keyspace, &tree, "oak");
     let early = begin(&mini, 1, keyspace, &tree, Level::Quorum).unwrap();
-    weigh(&mut mini, 2, 100);
-    weigh(&mut mini, 1, 0);
-    mini.pass_time(5_000_000);
+    set_weight(&mut mini, 2, 100);
+    set_weight(&mut mini, 1, 0);
+    mini.advance_time(5_000_000);
     // The old replica has dropped the tablet by now.
-    let late = Begun { stored: None, ..early };
+    let late = PendingRead { stored: None, ..early };
     assert_eq!(end(&mini, late), None);
     assert!(begin(&mini, 1, keyspace, &tree, Level::ONE).is_none());
-    let begun = begin(&mini, 2, keyspace, &tree, Level::Quorum).unwrap();
-    assert_eq!(end(&mini, begun).unwrap(), "oak");
+    let pending = begin(&mini, 2, keyspace, &tree, Level::Quorum).unwrap();
+    assert_eq!(end(&mini, pending).unwrap(), "oak");
     // A read that began before the tablet left must stay invalid after the tablet returns.
     let early = begin(&mini, 2, keyspace, &tree, Level::Quorum).unwrap();
-    weigh(&mut mini, 1, 100);
-    weigh(&mut mini, 2, 0);
-    mini.pass_time(5_000_000);
-    weigh(&mut mini, 2, 100);
-    weigh(&mut mini, 1, 0);
-    mini.pass_time(5_000_000);
+    set_weight(&mut mini, 1, 100);
+    set_weight(&mut mini, 2, 0);
+    mini.advance_time(5_000_000);
+    set_weight(&mut mini, 2, 100);
+    set_weight(&mut mini, 1, 0);
+    mini.advance_time(5_000_000);
     assert!(begin(&mini, 2, keyspace, &tree, Level::Quorum).is_some());
     assert_eq!(end(&mini, early), None);
 }
 
 #[test]
-fn a_replica_that_has_lost_its_records_answers_nobody() {
-    let mut mini = MiniCluster::new(make_engine, 3);
+fn rebuilding_replica_serves_no_direct_reads() {
+    let mut mini = MiniCluster::new(create_engine, 3);
     let (tree, keyspace) = (key("tree", ""), mini.create("quorum", 3, 1));
     put(&mut mini, keyspace, &tree, "oak");
-    mini.pass_time(1_000_000);
+    mini.advance_time(1_000_000);
     let early = begin(&mini, 1, keyspace, &tree, Level::ONE).unwrap();
     let fails = |call: &Call| matches!(call, Call::Read(..)).then_some(StoreError::Damaged);
     mini.failing.insert(NodeId(1), fails);
     let read = Read::keys(vec![tree.clone()], Level::ONE);
-    let Answer::Read(page) = mini.ask(1, keyspace, read) else { panic!("the other 2 replicas must serve the read") };
+    let Response::Read(page) = mini.execute(1, keyspace, read) else { panic!("the other 2 replicas must serve the read") };
     assert_eq!(values(&page), [Some("oak")]);
     assert!(begin(&mini, 1, keyspace, &tree, Level::ONE).is_none());
     assert_eq!(end(&mini, early), None);
     mini.failing.clear();
-    mini.pass_time(10_000_000);
-    let begun = begin(&mini, 1, keyspace, &tree, Level::ONE).expect("the replica must have been rebuilt");
-    assert_eq!(end(&mini, begun).unwrap(), "oak");
+    mini.advance_time(10_000_000);
+    let pending = begin(&mini, 1, keyspace, &tree, Level::ONE).expect("the replica must have been rebuilt");
+    assert_eq!(end(&mini, pending).unwrap(), "oak");
 }
 
 #[test]
-fn of_a_dropped_keyspace_nothing_is_shown() {
+fn dropping_the_keyspace_invalidates_a_pending_read() {
     for engine in ["quorum", "local"] {
-        let mut mini = MiniCluster::new(make_engine, 1);
+        let mut mini = MiniCluster::new(create_engine, 1);
         let (tree, keyspace) = (key("tree", ""), mini.create(engine, 1, 1));
         put(&mut mini, keyspace, &tree, "oak");
         let [early, late] = [(); 2].map(|()| begin(&mini, 1, keyspace, &tree, Level::ONE).unwrap());
         assert_eq!(end(&mini, early).unwrap(), "oak");
         mini.command(&Command::DropKeyspace(keyspace));
-        mini.tell_all();
+        mini.broadcast_state();
         assert_eq!(end(&mini, late), None);
     }
 }
 
 #[test]
-fn a_direct_read_says_what_the_node_says() {
-    let mut mini = MiniCluster::new(make_engine, 1);
+fn direct_read_matches_the_read_through_the_node() {
+    let mut mini = MiniCluster::new(create_engine, 1);
     let (tree, keyspace) = (key("tree", ""), mini.create("quorum", 1, 1));
     let oak = entry(&tree, Some("oak"));
     let now_ms = mini.wall_ms(NodeId(1));
-    let mortal = |expires| Entry { expires: Some(expires), ..oak.clone() };
-    let beside = Entry { seen: Some(Seen::NOTHING), ..entry(&tree, Some("elm")) };
+    let expiring = |expires| Entry { expires: Some(expires), ..oak.clone() };
+    let sibling = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree, Some("elm")) };
     let entries =
-        [oak.clone(), mortal(now_ms + 60_000), mortal(now_ms), entry(&tree, None), beside];
+        [oak.clone(), expiring(now_ms + 60_000), expiring(now_ms), entry(&tree, None), sibling];
     for next in [None].into_iter().chain(entries.map(Some)) {
         let has_siblings = next.as_ref().is_some_and(|entry| entry.seen.is_some());
         if let Some(next) = next {
-            let written = mini.ask(1, keyspace, write(vec![next], Level::ONE, true));
-            assert!(matches!(written, Answer::Written(_)), "{written:?}");
+            let written = mini.execute(1, keyspace, write(vec![next], Level::ONE, true));
+            assert!(matches!(written, Response::Written(_)), "{written:?}");
         }
-        let begun = begin(&mini, 1, keyspace, &tree, Level::Quorum).unwrap();
-        assert_eq!(end(&mini, begun).is_none(), has_siblings);
+        let pending = begin(&mini, 1, keyspace, &tree, Level::Quorum).unwrap();
+        assert_eq!(end(&mini, pending).is_none(), has_siblings);
         let [direct, stepped] = [Level::Quorum, Level::LocalQuorum]
-            .map(|level| mini.ask(1, keyspace, Read::keys(vec![tree.clone()], level)));
+            .map(|level| mini.execute(1, keyspace, Read::keys(vec![tree.clone()], level)));
         assert_eq!(direct, stepped);
     }
 }

@@ -5,46 +5,46 @@
 mod common;
 
 use bytes::Bytes;
-use common::{MiniCluster, entry, invalid, key, read, write};
+use common::{MiniCluster, entry, invalid_message, key, read, write};
 use treering_replication::base::ids::NodeId;
-use treering_replication::engine::{ENTRY_COUNT_MAX, Entry, Level, VALUE_BYTES_MAX, What};
-use treering_replication::node::make_engine;
-use treering_replication::sim::Chance;
+use treering_replication::engine::{ENTRY_COUNT_MAX, Entry, Level, VALUE_BYTES_MAX, ReadTarget};
+use treering_replication::node::create_engine;
+use treering_replication::sim::SimRandom;
 use treering_replication::store::Key;
-use treering_replication::version::Seen;
+use treering_replication::version::CausalContext;
 
 #[test]
-fn whatever_bytes_arrive_no_node_ends() {
+fn corrupt_messages_do_not_crash_a_node() {
     for seed in 0..20 {
-        let mut chance = Chance::new(seed);
-        let mut mini = MiniCluster::new(make_engine, 3);
+        let mut random = SimRandom::new(seed);
+        let mut mini = MiniCluster::new(create_engine, 3);
         let keyspace = mini.create("quorum", 3, 4);
         // Hold back every message, then deliver a corrupt copy followed by the original.
         for node in 1..=3 {
-            mini.divide(&[node], &(1..=3).filter(|it| *it != node).collect::<Vec<u64>>());
+            mini.partition(&[node], &(1..=3).filter(|it| *it != node).collect::<Vec<u64>>());
         }
         for step in 0..300 {
-            let tree = key(&format!("tree {}", chance.below(5)), "");
-            let node = 1 + chance.below(3);
-            let level = [Level::Quorum, Level::Linearizable][chance.below(2) as usize];
-            let value = [None, Some("oak")][chance.below(2) as usize];
-            mini.begin(
+            let tree = key(&format!("tree {}", random.below(5)), "");
+            let node = 1 + random.below(3);
+            let level = [Level::Quorum, Level::Linearizable][random.below(2) as usize];
+            let value = [None, Some("oak")][random.below(2) as usize];
+            mini.submit(
                 node,
                 keyspace,
                 match step % 3 {
-                    0 => read(What::Keys(vec![tree]), level),
+                    0 => read(ReadTarget::Keys(vec![tree]), level),
                     _ => write(vec![entry(&tree, value)], level, false),
                 },
             );
-            mini.pass_time(10_000);
+            mini.advance_time(10_000);
             for (from, to, message) in std::mem::take(&mut mini.held) {
-                let mut damaged = message.to_vec();
-                for _ in 0..=chance.below(2) {
-                    let at = chance.below(damaged.len().min(40) as u64) as usize;
-                    damaged[at] =
-                        [0, 1, 0x7f, 0xff, chance.below(256) as u8][chance.below(5) as usize];
+                let mut corrupt = message.to_vec();
+                for _ in 0..=random.below(2) {
+                    let at = random.below(corrupt.len().min(40) as u64) as usize;
+                    corrupt[at] =
+                        [0, 1, 0x7f, 0xff, random.below(256) as u8][random.below(5) as usize];
                 }
-                mini.deliver(from, to, Bytes::from(damaged));
+                mini.deliver(from, to, Bytes::from(corrupt));
                 mini.deliver(from, to, message);
             }
         }
@@ -52,28 +52,28 @@ fn whatever_bytes_arrive_no_node_ends() {
 }
 
 #[test]
-fn a_key_that_no_client_could_have_made_is_not_taken() {
+fn corrupt_key_fails_to_decode() {
     // A key whose token does not match its partition key would be stored where no read finds it.
     let tree = key("tree", "ring");
     let bytes = postcard::to_allocvec(&tree).unwrap();
     assert_eq!(postcard::from_bytes::<Key>(&bytes).unwrap(), tree);
     for at in 1..12 {
-        let mut damaged = bytes.clone();
-        damaged[at] ^= 1;
-        assert!(postcard::from_bytes::<Key>(&damaged).is_err(), "byte {at}");
+        let mut corrupt = bytes.clone();
+        corrupt[at] ^= 1;
+        assert!(postcard::from_bytes::<Key>(&corrupt).is_err(), "byte {at}");
     }
 }
 
 #[test]
-fn writes_that_make_no_sense_are_refused_whatever_the_engine() {
+fn every_engine_rejects_invalid_writes() {
     for engine in ["quorum", "local"] {
-        let mut mini = MiniCluster::new(make_engine, 2);
+        let mut mini = MiniCluster::new(create_engine, 2);
         let keyspace = mini.create(engine, 1, 4);
         let one = |value: Option<Bytes>| Entry { value, ..entry(&key("tree", ""), None) };
         let numbered = |number: usize| entry(&key("tree", &number.to_string()), Some("oak"));
         let large = Bytes::from(vec![0; VALUE_BYTES_MAX]);
         let many_large = (0..40).map(|at| Entry { value: Some(large.clone()), ..numbered(at) });
-        for (entries, why) in [
+        for (entries, expected) in [
             (vec![], "without entries"),
             (vec![entry(&key("tree", ""), None), entry(&key("ring", ""), None)], "one partition"),
             (vec![one(None), one(None)], "twice"),
@@ -82,29 +82,29 @@ fn writes_that_make_no_sense_are_refused_whatever_the_engine() {
             (many_large.collect(), "bytes; the limit is"),
         ] {
             for node in 1..=2 {
-                let refused =
-                    invalid(mini.ask(node, keyspace, write(entries.clone(), Level::ONE, false)));
-                assert!(refused.contains(why), "{engine}: {refused}");
+                let message =
+                    invalid_message(mini.execute(node, keyspace, write(entries.clone(), Level::ONE, false)));
+                assert!(message.contains(expected), "{engine}: {message}");
             }
         }
     }
 }
 
 #[test]
-fn values_that_stand_side_by_side_are_never_too_large_to_be_stored_together() {
+fn total_size_of_siblings_is_limited() {
     // The store would reject an oversized record, so its replicas could never converge.
-    let mut mini = MiniCluster::new(make_engine, 3);
+    let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let value = Some(Bytes::from(vec![0; VALUE_BYTES_MAX / 2 + 1]));
-    let entry = Entry { value, seen: Some(Seen::NOTHING), ..entry(&key("tree", ""), None) };
-    let mut answers = Vec::new();
+    let entry = Entry { value, seen: Some(CausalContext::EMPTY), ..entry(&key("tree", ""), None) };
+    let mut responses = Vec::new();
     for _ in 0..3 {
-        answers.push(mini.ask(1, keyspace, write(vec![entry.clone()], Level::Quorum, false)));
+        responses.push(mini.execute(1, keyspace, write(vec![entry.clone()], Level::Quorum, false)));
     }
-    let refused_count = answers.iter().filter(|it| format!("{it:?}").contains("Siblings")).count();
-    assert_eq!(refused_count, 2, "only 1 of the values fits in the record");
+    let rejected_count = responses.iter().filter(|it| format!("{it:?}").contains("Siblings")).count();
+    assert_eq!(rejected_count, 2, "only 1 of the values fits in the record");
     let without_context = Entry { seen: None, ..entry };
-    let answer = mini.ask(1, keyspace, write(vec![without_context], Level::Quorum, false));
-    assert!(format!("{answer:?}").starts_with("Written"), "a write without a context must replace the siblings");
+    let response = mini.execute(1, keyspace, write(vec![without_context], Level::Quorum, false));
+    assert!(format!("{response:?}").starts_with("Written"), "a write without a context must replace the siblings");
     assert_eq!(mini.nodes.len(), 3, "{:?}", NodeId(1));
 }

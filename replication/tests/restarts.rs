@@ -6,38 +6,38 @@ mod common;
 use common::{MiniCluster, entry, key, write};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Settings;
-use treering_replication::engine::{Answer, Level};
-use treering_replication::node::make_engine;
+use treering_replication::engine::{Response, Level};
+use treering_replication::node::create_engine;
 use treering_replication::store::{Call, Reply, Span, Table};
 
 /// A replayed acknowledgement must not count for a new write that no other replica has.
 #[test]
-fn an_answer_to_an_earlier_process_acknowledges_nothing() {
-    let mut mini = MiniCluster::new(make_engine, 2);
+fn replayed_acknowledgements_are_ignored_after_a_restart() {
+    let mut mini = MiniCluster::new(create_engine, 2);
     let keyspace = mini.create("quorum", 2, 1);
     let request = |value| write(vec![entry(&key("tree", ""), Some(value))], Level::All, true);
     mini.sent = Some(Vec::new());
     for _ in 0..100 {
-        assert!(matches!(mini.ask(1, keyspace, request("oak")), Answer::Written(_)));
+        assert!(matches!(mini.execute(1, keyspace, request("oak")), Response::Written(_)));
     }
-    let echoes = mini.sent.take().unwrap();
-    let echoes: Vec<_> = echoes.into_iter().filter(|(_, to, _)| *to == NodeId(1)).collect();
-    assert!(echoes.len() >= 100, "{}", echoes.len());
+    let old_messages = mini.sent.take().unwrap();
+    let old_messages: Vec<_> = old_messages.into_iter().filter(|(_, to, _)| *to == NodeId(1)).collect();
+    assert!(old_messages.len() >= 100, "{}", old_messages.len());
     mini.stop(NodeId(1), false, 0);
     mini.start(NodeId(1));
     mini.stop(NodeId(2), false, 0);
-    let asked = mini.begin(1, keyspace, request("elm"));
-    for (from, to, message) in echoes {
+    let request_id = mini.submit(1, keyspace, request("elm"));
+    for (from, to, message) in old_messages {
         mini.deliver(from, to, message);
     }
-    let answer = mini.wait(asked);
-    assert!(matches!(answer, Answer::Refused(_)), "{answer:?}: the other replica is down");
+    let response = mini.wait(request_id);
+    assert!(matches!(response, Response::Refused(_)), "{response:?}: the other replica is down");
 }
 
 /// The store holds a checkpoint followed by deltas.
 #[test]
 fn saved_cluster_state_is_restored_from_deltas() {
-    let mut mini = MiniCluster::new(make_engine, 2);
+    let mut mini = MiniCluster::new(create_engine, 2);
     let mut delta_count = 0;
     mini.create("quorum", 1, 256);
     for round in 0..40 {
@@ -51,7 +51,7 @@ fn saved_cluster_state_is_restored_from_deltas() {
             };
             delta_count += entries.len();
             mini.stop(NodeId(1), false, 0);
-            mini.divide(&[1], &[2]);
+            mini.partition(&[1], &[2]);
             mini.start(NodeId(1));
             assert_eq!(*mini.nodes[&NodeId(1)].0.cluster(), mini.cluster);
         }
@@ -66,7 +66,7 @@ fn incarnation_follows_the_number_that_a_point_read_returns() {
     use treering_replication::engine::{Action, Now};
     use treering_replication::node::{Event, Node};
     use treering_replication::store::Change;
-    let (mut node, stored) = (Node::new(NodeId(1), 0, make_engine), 1_u64 << 30);
+    let (mut node, stored) = (Node::new(NodeId(1), 0, create_engine), 1_u64 << 30);
     let mut event = Event::Time;
     let written = loop {
         let actions = node.step(Now { steady_us: 1, wall_us: 0 }, event);

@@ -6,14 +6,14 @@
 
 mod common;
 
-use common::{MiniCluster, entry, key, page, read, values, weigh, write};
+use common::{MiniCluster, entry, key, page, read, values, set_weight, write};
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Command, Outcome, Phase, RETRY_MS, Settings};
-use treering_replication::engine::{Answer, Level, Refusal, What};
-use treering_replication::node::make_engine;
-use treering_replication::placement::{Factor, Node};
+use treering_replication::engine::{Response, Level, RequestError, ReadTarget};
+use treering_replication::node::create_engine;
+use treering_replication::placement::{ReplicationFactor, Node};
 use treering_replication::store::{Call, Change, Reply, StoreError, Table};
 use treering_replication::version::Conflict;
 
@@ -22,7 +22,7 @@ const WEST: &str = "west";
 /// Returns a cluster with `node_count` nodes in each of 2 datacenters, east first, and a keyspace
 /// of 1 tablet with `replicas` replicas in each.
 fn two_datacenters(node_count: u64, replicas: u16) -> (MiniCluster, KeyspaceId) {
-    let mut mini = MiniCluster::new(make_engine, 2 * node_count);
+    let mut mini = MiniCluster::new(create_engine, 2 * node_count);
     for node in node_count + 1..=2 * node_count {
         let place = mini.cluster.node(NodeId(node)).unwrap().clone();
         mini.command(&Command::ChangeNode(Node { datacenter: WEST.to_owned(), ..place }));
@@ -31,7 +31,7 @@ fn two_datacenters(node_count: u64, replicas: u16) -> (MiniCluster, KeyspaceId) 
     let settings = Settings {
         name: "both".to_owned(),
         engine: "quorum".to_owned(),
-        factor: Factor::PerDatacenter(BTreeMap::from(counts)),
+        factor: ReplicationFactor::PerDatacenter(BTreeMap::from(counts)),
         tablets: Tablets::new(1).unwrap(),
         conflict: Conflict::Siblings,
         retry_ms: RETRY_MS,
@@ -39,7 +39,7 @@ fn two_datacenters(node_count: u64, replicas: u16) -> (MiniCluster, KeyspaceId) 
     let Outcome::Keyspace(keyspace) = mini.command(&Command::CreateKeyspace(settings)) else {
         panic!("expected a new keyspace")
     };
-    mini.tell_all();
+    mini.broadcast_state();
     (mini, keyspace)
 }
 
@@ -51,34 +51,34 @@ fn members(mini: &MiniCluster, keyspace: KeyspaceId) -> (Phase, Vec<u64>) {
 
 /// Reads must stay monotonic even if the next read uses the new replicas.
 #[test]
-fn a_value_that_was_seen_does_not_vanish_with_a_move() {
-    let mut mini = MiniCluster::new(make_engine, 2);
-    weigh(&mut mini, 2, 0);
+fn reads_stay_monotonic_across_a_move() {
+    let mut mini = MiniCluster::new(create_engine, 2);
+    set_weight(&mut mini, 2, 0);
     let keyspace = mini.create("quorum", 1, 1);
     let tree = key("tree", "");
     let ask = |mini: &mut MiniCluster, node| {
-        let what = What::Keys(vec![tree.clone()]);
-        mini.ask(node, keyspace, read(what, Level::Quorum))
+        let what = ReadTarget::Keys(vec![tree.clone()]);
+        mini.execute(node, keyspace, read(what, Level::Quorum))
     };
     let request = write(vec![entry(&tree, Some("oak"))], Level::Quorum, true);
-    assert!(matches!(mini.ask(1, keyspace, request), Answer::Written(_)));
+    assert!(matches!(mini.execute(1, keyspace, request), Response::Written(_)));
     // The tablet is copied, but the metadata log does not learn of it. Then the new replica goes
     // down and misses a write.
     mini.proposed = Some(Vec::new());
-    weigh(&mut mini, 2, 100);
-    weigh(&mut mini, 1, 0);
-    mini.pass_time(1_000_000);
+    set_weight(&mut mini, 2, 100);
+    set_weight(&mut mini, 1, 0);
+    mini.advance_time(1_000_000);
     assert_eq!(members(&mini, keyspace), (Phase::Copying, vec![1]));
     mini.stop(NodeId(2), false, 0);
     let request = write(vec![entry(&tree, Some("elm"))], Level::Quorum, true);
-    let answer = mini.ask(1, keyspace, request);
-    assert!(matches!(answer, Answer::Refused(Refusal::Unknown { .. })), "{answer:?}");
-    let answer = ask(&mut mini, 1);
-    assert!(matches!(answer, Answer::Refused(_)), "{answer:?}: a later read might not see this value");
+    let response = mini.execute(1, keyspace, request);
+    assert!(matches!(response, Response::Refused(RequestError::Unknown { .. })), "{response:?}");
+    let response = ask(&mut mini, 1);
+    assert!(matches!(response, Response::Refused(_)), "{response:?}: a later read might not see this value");
     mini.start(NodeId(2));
-    mini.pass_time(500_000);
+    mini.advance_time(500_000);
     assert_eq!(values(&page(ask(&mut mini, 1))), [Some("elm")]);
-    mini.release();
+    mini.resume_metadata_log();
     assert_eq!(members(&mini, keyspace), (Phase::Settled, vec![2]));
     assert_eq!(values(&page(ask(&mut mini, 2))), [Some("elm")]);
 }
@@ -86,48 +86,48 @@ fn a_value_that_was_seen_does_not_vanish_with_a_move() {
 /// `LOCAL_QUORUM` refers to the datacenter of the node that received the request, regardless of
 /// which node coordinates it.
 #[test]
-fn no_other_datacenter_answers_for_the_own_one() {
+fn remote_replicas_do_not_count_toward_local_quorum() {
     let (mut mini, keyspace) = two_datacenters(2, 1);
-    let (_, held_by) = members(&mini, keyspace);
-    let near = *held_by.iter().find(|node| **node <= 2).unwrap();
-    let asked = 3 - near;
+    let (_, holders) = members(&mini, keyspace);
+    let local = *holders.iter().find(|node| **node <= 2).unwrap();
+    let entry_node = 3 - local;
     let request = || write(vec![entry(&key("tree", ""), Some("oak"))], Level::LocalQuorum, true);
-    let answer = mini.ask(asked, keyspace, request());
-    assert!(matches!(answer, Answer::Written(_)), "{answer:?}");
-    mini.stop(NodeId(near), false, 0);
-    mini.pass_time(5_000_000);
-    let answer = mini.ask(asked, keyspace, request());
-    assert!(matches!(answer, Answer::Refused(_)), "{answer:?}: no local replica has the write");
+    let response = mini.execute(entry_node, keyspace, request());
+    assert!(matches!(response, Response::Written(_)), "{response:?}");
+    mini.stop(NodeId(local), false, 0);
+    mini.advance_time(5_000_000);
+    let response = mini.execute(entry_node, keyspace, request());
+    assert!(matches!(response, Response::Refused(_)), "{response:?}: no local replica has the write");
 }
 
 /// Otherwise the new replica could miss a write that only its own datacenter acknowledged.
 #[test]
-fn a_new_member_hears_a_majority_of_its_own_datacenter() {
+fn new_replica_copies_from_a_majority_of_its_datacenter() {
     let (mut mini, keyspace) = two_datacenters(4, 3);
-    let (_, held_by) = members(&mini, keyspace);
-    let near: Vec<u64> = held_by.into_iter().filter(|node| *node <= 4).collect();
-    for node in &near[..2] {
+    let (_, holders) = members(&mini, keyspace);
+    let local: Vec<u64> = holders.into_iter().filter(|node| *node <= 4).collect();
+    for node in &local[..2] {
         mini.stop(NodeId(*node), false, 0);
     }
-    mini.pass_time(5_000_000);
-    weigh(&mut mini, near[2], 0);
-    mini.pass_time(5_000_000);
+    mini.advance_time(5_000_000);
+    set_weight(&mut mini, local[2], 0);
+    mini.advance_time(5_000_000);
     // 4 of the 6 replicas are reachable, but only 1 of them is in this datacenter.
     assert_eq!(members(&mini, keyspace).0, Phase::Copying);
-    mini.start(NodeId(near[0]));
-    mini.pass_time(5_000_000);
-    let (phase, held_by) = members(&mini, keyspace);
-    assert!(phase == Phase::Settled && !held_by.contains(&near[2]), "{phase:?} {held_by:?}");
+    mini.start(NodeId(local[0]));
+    mini.advance_time(5_000_000);
+    let (phase, holders) = members(&mini, keyspace);
+    assert!(phase == Phase::Settled && !holders.contains(&local[2]), "{phase:?} {holders:?}");
 }
 
 /// A datacenter that has not learned of the move keeps reading from its old replicas.
 #[test]
-fn a_move_ends_when_no_datacenter_reads_from_its_old_members() {
+fn move_settles_once_no_datacenter_can_read_from_old_replicas() {
     let (mut mini, keyspace) = two_datacenters(4, 3);
     mini.proposed = Some(Vec::new());
     let (_, old) = members(&mini, keyspace);
-    weigh(&mut mini, old[0], 0);
-    mini.pass_time(1_000_000);
+    set_weight(&mut mini, old[0], 0);
+    mini.advance_time(1_000_000);
     let copied = mini.proposed.take().unwrap();
     let copied = copied.iter().find(|it| matches!(it, Command::Copied { .. })).unwrap();
     mini.command(copied);
@@ -145,15 +145,15 @@ fn a_move_ends_when_no_datacenter_reads_from_its_old_members() {
 
 /// An old replica that lost the switch in a power failure would serve stale reads.
 #[test]
-fn a_move_ends_only_when_the_old_member_has_the_switch_on_its_device_or_no_room_for_it() {
+fn move_waits_for_old_replica_to_sync_the_switch_unless_its_disk_is_full() {
     for is_full in [false, true] {
-        let mut mini = MiniCluster::new(make_engine, 2);
-        weigh(&mut mini, 2, 0);
+        let mut mini = MiniCluster::new(create_engine, 2);
+        set_weight(&mut mini, 2, 0);
         let keyspace = mini.create("quorum", 1, 1);
         mini.proposed = Some(Vec::new());
-        weigh(&mut mini, 2, 100);
-        weigh(&mut mini, 1, 0);
-        mini.pass_time(1_000_000);
+        set_weight(&mut mini, 2, 100);
+        set_weight(&mut mini, 1, 0);
+        mini.advance_time(1_000_000);
         if is_full {
             mini.failing.insert(NodeId(1), |call| {
                 matches!(call, Call::Write { .. }).then_some(StoreError::NoSpace)
@@ -162,8 +162,8 @@ fn a_move_ends_only_when_the_old_member_has_the_switch_on_its_device_or_no_room_
             mini.stuck
                 .insert(NodeId(1), |call| matches!(call, Call::Write { is_synced: true, .. }));
         }
-        mini.release();
-        mini.pass_time(2_000_000);
+        mini.resume_metadata_log();
+        mini.advance_time(2_000_000);
         let phase = if is_full { Phase::Settled } else { Phase::Switched };
         assert_eq!(members(&mini, keyspace), (phase, vec![2]));
     }
@@ -172,20 +172,20 @@ fn a_move_ends_only_when_the_old_member_has_the_switch_on_its_device_or_no_room_
 /// Otherwise the node could restart as a replica of the dropped tablet and report its keys as
 /// missing.
 #[test]
-fn a_tablet_is_dropped_only_when_the_store_has_the_epoch_that_takes_it_away() {
-    let mut mini = MiniCluster::new(make_engine, 2);
-    weigh(&mut mini, 2, 0);
+fn tablet_is_dropped_only_after_the_new_epoch_is_stored() {
+    let mut mini = MiniCluster::new(create_engine, 2);
+    set_weight(&mut mini, 2, 0);
     let (tree, keyspace) = (key("tree", ""), mini.create("quorum", 1, 1));
-    mini.ask(1, keyspace, write(vec![entry(&tree, Some("oak"))], Level::Quorum, true));
+    mini.execute(1, keyspace, write(vec![entry(&tree, Some("oak"))], Level::Quorum, true));
     mini.failing.insert(NodeId(1), |call| {
         let Call::Write { changes, .. } = call else { return None };
         matches!(changes[..], [Change::Put(Table::System, ..)]).then_some(StoreError::NoSpace)
     });
-    weigh(&mut mini, 2, 100);
-    weigh(&mut mini, 1, 0);
+    set_weight(&mut mini, 2, 100);
+    set_weight(&mut mini, 1, 0);
     let read = Call::Read(Table::Records(keyspace), [tree.stored().clone()].into());
     for is_dropped in [false, true] {
-        mini.pass_time(5_000_000);
+        mini.advance_time(5_000_000);
         assert_eq!(members(&mini, keyspace), (Phase::Settled, vec![2]));
         let stored = mini.nodes[&NodeId(1)].1.carry_out(&read).unwrap();
         assert_eq!(stored == Reply::Values(vec![None]), is_dropped);
@@ -196,10 +196,10 @@ fn a_tablet_is_dropped_only_when_the_store_has_the_epoch_that_takes_it_away() {
 /// A source that lost the start of the move in a power failure would accept writes that the new
 /// replica never receives.
 #[test]
-fn a_copy_ends_only_when_its_source_has_the_move_on_its_device_or_cannot_write() {
+fn copy_waits_for_source_to_sync_the_move_unless_it_cannot_write() {
     for is_failing in [false, true] {
-        let mut mini = MiniCluster::new(make_engine, 2);
-        weigh(&mut mini, 2, 0);
+        let mut mini = MiniCluster::new(create_engine, 2);
+        set_weight(&mut mini, 2, 0);
         let keyspace = mini.create("quorum", 1, 1);
         if is_failing {
             mini.failing.insert(NodeId(1), |call| {
@@ -209,9 +209,9 @@ fn a_copy_ends_only_when_its_source_has_the_move_on_its_device_or_cannot_write()
             mini.stuck
                 .insert(NodeId(1), |call| matches!(call, Call::Write { is_synced: true, .. }));
         }
-        weigh(&mut mini, 2, 100);
-        weigh(&mut mini, 1, 0);
-        mini.pass_time(2_000_000);
+        set_weight(&mut mini, 2, 100);
+        set_weight(&mut mini, 1, 0);
+        mini.advance_time(2_000_000);
         let phase = if is_failing { Phase::Switched } else { Phase::Copying };
         assert_eq!(members(&mini, keyspace).0, phase);
     }
@@ -219,16 +219,16 @@ fn a_copy_ends_only_when_its_source_has_the_move_on_its_device_or_cannot_write()
 
 /// The copy must not wait for a hung source when the other sources form a majority.
 #[test]
-fn a_node_whose_device_hangs_can_be_drained() {
+fn node_with_a_hung_disk_can_be_drained() {
     for hanging in 1..=3 {
-        let mut mini = MiniCluster::new(make_engine, 4);
-        weigh(&mut mini, 4, 0);
+        let mut mini = MiniCluster::new(create_engine, 4);
+        set_weight(&mut mini, 4, 0);
         let keyspace = mini.create("quorum", 3, 1);
         mini.stuck
             .insert(NodeId(hanging), |call| matches!(call, Call::Write { is_synced: true, .. }));
-        weigh(&mut mini, 4, 100);
-        weigh(&mut mini, hanging, 0);
-        mini.pass_time(60_000_000);
+        set_weight(&mut mini, 4, 100);
+        set_weight(&mut mini, hanging, 0);
+        mini.advance_time(60_000_000);
         let (phase, members) = members(&mini, keyspace);
         assert!(phase == Phase::Settled && !members.contains(&hanging), "{phase:?} on {members:?}");
     }

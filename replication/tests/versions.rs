@@ -10,15 +10,15 @@ use std::collections::BTreeSet;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::time::Timestamp;
 use treering_replication::version::{
-    Conflict, Context, Dot, Floor, Glance, Incarnation, OperationId, Put, Record,
-    SETTLED_COUNT_MAX, Seen, Sibling,
+    Conflict, VersionVector, Dot, Watermark, RecordView, Incarnation, OperationId, Put, Record,
+    SUPERSEDED_COUNT_MAX, CausalContext, Sibling,
 };
 use treering_random::Random;
 
 type History = BTreeSet<Dot>;
 
-fn dot(node: u64, birth: u64, counter: u64) -> Dot {
-    Dot { incarnation: Incarnation { node: NodeId(node), birth }, counter }
+fn dot(node: u64, incarnation_number: u64, counter: u64) -> Dot {
+    Dot { incarnation: Incarnation { node: NodeId(node), birth: incarnation_number }, counter }
 }
 
 fn write(dot: Dot, time: u64, operation: u64, value: Option<&'static [u8]>) -> Sibling {
@@ -31,8 +31,8 @@ fn dots(record: &Record) -> Vec<Dot> {
     record.siblings().iter().map(|sibling| sibling.dot).collect()
 }
 
-fn join(record: &mut Record, other: &Record) {
-    record.join(other, Conflict::Siblings, &Floor::NONE, &Floor::NONE);
+fn merge(record: &mut Record, other: &Record) {
+    record.merge(other, Conflict::Siblings, &Watermark::NONE, &Watermark::NONE);
 }
 
 /// A replica of one key, with the explicit set of writes that it has seen.
@@ -40,18 +40,18 @@ fn join(record: &mut Record, other: &Record) {
 struct Replica {
     record: Record,
     history: History,
-    birth: u64,
+    incarnation_number: u64,
     counter: u64,
 }
 
 #[test]
-fn what_remains_is_what_nobody_has_seen() {
+fn siblings_match_the_causal_history_model() {
     // Guarantees 1 and 2.
     let mut siblings_max = 0;
     for seed in 0..3000 {
         let mut random = Random::new(seed);
         let mut replicas = vec![Replica::default(); 3];
-        let mut clients: Vec<(Seen, History)> = vec![Default::default(); 3];
+        let mut clients: Vec<(CausalContext, History)> = vec![Default::default(); 3];
         let mut writes: Vec<(Dot, History)> = Vec::new();
         for time in 1..=random.below(40) + 2 {
             let at = random.below(3) as usize;
@@ -59,12 +59,12 @@ fn what_remains_is_what_nobody_has_seen() {
             match random.below(8) {
                 0..=1 => {
                     let replica = &replicas[at];
-                    clients[client] = (replica.record.seen(), replica.history.clone());
+                    clients[client] = (replica.record.causal_context(), replica.history.clone());
                 }
                 2..=4 => {
                     let replica = &mut replicas[at];
                     replica.counter += 1;
-                    let dot = dot(at as u64, replica.birth, replica.counter);
+                    let dot = dot(at as u64, replica.incarnation_number, replica.counter);
                     let (seen, history) = match random.below(2) {
                         0 => (None, replica.history.clone()),
                         _ => (Some(clients[client].0.clone()), clients[client].1.clone()),
@@ -77,17 +77,17 @@ fn what_remains_is_what_nobody_has_seen() {
                 }
                 5 => {
                     // The replica loses all state and starts a new incarnation.
-                    let birth = replicas[at].birth + 1;
+                    let incarnation_number = replicas[at].incarnation_number + 1;
                     let lost = std::mem::take(&mut replicas[at]);
-                    replicas[at].birth = birth;
+                    replicas[at].incarnation_number = incarnation_number;
                     // Copy its data to another replica, so that no write is lost.
                     let next = (at + 1) % 3;
-                    join(&mut replicas[next].record, &lost.record);
+                    merge(&mut replicas[next].record, &lost.record);
                     replicas[next].history.extend(lost.history);
                 }
                 _ => {
                     let from = replicas[(at + 1) % 3].clone();
-                    join(&mut replicas[at].record, &from.record);
+                    merge(&mut replicas[at].record, &from.record);
                     replicas[at].history.extend(from.history);
                 }
             }
@@ -97,7 +97,7 @@ fn what_remains_is_what_nobody_has_seen() {
         let mut orders = [[0, 1, 2], [2, 0, 1], [1, 2, 0]].map(|order| {
             let mut record = Record::default();
             for at in order.iter().chain(&order) {
-                join(&mut record, &replicas[*at].record);
+                merge(&mut record, &replicas[*at].record);
             }
             record
         });
@@ -118,22 +118,22 @@ fn what_remains_is_what_nobody_has_seen() {
 }
 
 #[test]
-fn a_hundred_writers_who_take_turns_leave_two_values() {
+fn alternating_writers_leave_at_most_two_siblings() {
     // Guarantee 3. With plain version vectors, this interleaving keeps every value (Baquero et al.,
     // `sib.erl`).
     let mut record = Record::default();
-    let mut stale = [Seen::NOTHING, Seen::NOTHING];
+    let mut stale = [CausalContext::EMPTY, CausalContext::EMPTY];
     for counter in 1..=100 {
         let client = counter as usize % 2;
         let sibling = write(dot(1, 1, counter), counter, 0, Some(b"v"));
         record.put(Put { sibling, seen: Some(stale[client].clone()) }, Conflict::Siblings);
-        stale[client] = record.seen();
+        stale[client] = record.causal_context();
     }
     assert!(record.siblings().len() <= 2, "{record:?}");
 }
 
 #[test]
-fn a_retry_through_another_replica_is_one_value() {
+fn retry_through_another_replica_yields_one_value() {
     // Guarantee 4, including when the first attempt arrives after the second was replaced.
     let mut first = Record::default();
     first.put(
@@ -146,27 +146,27 @@ fn a_retry_through_another_replica_is_one_value() {
         Conflict::Siblings,
     );
     let mut both = first.clone();
-    join(&mut both, &second);
+    merge(&mut both, &second);
     assert_eq!(both.live(0).len(), 1, "both attempts must count as 1 value");
-    assert_eq!(both.knows(OperationId(77)), Some(true));
+    assert_eq!(both.find_operation(OperationId(77)), Some(true));
 
     second.put(
         Put { sibling: write(dot(2, 1, 2), 3, 78, Some(b"b")), seen: None },
         Conflict::Siblings,
     );
-    assert_eq!(second.knows(OperationId(77)), Some(false));
-    join(&mut second, &first);
+    assert_eq!(second.find_operation(OperationId(77)), Some(false));
+    merge(&mut second, &first);
     assert_eq!(
         dots(&second),
         [dot(2, 1, 2)],
         "the first attempt must not reappear as a sibling of the new value"
     );
-    join(&mut both, &second);
+    merge(&mut both, &second);
     assert_eq!(dots(&both), dots(&second));
 }
 
 #[test]
-fn a_value_that_was_tried_twice_is_replaced_as_one() {
+fn replacing_one_attempt_replaces_all_attempts() {
     // The client has read the dot of one attempt, but the coordinator of its next write holds only
     // the other.
     let put = |dot, value| {
@@ -177,75 +177,75 @@ fn a_value_that_was_tried_twice_is_replaced_as_one() {
     };
     let (mut first, second) = (put(dot(1, 1, 1), b"a"), put(dot(2, 1, 1), b"a"));
     let sibling = write(dot(1, 1, 2), 2, 78, Some(b"b"));
-    first.put(Put { sibling, seen: Some(second.seen()) }, Conflict::Siblings);
+    first.put(Put { sibling, seen: Some(second.causal_context()) }, Conflict::Siblings);
     assert_eq!(dots(&first), [dot(1, 1, 2)]);
-    join(&mut first, &second);
+    merge(&mut first, &second);
     assert_eq!(dots(&first), [dot(1, 1, 2)]);
 }
 
 #[test]
-fn operations_are_forgotten_one_by_one_and_never_the_living() {
+fn only_the_oldest_superseded_operations_are_evicted() {
     let mut record = Record::default();
     for counter in 1..=20u64 {
         // The number of superseded operations that have been evicted.
-        let gone = (counter - 1).saturating_sub(1 + SETTLED_COUNT_MAX as u64);
-        let mut before = Floor::NONE;
-        assert_eq!(record.may_have_forgotten(&before), gone > 0);
-        before.raise(dot(1, 1, gone));
-        assert!(!record.may_have_forgotten(&before), "all evicted dots predate the first attempt");
-        before = Floor::NONE;
-        before.raise(dot(1, 1, gone.saturating_sub(1)));
-        assert_eq!(record.may_have_forgotten(&before), gone > 0);
+        let evicted_count = (counter - 1).saturating_sub(1 + SUPERSEDED_COUNT_MAX as u64);
+        let mut before = Watermark::NONE;
+        assert_eq!(record.may_have_evicted(&before), evicted_count > 0);
+        before.raise(dot(1, 1, evicted_count));
+        assert!(!record.may_have_evicted(&before), "all evicted dots predate the first attempt");
+        before = Watermark::NONE;
+        before.raise(dot(1, 1, evicted_count.saturating_sub(1)));
+        assert_eq!(record.may_have_evicted(&before), evicted_count > 0);
         let sibling = write(dot(1, 1, counter), counter, counter, None);
         record.put(Put { sibling, seen: None }, Conflict::Siblings);
     }
-    assert_eq!(record.knows(OperationId(20)), Some(true));
-    assert_eq!(record.knows(OperationId(19)), Some(false));
-    assert_eq!(record.knows(OperationId(1)), None);
-    assert_eq!(record.knows(OperationId::NONE), None);
+    assert_eq!(record.find_operation(OperationId(20)), Some(true));
+    assert_eq!(record.find_operation(OperationId(19)), Some(false));
+    assert_eq!(record.find_operation(OperationId(1)), None);
+    assert_eq!(record.find_operation(OperationId::NONE), None);
 }
 
 #[test]
-fn what_was_tried_twice_is_remembered_longer_than_what_was_not() {
+fn retried_operation_is_retained_until_its_dots_are_stable() {
     // The first attempt has its own dot, on a replica that is unreachable while the key is
     // overwritten many times.
-    let (mut away, mut record) = (Record::default(), Record::default());
+    let (mut unreachable, mut record) = (Record::default(), Record::default());
     let sibling = write(dot(1, 1, 1), 1, 77, Some(b"old"));
-    away.put(Put { sibling: sibling.clone(), seen: None }, Conflict::Siblings);
+    unreachable.put(Put { sibling: sibling.clone(), seen: None }, Conflict::Siblings);
     let again = Sibling { dot: dot(2, 1, 1), is_again: true, ..sibling };
     record.put(Put { sibling: again, seen: None }, Conflict::Siblings);
     for counter in 2..50 {
         let sibling = write(dot(2, 1, counter), counter, 100 + counter, Some(b"new"));
         record.put(Put { sibling, seen: None }, Conflict::Siblings);
     }
-    let mut floor = Floor::NONE;
-    floor.raise(dot(2, 1, 49));
+    let mut watermark = Watermark::NONE;
+    watermark.raise(dot(2, 1, 49));
     let mut later = record.clone();
-    join(&mut record, &away);
+    merge(&mut record, &unreachable);
     assert_eq!(dots(&record), [dot(2, 1, 49)]);
-    assert!(record.awaits_names());
-    later.settle_names(&floor);
-    assert!(!later.awaits_names(), "all replicas have seen every dot of the operation");
+    assert!(record.has_unresolved_retries());
+    later.resolve_retries(&watermark);
+    assert!(!later.has_unresolved_retries(), "all replicas have seen every dot of the operation");
     let bytes = Bytes::from(record.encode());
     assert_eq!(Record::decode(&bytes).unwrap(), record);
 }
 
 #[test]
-fn however_writes_are_tried_again_replicas_agree_and_something_stays() {
+fn random_retries_converge_and_keep_a_value() {
     // Two retried writes can each replace the other's first attempt. The merge must not remove
     // both.
     for seed in 0..40_000 {
         let mut random = Random::new(seed);
         let conflict = [Conflict::Siblings, Conflict::LastWriterWins][random.below(2) as usize];
-        let join = |record: &mut Record, other: &Record| {
-            record.join(other, conflict, &Floor::NONE, &Floor::NONE);
+        let merge = |record: &mut Record, other: &Record| {
+            record.merge(other, conflict, &Watermark::NONE, &Watermark::NONE);
         };
         let mut records = vec![Record::default(); 3];
         let mut sent: Vec<Record> = Vec::new();
         for counter in 1..=3 + random.below(8) {
             let at = random.below(3) as usize;
             let operation = 1 + random.below(4);
-            if records[at].knows(OperationId(operation)).is_none() {
+            if records[at].find_operation(OperationId(operation)).is_none() {
                 let latest = records[at].latest().map_or(0, |it| it.time.0);
                 let time = (counter * 10 + random.below(30)).max(latest + 1);
                 let sibling = Sibling {
@@ -253,14 +253,14 @@ fn however_writes_are_tried_again_replicas_agree_and_something_stays() {
                     ..write(dot(at as u64 + 1, 1, counter), time, operation, Some(b"a"))
                 };
                 let blind = random.below(3) > 0;
-                let seen = (!blind).then_some(Seen::NOTHING);
+                let seen = (!blind).then_some(CausalContext::EMPTY);
                 records[at].put(Put { sibling, seen }, conflict);
                 sent.push(records[at].clone());
             }
             // Messages may be reordered, delayed or lost.
             if random.below(2) == 0 && !sent.is_empty() {
                 let message = sent[random.below(sent.len() as u64) as usize].clone();
-                join(&mut records[random.below(3) as usize], &message);
+                merge(&mut records[random.below(3) as usize], &message);
             }
         }
         for _ in 0..3 {
@@ -268,7 +268,7 @@ fn however_writes_are_tried_again_replicas_agree_and_something_stays() {
                 let others = [(at + 1) % 3, (at + 2) % 3];
                 for other in others {
                     let other = records[other].clone();
-                    join(&mut records[at], &other);
+                    merge(&mut records[at], &other);
                 }
             }
         }
@@ -280,7 +280,7 @@ fn however_writes_are_tried_again_replicas_agree_and_something_stays() {
 }
 
 #[test]
-fn the_last_writer_wins_whoever_joins_whom() {
+fn last_writer_wins_in_any_merge_order() {
     let put = |node, time, value| {
         let mut record = Record::default();
         let sibling = write(dot(node, 1, 1), time, node, value);
@@ -293,33 +293,33 @@ fn the_last_writer_wins_whoever_joins_whom() {
     {
         let mut record = Record::default();
         for other in order {
-            record.join(other, Conflict::LastWriterWins, &Floor::NONE, &Floor::NONE);
+            record.merge(other, Conflict::LastWriterWins, &Watermark::NONE, &Watermark::NONE);
         }
         assert_eq!(dots(&record), [dot(2, 1, 1)]);
     }
 }
 
 #[test]
-fn a_deleted_key_that_was_forgotten_does_not_come_back() {
+fn purged_key_is_not_resurrected() {
     // The watermark lets a replica without any record recognize an old copy as obsolete.
     let mut old = Record::default();
     old.put(Put { sibling: write(dot(1, 1, 4), 4, 0, Some(b"v")), seen: None }, Conflict::Siblings);
     let mut deleted = old.clone();
     deleted.put(Put { sibling: write(dot(2, 3, 1), 5, 0, None), seen: None }, Conflict::Siblings);
-    let mut floor = Floor::NONE;
-    assert!(!deleted.can_be_forgotten(&floor, u64::MAX));
-    floor.raise(dot(1, 2, 1));
-    floor.raise(dot(2, 3, 1));
-    assert!(deleted.can_be_forgotten(&floor, u64::MAX));
-    assert!(!old.can_be_forgotten(&floor, u64::MAX), "a live value must not be purged");
+    let mut watermark = Watermark::NONE;
+    assert!(!deleted.can_be_purged(&watermark, u64::MAX));
+    watermark.raise(dot(1, 2, 1));
+    watermark.raise(dot(2, 3, 1));
+    assert!(deleted.can_be_purged(&watermark, u64::MAX));
+    assert!(!old.can_be_purged(&watermark, u64::MAX), "a live value must not be purged");
 
     // The old copy reaches a replica that has purged the key.
-    let mut forgotten = Record::default();
-    forgotten.join(&old, Conflict::Siblings, &floor, &Floor::NONE);
-    assert_eq!(dots(&forgotten), []);
+    let mut purged = Record::default();
+    purged.merge(&old, Conflict::Siblings, &watermark, &Watermark::NONE);
+    assert_eq!(dots(&purged), []);
     // A replica with the old copy merges from one that has purged the key.
     let mut behind = old.clone();
-    behind.join(&Record::default(), Conflict::Siblings, &Floor::NONE, &floor);
+    behind.merge(&Record::default(), Conflict::Siblings, &Watermark::NONE, &watermark);
     assert_eq!(dots(&behind), []);
     // The key is written again by a coordinator that does not know the old value.
     let mut again = Record::default();
@@ -327,40 +327,40 @@ fn a_deleted_key_that_was_forgotten_does_not_come_back() {
         Put { sibling: write(dot(3, 1, 1), 9, 0, Some(b"n")), seen: None },
         Conflict::Siblings,
     );
-    again.join(&old, Conflict::Siblings, &floor, &Floor::NONE);
+    again.merge(&old, Conflict::Siblings, &watermark, &Watermark::NONE);
     assert_eq!(dots(&again), [dot(3, 1, 1)]);
 }
 
 #[test]
-fn a_glance_sees_what_decoding_does_whichever_byte_is_changed() {
+fn record_view_agrees_with_decode_on_mutated_bytes() {
     let mut record = Record::default();
     for number in [1, 1 << 20, 1 << 62] {
         let sibling = write(dot(number, number, number), number, number, Some(b"some value"));
-        record.put(Put { sibling, seen: Some(record.seen()) }, Conflict::Siblings);
+        record.put(Put { sibling, seen: Some(record.causal_context()) }, Conflict::Siblings);
     }
     let bytes = record.encode();
-    assert!(Glance::of(&bytes, 0).is_some());
+    assert!(RecordView::parse(&bytes, 0).is_some());
     for at in 0..bytes.len() {
-        assert_eq!(Glance::of(&bytes[..at], 0), None);
+        assert_eq!(RecordView::parse(&bytes[..at], 0), None);
         for byte in 0..=u8::MAX {
             let changed = Bytes::from([&bytes[..at], &[byte], &bytes[at + 1..]].concat());
-            if let (Some(glance), Ok(record)) = (Glance::of(&changed, 0), Record::decode(&changed))
+            if let (Some(view), Ok(record)) = (RecordView::parse(&changed, 0), Record::decode(&changed))
             {
                 let [sibling] = record.siblings() else { panic!("{record:?}") };
-                assert_eq!((glance.value, glance.time), (sibling.value.as_deref(), sibling.time));
-                assert_eq!(glance.context, record.context().encode());
+                assert_eq!((view.value, view.time), (sibling.value.as_deref(), sibling.time));
+                assert_eq!(view.context, record.context().encode());
             }
         }
     }
 }
 
 #[test]
-fn damaged_bytes_are_an_error_and_never_a_panic() {
+fn decoding_corrupt_bytes_never_panics() {
     let mut record = Record::default();
     for node in 1..=3 {
         let mut sibling = write(dot(node, node, node), node, node, Some(b"some value"));
         sibling.expires = (node == 2).then_some(99);
-        record.put(Put { sibling, seen: Some(Seen::NOTHING) }, Conflict::Siblings);
+        record.put(Put { sibling, seen: Some(CausalContext::EMPTY) }, Conflict::Siblings);
     }
     let bytes = record.encode();
     for length in 0..bytes.len() {
@@ -368,27 +368,27 @@ fn damaged_bytes_are_an_error_and_never_a_panic() {
     }
     let mut random = Random::new(1);
     for _ in 0..100_000 {
-        let mut damaged = bytes.clone();
+        let mut corrupt = bytes.clone();
         for _ in 0..=random.below(3) {
-            let at = random.below(damaged.len() as u64) as usize;
-            damaged[at] = random.below(256) as u8;
+            let at = random.below(corrupt.len() as u64) as usize;
+            corrupt[at] = random.below(256) as u8;
         }
-        if let Ok(decoded) = Record::decode(&Bytes::from(damaged)) {
+        if let Ok(decoded) = Record::decode(&Bytes::from(corrupt)) {
             let again = Bytes::from(decoded.encode());
             assert_eq!(Record::decode(&again).unwrap(), decoded);
         }
     }
     let context = record.context().encode();
-    assert_eq!(&Context::decode(&context).unwrap(), record.context());
-    assert!(Context::decode(&context[1..]).is_err());
-    let mut floor = Floor::NONE;
-    floor.raise(dot(7, 8, 9));
-    assert_eq!(Floor::decode(&floor.encode()).unwrap(), floor);
+    assert_eq!(&VersionVector::decode(&context).unwrap(), record.context());
+    assert!(VersionVector::decode(&context[1..]).is_err());
+    let mut watermark = Watermark::NONE;
+    watermark.raise(dot(7, 8, 9));
+    assert_eq!(Watermark::decode(&watermark.encode()).unwrap(), watermark);
 }
 
 #[test]
-fn a_write_replaces_what_is_earlier_beside_it_and_nothing_that_has_replaced_it() {
-    let put = |record: &mut Record, sibling: Sibling, seen: Option<Seen>| {
+fn blind_write_replaces_earlier_siblings_unless_it_was_superseded() {
+    let put = |record: &mut Record, sibling: Sibling, seen: Option<CausalContext>| {
         record.put(Put { sibling, seen }, Conflict::Siblings);
     };
     let operation = OperationId(1);
@@ -396,16 +396,16 @@ fn a_write_replaces_what_is_earlier_beside_it_and_nothing_that_has_replaced_it()
     put(&mut blind, write(dot(1, 1, 1), 100, 1, Some(b"blind")), None);
     // One replica holds 2 siblings of the write: an earlier one and a later one.
     let mut held = blind.clone();
-    put(&mut held, write(dot(2, 1, 1), 99, 2, Some(b"earlier")), Some(Seen::NOTHING));
-    put(&mut held, write(dot(3, 1, 1), 101, 3, Some(b"later")), Some(Seen::NOTHING));
-    let mut told = blind.clone();
-    assert!(told.replace_earlier(operation, &held.without_values()));
-    assert!(!told.replace_earlier(operation, &held.without_values()), "a second call must change nothing");
-    join(&mut held, &told);
+    put(&mut held, write(dot(2, 1, 1), 99, 2, Some(b"earlier")), Some(CausalContext::EMPTY));
+    put(&mut held, write(dot(3, 1, 1), 101, 3, Some(b"later")), Some(CausalContext::EMPTY));
+    let mut updated = blind.clone();
+    assert!(updated.replace_earlier(operation, &held.without_values()));
+    assert!(!updated.replace_earlier(operation, &held.without_values()), "a second call must change nothing");
+    merge(&mut held, &updated);
     assert_eq!(dots(&held), [dot(1, 1, 1), dot(3, 1, 1)]);
     // On another replica, a write from a node with a slow clock has replaced it.
     let mut held = blind.clone();
     put(&mut held, write(dot(2, 1, 1), 90, 2, Some(b"over it")), None);
-    put(&mut held, write(dot(3, 1, 1), 91, 3, Some(b"beside")), Some(Seen::NOTHING));
+    put(&mut held, write(dot(3, 1, 1), 91, 3, Some(b"beside")), Some(CausalContext::EMPTY));
     assert!(!blind.clone().replace_earlier(operation, &held.without_values()));
 }

@@ -20,12 +20,12 @@ use treering_server::net::accept;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-type Failure = Box<dyn std::error::Error>;
+type BoxError = Box<dyn std::error::Error>;
 
 /// A `Kv` service that returns the same value for every key.
 struct Empty;
 
-fn not_here<T>() -> Result<Response<T>, Status> {
+fn unsupported<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("this server implements only Get"))
 }
 
@@ -42,51 +42,51 @@ impl Kv for Empty {
     }
 
     async fn put(&self, _: Request<PutRequest>) -> Result<Response<WriteResponse>, Status> {
-        not_here()
+        unsupported()
     }
 
     async fn delete(&self, _: Request<DeleteRequest>) -> Result<Response<WriteResponse>, Status> {
-        not_here()
+        unsupported()
     }
 
     async fn write(&self, _: Request<WriteRequest>) -> Result<Response<WriteResponse>, Status> {
-        not_here()
+        unsupported()
     }
 
     async fn multi_get(
         &self,
         _: Request<MultiGetRequest>,
     ) -> Result<Response<MultiGetResponse>, Status> {
-        not_here()
+        unsupported()
     }
 
     async fn scan(&self, _: Request<ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-        not_here()
+        unsupported()
     }
 
     async fn route(&self, _: Request<RouteRequest>) -> Result<Response<RouteResponse>, Status> {
-        not_here()
+        unsupported()
     }
 }
 
-fn main() -> Result<(), Failure> {
+fn main() -> Result<(), BoxError> {
     let address = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:4300".to_owned());
     let address: SocketAddr = address.parse()?;
     let mut threads = Vec::new();
     for _ in 0..std::thread::available_parallelism()?.get() {
-        let (sender, deal) = std::sync::mpsc::channel();
+        let (sender, socket_sender) = std::sync::mpsc::channel();
         std::thread::Builder::new().spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let serve = async {
-                let (deal, connections) = accept::take(None);
-                let _ = sender.send(deal);
+                let (socket_sender, connections) = accept::spawn_receiver(None);
+                let _ = sender.send(socket_sender);
                 let routes = Routes::new(KvServer::new(Empty)).prepare();
                 let connections = ReceiverStream::new(connections);
                 Server::builder().add_routes(routes).serve_with_incoming(connections).await
             };
             runtime.map(|runtime| runtime.block_on(serve))
         })?;
-        threads.push(deal.recv()?);
+        threads.push(socket_sender.recv()?);
     }
     println!("serving a constant Get on {address}");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

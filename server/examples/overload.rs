@@ -108,7 +108,7 @@ impl Drop for Node {
 
 /// How fast a phase sends.
 #[derive(Clone, Copy)]
-enum Pace {
+enum Load {
     InFlight(usize),
     PerSecond(f64),
     Unlimited,
@@ -139,30 +139,30 @@ impl Phase {
     }
 
     /// Waits until put `number` of a connection is due. Returns false once the phase is over.
-    async fn wait_until_due(&self, began: Instant, number: u64, pace: Pace) -> bool {
-        if let Pace::PerSecond(rate) = pace {
-            let due = began + Duration::from_secs_f64(number as f64 / rate);
+    async fn wait_until_due(&self, start: Instant, number: u64, load: Load) -> bool {
+        if let Load::PerSecond(rate) = load {
+            let due = start + Duration::from_secs_f64(number as f64 / rate);
             tokio::time::sleep_until(due.min(self.end).into()).await;
         }
         Instant::now() < self.end
     }
 }
 
-async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, pace: Pace) -> Result<()> {
-    let slots = Semaphore::new(if let Pace::InFlight(count) = pace { count } else { 1 << 30 });
+async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, load: Load) -> Result<()> {
+    let slots = Semaphore::new(if let Load::InFlight(count) = load { count } else { 1 << 30 });
     let (requests, queue) = mpsc::channel(16);
     let mut responses = client.pipe(ReceiverStream::new(queue)).await?.into_inner();
-    let (sent, began) = (RefCell::new(HashMap::new()), Instant::now());
+    let (sent, start) = (RefCell::new(HashMap::new()), Instant::now());
     let sending = async {
         let requests = requests;
         for id in 1.. {
             slots.acquire().await?.forget();
-            if !phase.wait_until_due(began, id, pace).await {
+            if !phase.wait_until_due(start, id, load).await {
                 break;
             }
-            let Ok(place) = requests.reserve().await else { break };
+            let Ok(permit) = requests.reserve().await else { break };
             sent.borrow_mut().insert(id, Instant::now());
-            place.send(PipeRequest { id, operation: Some(Operation::Put(phase.next_put()?)) });
+            permit.send(PipeRequest { id, operation: Some(Operation::Put(phase.next_put()?)) });
         }
         Result::Ok(())
     };
@@ -181,12 +181,12 @@ async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, pace: Pace) -
     tokio::try_join!(sending, receiving).map(drop)
 }
 
-async fn run_unary(client: KvClient<Channel>, phase: Rc<Phase>, pace: Pace) -> Result<()> {
-    let count = if let Pace::InFlight(count) = pace { count } else { CALL_COUNT_MAX };
-    let (slots, began) = (Arc::new(Semaphore::new(count)), Instant::now());
+async fn run_unary(client: KvClient<Channel>, phase: Rc<Phase>, load: Load) -> Result<()> {
+    let count = if let Load::InFlight(count) = load { count } else { CALL_COUNT_MAX };
+    let (slots, start) = (Arc::new(Semaphore::new(count)), Instant::now());
     for number in 1.. {
         let slot = Arc::clone(&slots).acquire_owned().await?;
-        if !phase.wait_until_due(began, number, pace).await {
+        if !phase.wait_until_due(start, number, load).await {
             break;
         }
         let (mut client, put, phase) = (client.clone(), phase.next_put()?, Rc::clone(&phase));
@@ -209,7 +209,7 @@ async fn run(
     arguments: &Arguments,
     nodes: &[Node],
     name: &str,
-    pace: Pace,
+    load: Load,
     seconds: u64,
 ) -> Result<f64> {
     let mut value = vec![0; arguments.value_bytes];
@@ -225,8 +225,8 @@ async fn run(
         outcomes: RefCell::default(),
         latencies: RefCell::default(),
     });
-    let share = match pace {
-        Pace::PerSecond(rate) => Pace::PerSecond(rate / arguments.connections as f64),
+    let share = match load {
+        Load::PerSecond(rate) => Load::PerSecond(rate / arguments.connections as f64),
         other => other,
     };
     let connections = clients.into_iter().map(async |client| match arguments.unary {
@@ -235,7 +235,7 @@ async fn run(
     });
     join_all(connections).await.into_iter().collect::<Result<()>>()?;
     let mut outcomes = phase.outcomes.take();
-    if let Pace::PerSecond(rate) = pace {
+    if let Load::PerSecond(rate) = load {
         let due_count = (rate * seconds as f64) as u64;
         outcomes.insert("held back".to_owned(), due_count.saturating_sub(phase.sent_count.get()));
     }
@@ -256,7 +256,7 @@ async fn run(
 }
 
 /// Runs a phase on a new cluster, then a quiet phase on the same one. Returns the goodput.
-async fn measure(arguments: &Arguments, name: &str, pace: Pace, peak: Option<f64>) -> Result<f64> {
+async fn measure(arguments: &Arguments, name: &str, load: Load, peak: Option<f64>) -> Result<f64> {
     let mut nodes = Vec::new();
     for _ in 0..arguments.nodes {
         nodes.push(Node::start(arguments, nodes.first())?);
@@ -268,8 +268,8 @@ async fn measure(arguments: &Arguments, name: &str, pace: Pace, peak: Option<f64
     if arguments.node_down {
         nodes.pop();
     }
-    let goodput = run(arguments, &nodes, name, pace, arguments.seconds).await?;
-    let quiet = Pace::PerSecond(peak.unwrap_or(goodput) / 5.0);
+    let goodput = run(arguments, &nodes, name, load, arguments.seconds).await?;
+    let quiet = Load::PerSecond(peak.unwrap_or(goodput) / 5.0);
     run(arguments, &nodes, "  after", quiet, 3).await?;
     Ok(goodput)
 }
@@ -278,13 +278,13 @@ async fn measure(arguments: &Arguments, name: &str, pace: Pace, peak: Option<f64
 async fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let phases = async {
-        let peak = measure(&arguments, "peak", Pace::InFlight(arguments.depth), None).await?;
-        for (name, pace) in [
-            ("3x", Pace::PerSecond(3.0 * peak)),
-            ("10x", Pace::PerSecond(10.0 * peak)),
-            ("unlimited", Pace::Unlimited),
+        let peak = measure(&arguments, "peak", Load::InFlight(arguments.depth), None).await?;
+        for (name, load) in [
+            ("3x", Load::PerSecond(3.0 * peak)),
+            ("10x", Load::PerSecond(10.0 * peak)),
+            ("unlimited", Load::Unlimited),
         ] {
-            measure(&arguments, name, pace, Some(peak)).await?;
+            measure(&arguments, name, load, Some(peak)).await?;
         }
         Ok(())
     };

@@ -30,7 +30,7 @@ mod cluster_time;
 mod direct;
 mod results;
 mod sync;
-mod turn;
+mod combining_lock;
 
 pub use direct::{DIRECT_BYTES_MAX, Get};
 
@@ -41,7 +41,7 @@ use crate::net::links::Links;
 use alarm::Alarm;
 use cluster_time::AtomicClusterTime;
 use parking_lot::RwLock;
-use results::Results;
+use results::ResultSink;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc;
@@ -52,36 +52,36 @@ use treering_replication::base::id_map::IdMap;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
 use treering_replication::engine::{
-    Action, Answer, DirectReads, Refusal, Request, RequestId, Ticket,
+    Action, Response, DirectReads, RequestError, Request, RequestId, Ticket,
 };
 use treering_replication::node::{Event, Node};
 use treering_replication::store::{Call, LsmStore, Progress, Reply, StoreError};
-use turn::Turns;
+use combining_lock::CombiningLock;
 
 /// Capacity of the queue of proposals for the metadata log. Further proposals are dropped, and the
 /// state machine repeats them.
 const PROPOSAL_COUNT_MAX: usize = 4096;
 /// New requests and messages are rejected once the inbox holds this many inputs, which is about 100
 /// ms of work.
-const WAITING_COUNT_MAX: usize = 64 << 10;
+const INBOX_COUNT_MAX: usize = 64 << 10;
 /// Limit on the bytes of peer messages in the inbox. Further messages are dropped, and their
 /// senders retransmit them.
 const RECEIVED_BYTES_MAX: usize = 64 << 20;
 /// The inbox limit for requests while the storage engine throttles writes. Each write may then take
 /// up to 5 ms.
-const WAITING_SLOWLY_COUNT_MAX: usize = 1 << 10;
+const THROTTLED_INBOX_COUNT_MAX: usize = 1 << 10;
 /// Maximum number of inputs in one batch. A batch's outputs are sent before the next batch starts.
-const WAVE_COUNT_MAX: usize = 64;
+const BATCH_COUNT_MAX: usize = 64;
 /// Messages of this size and above count against the memory of a batch.
 const LARGE_MESSAGE_BYTES: usize = 256 << 10;
 /// The retry delay sent with an overload rejection.
-const RETRY_MS: u32 = 100;
+const RETRY_AFTER_MS: u32 = 100;
 
 /// A callback that receives the response to a client request.
-pub type Reaction = Box<dyn FnOnce(Answer) + Send>;
+pub type ResponseCallback = Box<dyn FnOnce(Response) + Send>;
 
 enum Input {
-    Request(KeyspaceId, Request, Reaction),
+    Request(KeyspaceId, Request, ResponseCallback),
     Event(Event),
     /// The memory permit of the preceding event. It is released once that event has been processed.
     Release(Permit),
@@ -92,14 +92,14 @@ type Scan = (Ticket, Box<dyn FnOnce() -> Result<Reply, StoreError> + Send>);
 /// Owns a node's replication state machine and connects it to the store, the peer links and the
 /// clock.
 pub struct Driver {
-    turns: Turns<Running, Input>,
+    node_lock: CombiningLock<DriverState, Input>,
     /// The direct read handle of each keyspace. Refreshed when the epoch changes.
     direct_reads: RwLock<BTreeMap<KeyspaceId, Arc<dyn DirectReads>>>,
     cluster_time: AtomicClusterTime,
     store: Arc<LsmStore>,
     links: Arc<Links>,
     admission: Arc<Admission>,
-    results: Results,
+    results: ResultSink,
     clock: Clock,
     runtime: Handle,
     syncs: mpsc::Sender<Vec<Ticket>>,
@@ -113,12 +113,12 @@ pub struct Driver {
 }
 
 /// The state behind the combining lock: the state machine and its buffered inputs and outputs.
-struct Running {
+struct DriverState {
     node: Node,
     /// The epoch at which `Driver::direct_reads` was last refreshed.
     epoch: Epoch,
-    last_request: u64,
-    reactions: IdMap<Reaction>,
+    last_request_id: u64,
+    callbacks: IdMap<ResponseCallback>,
     events: VecDeque<Event>,
     /// Reusable buffer for the state machine's actions. Empty between steps.
     actions: Vec<Action>,
@@ -129,7 +129,7 @@ struct Running {
     unsynced: Vec<Ticket>,
     /// Buffered outputs for peers, clients and the metadata log. Empty between batches.
     messages: Vec<(NodeId, bytes::Bytes)>,
-    answers: Vec<(Reaction, Answer)>,
+    responses: Vec<(ResponseCallback, Response)>,
     commands: Vec<Command>,
     /// Total size of the large messages in `messages`.
     message_bytes: usize,
@@ -137,9 +137,9 @@ struct Running {
     permits: Vec<Permit>,
 }
 
-impl Running {
+impl DriverState {
     /// Adds an action of the state machine to the matching output buffer.
-    fn note(&mut self, action: Action, message_bytes_max: usize) {
+    fn buffer_action(&mut self, action: Action, message_bytes_max: usize) {
         match action {
             Action::Send { to, message } if message.len() < LARGE_MESSAGE_BYTES => {
                 self.messages.push((to, message));
@@ -153,9 +153,9 @@ impl Running {
                     self.messages.push((to, message));
                 }
             }
-            Action::Answer { request, answer } => {
-                if let Some(react) = self.reactions.remove(&request.0) {
-                    self.answers.push((react, answer));
+            Action::Answer { request, answer: response } => {
+                if let Some(callback) = self.callbacks.remove(&request.0) {
+                    self.responses.push((callback, response));
                 }
             }
             Action::Propose(command) => self.commands.push(command),
@@ -202,37 +202,37 @@ impl Driver {
         let clock = admission.clock;
         node.limit_request_memory(admission.plan.replication_bytes);
         let (syncs, unsynced) = mpsc::channel();
-        let (scans, unscanned) = mpsc::channel::<Scan>();
+        let (scans, pending_scans) = mpsc::channel::<Scan>();
         let (proposals, proposed) = tokio::sync::mpsc::channel(PROPOSAL_COUNT_MAX);
-        let running = Running {
+        let state = DriverState {
             node,
             epoch: Epoch(0),
-            last_request: 0,
-            reactions: IdMap::default(),
+            last_request_id: 0,
+            callbacks: IdMap::default(),
             events: VecDeque::new(),
             actions: Vec::new(),
             calls: Vec::new(),
             tickets: Vec::new(),
             unsynced: Vec::new(),
             messages: Vec::new(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             commands: Vec::new(),
             message_bytes: 0,
             permits: Vec::new(),
         };
-        let (call_relief, relief) = mpsc::sync_channel(1);
-        let turns = Turns::new(running, move || {
+        let (wake_worker, wakeups) = mpsc::sync_channel(1);
+        let node_lock = CombiningLock::new(state, move || {
             // If the channel is full, the pending wake-up covers this one too.
-            let _ = call_relief.try_send(());
+            let _ = wake_worker.try_send(());
         });
         let driver = Arc::new_cyclic(|me| Driver {
-            turns,
+            node_lock,
             direct_reads: RwLock::default(),
             cluster_time: AtomicClusterTime::default(),
             store,
             links,
             admission,
-            results: Results::new(Weak::clone(me)),
+            results: ResultSink::new(Weak::clone(me)),
             clock,
             runtime: Handle::current(),
             syncs,
@@ -242,28 +242,28 @@ impl Driver {
             received_bytes: AtomicUsize::new(0),
             is_draining: AtomicBool::new(false),
         });
-        let relieving = Arc::downgrade(&driver);
+        let worker_driver = Arc::downgrade(&driver);
         std::thread::Builder::new().name("treering-relief".to_owned()).spawn(move || {
-            while let Ok(()) = relief.recv() {
-                let Some(driver) = relieving.upgrade() else { return };
-                driver.turns.relieve(|running, inputs| driver.work(running, inputs));
+            while let Ok(()) = wakeups.recv() {
+                let Some(driver) = worker_driver.upgrade() else { return };
+                driver.node_lock.process_all(|state, inputs| driver.process_inputs(state, inputs));
             }
         })?;
-        let syncing = Arc::downgrade(&driver);
+        let sync_driver = Arc::downgrade(&driver);
         std::thread::Builder::new().name("treering-sync".to_owned()).spawn(move || {
-            sync::run(&syncing, &unsynced);
+            sync::run(&sync_driver, &unsynced);
         })?;
         let (results, runtime) = (driver.results.clone(), driver.runtime.clone());
         std::thread::Builder::new().name("treering-scan".to_owned()).spawn(move || {
-            while let Ok((ticket, scan)) = unscanned.recv() {
-                runtime.block_on(results.room());
+            while let Ok((ticket, scan)) = pending_scans.recv() {
+                runtime.block_on(results.await_capacity());
                 results.deliver(ticket, scan());
             }
         })?;
-        let (ticking, alarm) = (Arc::downgrade(&driver), Arc::clone(&driver.alarm));
+        let (timer_driver, alarm) = (Arc::downgrade(&driver), Arc::clone(&driver.alarm));
         driver.runtime.spawn(async move {
-            while let Some(driver) = ticking.upgrade() {
-                driver.tell(Event::Time);
+            while let Some(driver) = timer_driver.upgrade() {
+                driver.notify(Event::Time);
                 drop(driver);
                 alarm.wait(clock.elapsed()).await;
             }
@@ -277,10 +277,10 @@ impl Driver {
         &self,
         keyspace: KeyspaceId,
         request: Request,
-        react: impl FnOnce(Answer) + Send + 'static,
+        callback: impl FnOnce(Response) + Send + 'static,
     ) {
-        if self.put_request(keyspace, request, react) {
-            self.take_turn();
+        if self.enqueue_request(keyspace, request, callback) {
+            self.process_inbox();
         }
     }
 
@@ -290,24 +290,24 @@ impl Driver {
     /// before it waits for anything. Returns false if the request was rejected, in which case
     /// `callback` has already been called.
     #[must_use]
-    pub fn put_request(
+    pub fn enqueue_request(
         &self,
         keyspace: KeyspaceId,
         request: Request,
-        react: impl FnOnce(Answer) + Send + 'static,
+        callback: impl FnOnce(Response) + Send + 'static,
     ) -> bool {
         if self.is_draining.load(Ordering::Relaxed) {
-            react(Answer::Refused(Refusal::Overloaded { retry_after_ms: 0 }));
+            callback(Response::Refused(RequestError::Overloaded { retry_after_ms: 0 }));
             return false;
         }
-        let waiting_count_max = match self.is_slowed() {
-            true => WAITING_SLOWLY_COUNT_MAX,
-            false => WAITING_COUNT_MAX,
+        let inbox_count_max = match self.is_write_throttled() {
+            true => THROTTLED_INBOX_COUNT_MAX,
+            false => INBOX_COUNT_MAX,
         };
-        let input = Input::Request(keyspace, request, Box::new(react));
-        match self.turns.put_below(waiting_count_max, input) {
-            Err(Input::Request(.., react)) => {
-                react(Answer::Refused(Refusal::Overloaded { retry_after_ms: RETRY_MS }));
+        let input = Input::Request(keyspace, request, Box::new(callback));
+        match self.node_lock.try_enqueue(inbox_count_max, input) {
+            Err(Input::Request(.., callback)) => {
+                callback(Response::Refused(RequestError::Overloaded { retry_after_ms: RETRY_AFTER_MS }));
                 false
             }
             _ => true,
@@ -315,22 +315,22 @@ impl Driver {
     }
 
     /// Submits a client request and waits for its response.
-    pub async fn ask(&self, keyspace: KeyspaceId, request: Request) -> Answer {
-        let (sender, answer) = tokio::sync::oneshot::channel();
+    pub async fn execute(&self, keyspace: KeyspaceId, request: Request) -> Response {
+        let (sender, response) = tokio::sync::oneshot::channel();
         // The error to return if the node shuts down before it responds.
-        let unanswered = match &request {
+        let shutdown_error = match &request {
             Request::Write(write) => {
-                Refusal::Unknown { operation: write.operation, acknowledged: 0 }
+                RequestError::Unknown { operation: write.operation, acknowledged: 0 }
             }
-            Request::Read(_) => Refusal::Overloaded { retry_after_ms: RETRY_MS },
+            Request::Read(_) => RequestError::Overloaded { retry_after_ms: RETRY_AFTER_MS },
         };
         // Sending fails only if the caller has stopped waiting.
-        self.request(keyspace, request, move |answer| drop(sender.send(answer)));
-        answer.await.unwrap_or(Answer::Refused(unanswered))
+        self.request(keyspace, request, move |response| drop(sender.send(response)));
+        response.await.unwrap_or(Response::Refused(shutdown_error))
     }
 
     /// Delivers an event to the state machine.
-    pub fn tell(&self, event: Event) {
+    pub fn notify(&self, event: Event) {
         self.submit([Input::Event(event)]);
     }
 
@@ -338,7 +338,7 @@ impl Driver {
     /// tolerate.
     pub fn receive(&self, from: NodeId, messages: Vec<bytes::Bytes>) {
         let waiting_bytes = self.received_bytes.load(Ordering::Relaxed);
-        if self.turns.waiting_count() >= WAITING_COUNT_MAX || waiting_bytes >= RECEIVED_BYTES_MAX {
+        if self.node_lock.inbox_len() >= INBOX_COUNT_MAX || waiting_bytes >= RECEIVED_BYTES_MAX {
             return;
         }
         let bytes = messages.iter().map(bytes::Bytes::len).sum();
@@ -348,10 +348,10 @@ impl Driver {
     }
 
     /// Calls `inspect` with the state machine between two batches. Blocks until the lock is free.
-    pub fn look<T>(&self, look: impl FnOnce(&Node) -> T) -> T {
-        let seen = self.turns.look(|running| look(&running.node));
-        self.take_turn();
-        seen
+    pub fn inspect<T>(&self, inspect: impl FnOnce(&Node) -> T) -> T {
+        let result = self.node_lock.inspect(|state| inspect(&state.node));
+        self.process_inbox();
+        result
     }
 
     pub(crate) fn admission(&self) -> &Arc<Admission> {
@@ -364,16 +364,16 @@ impl Driver {
     }
 
     /// Rejects new client requests, and waits up to `timeout` for those in flight to complete.
-    pub async fn drain(&self, patience: Duration) {
+    pub async fn drain(&self, timeout: Duration) {
         self.is_draining.store(true, Ordering::Relaxed);
-        let until = self.clock.elapsed() + patience;
+        let deadline = self.clock.elapsed() + timeout;
         loop {
             // The order of the checks matters: a request that has left the inbox has either
             // completed or registered its callback.
-            let is_done = self.turns.waiting_count() == 0
-                && self.turns.look(|running| running.reactions.is_empty());
-            self.take_turn();
-            if is_done || self.clock.elapsed() >= until {
+            let is_done = self.node_lock.inbox_len() == 0
+                && self.node_lock.inspect(|state| state.callbacks.is_empty());
+            self.process_inbox();
+            if is_done || self.clock.elapsed() >= deadline {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -385,26 +385,26 @@ impl Driver {
         self.is_draining.load(Ordering::Relaxed)
     }
 
-    fn is_slowed(&self) -> bool {
+    fn is_write_throttled(&self) -> bool {
         self.store.db().is_slowing_writes()
     }
 
     fn submit(&self, inputs: impl IntoIterator<Item = Input>) {
-        self.turns.put(inputs);
-        self.take_turn();
+        self.node_lock.enqueue(inputs);
+        self.process_inbox();
     }
 
     /// Ensures that the queued inputs get processed. The calling thread processes them, unless
     /// another thread holds the lock or the storage engine is throttling writes.
-    pub fn take_turn(&self) {
-        match self.is_slowed() {
-            true => self.turns.leave(),
-            false => self.turns.pass_by(|running, inputs| self.work(running, inputs)),
+    pub fn process_inbox(&self) {
+        match self.is_write_throttled() {
+            true => self.node_lock.hand_off(),
+            false => self.node_lock.try_process(|state, inputs| self.process_inputs(state, inputs)),
         }
     }
 
     /// Feeds `inputs` to the state machine in batches, and executes the resulting actions.
-    fn work(&self, running: &mut Running, inputs: &mut VecDeque<Input>) {
+    fn process_inputs(&self, state: &mut DriverState, inputs: &mut VecDeque<Input>) {
         let guard = AbortOnPanic;
         for input in inputs.drain(..) {
             let event = match input {
@@ -415,30 +415,30 @@ impl Driver {
                     event
                 }
                 Input::Release(permit) => {
-                    running.permits.push(permit);
+                    state.permits.push(permit);
                     continue;
                 }
-                Input::Request(keyspace, request, reaction) => {
-                    running.last_request += 1;
-                    let id = RequestId(running.last_request);
-                    running.reactions.insert(id.0, reaction);
+                Input::Request(keyspace, request, callback) => {
+                    state.last_request_id += 1;
+                    let id = RequestId(state.last_request_id);
+                    state.callbacks.insert(id.0, callback);
                     Event::Request { id, keyspace, request }
                 }
             };
-            running.events.push_back(event);
-            if running.events.len() >= WAVE_COUNT_MAX || self.is_slowed() {
-                self.settle(running);
+            state.events.push_back(event);
+            if state.events.len() >= BATCH_COUNT_MAX || self.is_write_throttled() {
+                self.run_batch(state);
             }
         }
-        self.settle(running);
-        let epoch = running.node.cluster().epoch();
-        if epoch != running.epoch {
-            running.epoch = epoch;
-            *self.direct_reads.write() = running.node.direct_reads();
+        self.run_batch(state);
+        let epoch = state.node.cluster().epoch();
+        if epoch != state.epoch {
+            state.epoch = epoch;
+            *self.direct_reads.write() = state.node.direct_reads();
         }
-        let peers = running.node.peers();
+        let peers = state.node.peers();
         self.cluster_time.store(peers.cluster_time(), peers.time_uncertainty_ms());
-        self.alarm.set(running.node.next_us());
+        self.alarm.set(state.node.next_us());
         std::mem::forget(guard);
     }
 
@@ -447,58 +447,58 @@ impl Driver {
     ///
     /// Every event takes its first step before any takes its second. The same code thus runs many
     /// times in a row, and the store receives similar calls together.
-    fn settle(&self, running: &mut Running) {
-        let mut actions = std::mem::take(&mut running.actions);
-        while !running.events.is_empty() {
+    fn run_batch(&self, state: &mut DriverState) {
+        let mut actions = std::mem::take(&mut state.actions);
+        while !state.events.is_empty() {
             let now = self.clock.now();
-            while let Some(event) = running.events.pop_front() {
-                running.node.step_into(now, event, &mut actions);
+            while let Some(event) = state.events.pop_front() {
+                state.node.step_into(now, event, &mut actions);
                 actions
                     .drain(..)
-                    .for_each(|action| running.note(action, self.admission.plan.link_bytes));
+                    .for_each(|action| state.buffer_action(action, self.admission.plan.link_bytes));
             }
-            self.ask_store(running);
+            self.start_store_calls(state);
         }
-        running.actions = actions;
-        self.say(running);
+        state.actions = actions;
+        self.send_outputs(state);
     }
 
     /// Sends the buffered outputs. All store calls that preceded them must have been started.
     ///
     /// The first message wakes the link's sender. Messages that follow immediately share its
     /// packet, whereas later ones would need a packet of their own.
-    fn say(&self, running: &mut Running) {
-        running.message_bytes = 0;
-        running.permits.clear();
-        for (to, message) in running.messages.drain(..) {
+    fn send_outputs(&self, state: &mut DriverState) {
+        state.message_bytes = 0;
+        state.permits.clear();
+        for (to, message) in state.messages.drain(..) {
             self.links.send(to, message);
         }
-        for (react, answer) in running.answers.drain(..) {
-            react(answer);
+        for (callback, response) in state.responses.drain(..) {
+            callback(response);
         }
-        for command in running.commands.drain(..) {
+        for command in state.commands.drain(..) {
             // If the queue is full, the state machine repeats the proposal while it is still
             // needed.
             let _ = self.proposals.try_send(command);
         }
-        if !running.unsynced.is_empty() {
+        if !state.unsynced.is_empty() {
             // Sending cannot fail: the sync thread runs until the driver is dropped.
-            let _ = self.syncs.send(std::mem::take(&mut running.unsynced));
+            let _ = self.syncs.send(std::mem::take(&mut state.unsynced));
         }
     }
 
     /// Starts the buffered store calls. Those that complete immediately become new events.
-    fn ask_store(&self, running: &mut Running) {
-        let begun = self.store.begin_all(&running.calls);
-        running.calls.clear();
-        for (ticket, progress) in running.tickets.drain(..).zip(begun) {
+    fn start_store_calls(&self, state: &mut DriverState) {
+        let started = self.store.begin_all(&state.calls);
+        state.calls.clear();
+        for (ticket, progress) in state.tickets.drain(..).zip(started) {
             match progress {
-                Progress::Done(reply) => running.events.push_back(Event::Stored { ticket, reply }),
+                Progress::Done(reply) => state.events.push_back(Event::Stored { ticket, reply }),
                 Progress::Reading(read) => {
                     drop(self.runtime.spawn(self.results.clone().read(ticket, read)))
                 }
                 Progress::Scanning(scan) => drop(self.scans.send((ticket, scan))),
-                Progress::Unsynced => running.unsynced.push(ticket),
+                Progress::Unsynced => state.unsynced.push(ticket),
             }
         }
     }

@@ -2,7 +2,7 @@
 //! replication layer and the gRPC services, and shuts them down in order.
 
 mod control;
-mod follower;
+mod state_sync;
 mod routes;
 mod threads;
 
@@ -19,13 +19,13 @@ use crate::net::tokens::Tokens;
 use crate::node::checkpoint;
 use crate::node::identity::{self, Identity};
 use crate::node::metrics::Metrics;
-use crate::node::mover::Mover;
-use crate::node::moves::Moves;
-use crate::node::names::Names;
-use crate::node::neighbours::{Neighbours, Removed};
+use crate::node::mover::BackupStreamer;
+use crate::node::moves::RebalanceProgress;
+use crate::node::names::KeyspaceNames;
+use crate::node::neighbours::{PeerDiscovery, Removed};
 use crate::service::{AdminService, KvService, PeerService};
 use crate::settings::Settings;
-use follower::Follower;
+use state_sync::StateSync;
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
@@ -39,17 +39,17 @@ use tonic_health::server::HealthReporter;
 use treering_lsm::{Db, KeyspaceOptions, Options};
 use treering_replication::base::ids::NodeId;
 use treering_replication::local::Local;
-use treering_replication::node::{Node, make_engine};
+use treering_replication::node::{Node, create_engine};
 use treering_replication::quorum::Quorum;
 use treering_replication::store::LsmStore;
 
 /// How long in-flight requests may take to finish during shutdown.
-const DRAIN: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between reloads of the TLS certificates and the token file.
-const RELOAD: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A joining node logs a warning if it has not received the cluster metadata after this long.
-const PATIENCE: Duration = Duration::from_secs(20);
+const METADATA_WARNING_DELAY: Duration = Duration::from_secs(20);
 
 /// Runs a node until `stop` resolves, then drains in-flight requests and closes the database. Calls
 /// `started` once the node is ready to serve clients.
@@ -73,10 +73,10 @@ pub async fn serve(
     let tokens = settings.tokens.as_deref().map(Tokens::load).transpose()?.map(Arc::new);
     let db = open(&settings)?;
     let dialer = settings.dialer();
-    let at = |port| format!("{}:{port}", settings.advertise);
-    let [peer, client] = [settings.peer_listen, settings.listen].map(|it| at(it.port()));
+    let advertised = |port| format!("{}:{port}", settings.advertise);
+    let [peer, client] = [settings.peer_listen, settings.listen].map(|it| advertised(it.port()));
     let mut address = Address { peer, client, moves: 0 };
-    let life = identity::draw()?;
+    let incarnation = identity::random_id()?;
     let identity = identity::identify(&db, &settings, &mut address, &dialer).await?;
     let meta = Meta::start(&db, identity.node, identity.cluster, dialer.clone(), clock)
         .await
@@ -87,7 +87,7 @@ pub async fn serve(
     meta.learn_address(identity.node, address.clone());
     let (seeds, own) = (settings.join.clone(), address.peer.clone());
     let node = identity.node;
-    let neighbours = Neighbours { meta: meta.clone(), dialer: dialer.clone(), seeds, own, node };
+    let discovery = PeerDiscovery { meta: meta.clone(), dialer: dialer.clone(), seeds, own, node };
     let mut threads = Threads::start(settings.threads)?;
     // Run the peer links on a serving thread. Most outgoing messages result from a request that
     // arrived there, so sending them does not have to wake another thread.
@@ -95,29 +95,29 @@ pub async fn serve(
     let admission = Admission::new(MemoryPlan::new(settings.memory), clock);
     let links = Links::new(identity.node, identity.cluster, dialer.clone(), runtime);
     let links = Arc::new(links.with_plan(&admission.plan));
-    let node = Node::new(identity.node, life, |name| match name {
+    let node = Node::new(identity.node, incarnation, |name| match name {
         "quorum" => Some(Box::new(Quorum::new().reporting_full_disks())),
         "local" => Some(Box::new(Local::new().reporting_full_disks())),
-        _ => make_engine(name),
+        _ => create_engine(name),
     });
     let store = Arc::new(LsmStore::new(db.clone(), KeyspaceOptions::default()));
     let (driver, proposed) = Driver::start_with(node, store, Arc::clone(&links), admission)
         .map_err(|error| Error::Refused(format!("cannot spawn a thread: {error}")))?;
-    let names = Arc::new(Names::closed(meta.watch()));
-    let (fate, mut fated) = watch::channel(Fate::Serves);
-    let removal = fate.clone();
-    let follower = Follower {
+    let names = Arc::new(KeyspaceNames::closed(meta.watch()));
+    let (run_state, mut run_state_receiver) = watch::channel(RunState::Serving);
+    let removal_sender = run_state.clone();
+    let state_sync = StateSync {
         node: identity.node,
         meta: meta.clone(),
         driver: Arc::clone(&driver),
         links,
         names: Arc::clone(&names),
     };
-    tokio::spawn(follower.clone().run(fate));
-    let moves = Arc::new(Moves::default());
-    tokio::spawn(count_moves(meta.watch(), Arc::clone(&moves), clock));
+    tokio::spawn(state_sync.clone().run(run_state));
+    let moves = Arc::new(RebalanceProgress::default());
+    tokio::spawn(track_rebalancing(meta.watch(), Arc::clone(&moves), clock));
     tokio::spawn(meta.clone().propose_all(proposed));
-    tokio::spawn(meta.clone().keep_voters());
+    tokio::spawn(meta.clone().maintain_voters());
     tokio::spawn(crate::node::events::log_events(meta.clone(), Arc::clone(&driver), clock));
 
     let metrics = Arc::new(Metrics::new(Arc::clone(&driver), meta.clone(), clock));
@@ -136,61 +136,61 @@ pub async fn serve(
         dialer,
         clock,
         node: identity.node,
-        mover: Mover::new(&checkpoints),
+        mover: BackupStreamer::new(&checkpoints),
         checkpoints,
         moves,
         tokens: tokens.clone(),
         is_for_nodes: false,
     };
     let peer =
-        PeerService::new(Arc::clone(&driver), meta.clone(), identity.node, identity.cluster, life);
+        PeerService::new(Arc::clone(&driver), meta.clone(), identity.node, identity.cluster, incarnation);
     let (health, services) = routes::services(kv, admin, peer, metrics, tokens.clone())?;
-    say_health(&health, ServingStatus::NotServing).await;
+    set_health(&health, ServingStatus::NotServing).await;
 
-    let (end, ending) = watch::channel(false);
-    threads.serve(&services, &certificates, driver.admission(), &ending)?;
+    let (shutdown_sender, shutdown) = watch::channel(false);
+    threads.serve(&services, &certificates, driver.admission(), &shutdown)?;
     tokio::spawn(accept::accept(clients, threads.clients.clone()));
     tokio::spawn(accept::accept(peers, threads.peers.clone()));
-    let getting_ready = async {
-        let newest = neighbours.survey().await.map_err(|Removed| Fate::removed())?;
-        let searching = neighbours.clone();
+    let startup = async {
+        let newest = discovery.poll_peers().await.map_err(|Removed| RunState::removed_error())?;
+        let background_discovery = discovery.clone();
         tokio::spawn(async move {
-            let Removed = searching.keep().await;
-            let _ = removal.send(Fate::Removed);
+            let Removed = background_discovery.run().await;
+            let _ = removal_sender.send(RunState::Removed);
         });
-        begin(&meta, identity, &settings, &address).await?;
-        follower.catch_up(&neighbours, newest).await.map_err(|Removed| Fate::removed())?;
+        bootstrap_or_register(&meta, identity, &settings, &address).await?;
+        state_sync.catch_up(&discovery, newest).await.map_err(|Removed| RunState::removed_error())?;
         driver.wait_for_cluster_time().await;
-        say_health(&health, ServingStatus::Serving).await;
+        set_health(&health, ServingStatus::Serving).await;
         started(&settings, identity);
         std::future::pending::<Result<Infallible>>().await
     };
     let mut failure = None;
     tokio::select! {
-        () = stop => tracing::info!("shutting down: rejecting new requests and waiting up to {} s for those in flight", DRAIN.as_secs()),
-        _ = fated.wait_for(|fate| *fate != Fate::Serves) => {}
-        Err(error) = getting_ready => failure = Some(error),
+        () = stop => tracing::info!("shutting down: rejecting new requests and waiting up to {} s for those in flight", DRAIN_TIMEOUT.as_secs()),
+        _ = run_state_receiver.wait_for(|run_state| *run_state != RunState::Serving) => {}
+        Err(error) = startup => failure = Some(error),
         () = reload(hangup, certificates, tokens) => {}
     }
-    let fate = *fated.borrow();
-    say_health(&health, ServingStatus::NotServing).await;
-    driver.drain(DRAIN).await;
-    let _ = end.send(true);
+    let run_state = *run_state_receiver.borrow();
+    set_health(&health, ServingStatus::NotServing).await;
+    driver.drain(DRAIN_TIMEOUT).await;
+    let _ = shutdown_sender.send(true);
     threads.join().await;
     meta.stop().await;
-    drop((follower, driver));
+    drop((state_sync, driver));
     db.close().map_err(|source| Error::Database { path: settings.data, source })?;
-    match fate {
-        Fate::Serves => failure.map_or(Ok(()), Err),
-        Fate::Removed => Err(Fate::removed()),
-        Fate::Failed => Err(Error::Refused(
+    match run_state {
+        RunState::Serving => failure.map_or(Ok(()), Err),
+        RunState::Removed => Err(RunState::removed_error()),
+        RunState::Failed => Err(Error::Refused(
             "the metadata log failed on this node; check the errors above and restart the node".to_owned(),
         )),
     }
 }
 
 /// Sets the gRPC health status of the `Kv` service and of the whole server (the empty name).
-async fn say_health(health: &HealthReporter, status: ServingStatus) {
+async fn set_health(health: &HealthReporter, status: ServingStatus) {
     for service in ["", KvServer::<KvService>::NAME] {
         health.set_service_status(service, status).await;
     }
@@ -198,14 +198,14 @@ async fn say_health(health: &HealthReporter, status: ServingStatus) {
 
 /// Whether the node can keep serving. Any state but `Serving` shuts it down.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Fate {
-    Serves,
+enum RunState {
+    Serving,
     Removed,
     Failed,
 }
 
-impl Fate {
-    fn removed() -> Error {
+impl RunState {
+    fn removed_error() -> Error {
         Error::Refused(
             "this node was removed from the cluster and its data directory cannot be reused; to add it as a new node, start it with an empty data directory and --join".to_owned(),
         )
@@ -222,9 +222,9 @@ fn open(settings: &Settings) -> Result<Db> {
 }
 
 /// The TLS certificates of the client port and of the peer port, in that order.
-type Pair = [Option<Arc<Certificates>>; 2];
+type PortCertificates = [Option<Arc<Certificates>>; 2];
 
-fn load_certificates(settings: &Settings) -> Result<Pair> {
+fn load_certificates(settings: &Settings) -> Result<PortCertificates> {
     let Some(tls) = &settings.tls else { return Ok([None, None]) };
     let load = |callers| Certificates::load(&tls.certificate, &tls.key, callers).map(Arc::new);
     let clients = tls.client_ca.clone();
@@ -234,9 +234,9 @@ fn load_certificates(settings: &Settings) -> Result<Pair> {
 }
 
 /// Reloads the certificates and tokens periodically and on SIGHUP. Never returns.
-async fn reload(mut hangup: Signal, certificates: Pair, tokens: Option<Arc<Tokens>>) {
+async fn reload(mut hangup: Signal, certificates: PortCertificates, tokens: Option<Arc<Tokens>>) {
     loop {
-        let _ = tokio::time::timeout(RELOAD, hangup.recv()).await;
+        let _ = tokio::time::timeout(RELOAD_INTERVAL, hangup.recv()).await;
         if let Some(Err(error)) = tokens.as_ref().map(|tokens| tokens.reload()) {
             tracing::error!(%error, "cannot reload the token file; keeping the previous tokens");
         }
@@ -252,39 +252,39 @@ async fn reload(mut hangup: Signal, certificates: Pair, tokens: Option<Arc<Token
 
 /// Bootstraps the cluster if this is its first node. Otherwise waits until the metadata includes
 /// this node, and publishes the node's address if it has changed.
-async fn begin(
+async fn bootstrap_or_register(
     meta: &Meta,
     identity: Identity,
     settings: &Settings,
     address: &Address,
 ) -> Result<()> {
-    let refuse = |error: crate::meta::MetaError| Error::Refused(error.to_string());
+    let to_error = |error: crate::meta::MetaError| Error::Refused(error.to_string());
     let state = meta.state();
     if identity.is_founder && state.addresses.is_empty() {
         // An interrupted earlier start may have completed any of these steps.
-        if let Err(why) = meta.found(address).await {
+        if let Err(why) = meta.bootstrap(address).await {
             tracing::debug!(why, "the metadata group is already initialized");
         }
         let name = settings.cluster.clone();
-        meta.propose(Change::Found { id: identity.cluster, name }).await.map_err(refuse)?;
+        meta.propose(Change::Found { id: identity.cluster, name }).await.map_err(to_error)?;
         let join = identity::joining(identity.cluster, settings, address);
-        meta.propose(join).await.map_err(refuse)?;
+        meta.propose(join).await.map_err(to_error)?;
         return Ok(());
     }
     let mut states = meta.watch();
-    let is_told = |state: &Arc<MetaState>| state.addresses.contains_key(&identity.node);
+    let is_registered = |state: &Arc<MetaState>| state.addresses.contains_key(&identity.node);
     // The leader normally replicates the log to a new node quickly.
-    if tokio::time::timeout(PATIENCE, states.wait_for(is_told)).await.is_err() {
+    if tokio::time::timeout(METADATA_WARNING_DELAY, states.wait_for(is_registered)).await.is_err() {
         tracing::warn!(
             "this node has not received the cluster metadata yet; it will start serving once the leader reaches it"
         );
     }
-    let state = match states.wait_for(is_told).await {
+    let state = match states.wait_for(is_registered).await {
         Ok(state) => Arc::clone(&state),
         // The metadata log has failed, and the node is about to shut down.
         Err(_) => return Ok(()),
     };
-    say_differences(&state, identity, settings);
+    warn_about_ignored_settings(&state, identity, settings);
     if state.addresses.get(&identity.node) != Some(address) {
         let (meta, node, address) = (meta.clone(), identity.node, address.clone());
         // Retry in the background, because the other nodes may still be starting.
@@ -301,16 +301,16 @@ async fn begin(
 }
 
 /// Warns about settings that are ignored because they apply only when a node first joins.
-fn say_differences(state: &MetaState, identity: Identity, settings: &Settings) {
+fn warn_about_ignored_settings(state: &MetaState, identity: Identity, settings: &Settings) {
     let id = identity.node;
     if let Some(node) = state.cluster.node(id) {
-        let agreed = (&node.datacenter, &node.rack);
+        let registered = (&node.datacenter, &node.rack);
         let (datacenter, rack) = (&settings.datacenter, &settings.rack);
-        if agreed != (datacenter, rack) {
+        if registered != (datacenter, rack) {
             tracing::warn!(
                 "this node is registered in {}/{}, but its settings specify {datacenter}/{rack}; to move it, run `treering node set-location {} --datacenter {datacenter} --rack {rack}`",
-                agreed.0,
-                agreed.1,
+                registered.0,
+                registered.1,
                 id.0
             );
         }
@@ -326,11 +326,11 @@ fn say_differences(state: &MetaState, identity: Identity, settings: &Settings) {
 }
 
 /// Records the number of pending tablet moves after each metadata change.
-async fn count_moves(mut states: watch::Receiver<Arc<MetaState>>, moves: Arc<Moves>, clock: Clock) {
+async fn track_rebalancing(mut states: watch::Receiver<Arc<MetaState>>, moves: Arc<RebalanceProgress>, clock: Clock) {
     states.mark_changed();
     while states.changed().await.is_ok() {
         let state = Arc::clone(&states.borrow_and_update());
         moves
-            .note(clock.elapsed(), state.cluster.keyspaces().map(|(id, it)| (id, it.moves_left())));
+            .record(clock.elapsed(), state.cluster.keyspaces().map(|(id, it)| (id, it.moves_left())));
     }
 }

@@ -22,7 +22,7 @@ pub(crate) use memory::available_memory_bytes;
 /// Settings from flags, environment variables or a file, before validation and defaults.
 #[derive(Args, Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub struct Given {
+pub struct PartialSettings {
     /// Data directory; created with mode 0700 if it does not exist [default: treering-data]
     #[arg(long, env = "TREERING_DATA", value_name = "DIRECTORY")]
     pub data: Option<PathBuf>,
@@ -165,15 +165,15 @@ pub struct Tls {
     pub client_ca: Option<PathBuf>,
 }
 
-impl Given {
+impl PartialSettings {
     /// Reads settings from a TOML file.
-    pub fn read(path: &Path) -> Result<Given> {
+    pub fn read(path: &Path) -> Result<PartialSettings> {
         crate::base::toml_file::parse(path, &crate::net::dial::read(path)?)
     }
 
     /// Merges two sets of settings. Values in `self` take precedence over those in `other`.
-    pub fn or(self, other: Given) -> Given {
-        Given {
+    pub fn or(self, other: PartialSettings) -> PartialSettings {
+        PartialSettings {
             data: self.data.or(other.data),
             listen: self.listen.or(other.listen),
             peer_listen: self.peer_listen.or(other.peer_listen),
@@ -253,10 +253,10 @@ impl Given {
             }
         };
         let insecure = self.insecure.unwrap_or(false);
-        let is_open = !listen.ip().is_loopback() || !peer_listen.ip().is_loopback();
-        let clients_show_something =
+        let is_exposed = !listen.ip().is_loopback() || !peer_listen.ip().is_loopback();
+        let authenticates_clients =
             tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()) || self.tokens.is_some();
-        if is_open && !insecure && (tls.is_none() || !clients_show_something) {
+        if is_exposed && !insecure && (tls.is_none() || !authenticates_clients) {
             let detail = format!(
                 "listening on {listen} and {peer_listen} exposes the node to the network; configure TLS with tokens or client certificates, or pass --insecure if the network is trusted"
             );
@@ -373,11 +373,11 @@ fn host(address: SocketAddr) -> String {
 }
 
 /// Serializes a size with the largest unit that represents it exactly, for [`parse_bytes`].
-fn with_unit<S: serde::Serializer>(bytes: &u64, to: S) -> std::result::Result<S::Ok, S::Error> {
+fn with_unit<S: serde::Serializer>(bytes: &u64, serializer: S) -> std::result::Result<S::Ok, S::Error> {
     let units = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
     let unit = units.into_iter().find(|(shift, _)| *bytes > 0 && bytes.trailing_zeros() >= *shift);
     let (shift, unit) = unit.unwrap_or((0, "B"));
-    to.serialize_str(&format!("{}{unit}", bytes >> shift))
+    serializer.serialize_str(&format!("{}{unit}", bytes >> shift))
 }
 
 /// Parses a size such as `2GiB` into bytes. Units are case-insensitive and always binary, so `2g`
@@ -401,27 +401,27 @@ pub fn parse_bytes(text: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn given(text: &str) -> Given {
+    fn parse(text: &str) -> PartialSettings {
         toml::from_str(text).unwrap()
     }
 
     #[test]
-    fn a_node_is_not_open_to_the_world_by_accident() {
-        let refused = given("listen = '192.0.2.1:4200'").complete().unwrap_err().to_string();
+    fn non_loopback_address_requires_security_or_insecure_flag() {
+        let refused = parse("listen = '192.0.2.1:4200'").complete().unwrap_err().to_string();
         assert!(refused.contains("--insecure"), "{refused}");
-        let refused = given("listen = '0.0.0.0:4200'\ninsecure = true").complete().unwrap_err();
+        let refused = parse("listen = '0.0.0.0:4200'\ninsecure = true").complete().unwrap_err();
         assert!(refused.to_string().contains("advertise"), "{refused}");
-        let settings = given("listen = '192.0.2.1:4200'\ninsecure = true").complete().unwrap();
+        let settings = parse("listen = '192.0.2.1:4200'\ninsecure = true").complete().unwrap();
         assert_eq!(settings.peer_listen.port(), 4201);
         assert_eq!(settings.advertise, "192.0.2.1");
     }
 
     #[test]
-    fn what_is_printed_can_be_read_again() {
-        let settings = given("").complete().unwrap();
-        let again = given(&settings.to_toml()).complete().unwrap();
+    fn printed_settings_round_trip() {
+        let settings = parse("").complete().unwrap();
+        let again = parse(&settings.to_toml()).complete().unwrap();
         assert_eq!(again.to_toml(), settings.to_toml());
-        assert!(toml::from_str::<Given>("listen = '1'").is_err(), "an invalid address is rejected");
+        assert!(toml::from_str::<PartialSettings>("listen = '1'").is_err(), "an invalid address is rejected");
     }
 
     #[test]
@@ -442,7 +442,7 @@ mod tests {
             ("join = ['db1:99999']", "join"),
             ("join = ['http://db1:4201']", "join"),
         ] {
-            let error = given(text).complete().expect_err(text).to_string();
+            let error = parse(text).complete().expect_err(text).to_string();
             assert!(error.starts_with(&format!("{setting}: ")), "{text}: {error}");
         }
     }
@@ -450,14 +450,14 @@ mod tests {
     #[test]
     fn addresses_are_normalized() {
         let text = "advertise = '::1'\njoin = ['a:1, [::1]:2', '']";
-        let settings = given(text).complete().unwrap();
+        let settings = parse(text).complete().unwrap();
         assert_eq!(settings.advertise, "[::1]");
         assert_eq!(settings.join, ["a:1", "[::1]:2"]);
-        assert_eq!(given(&settings.to_toml()).complete().unwrap().advertise, "[::1]");
+        assert_eq!(parse(&settings.to_toml()).complete().unwrap().advertise, "[::1]");
     }
 
     #[test]
-    fn sizes_are_read_with_their_unit() {
+    fn sizes_are_parsed_with_units() {
         assert_eq!(parse_bytes("2GiB"), Some(2 << 30));
         assert_eq!(parse_bytes("  512 mb"), Some(512 << 20));
         assert_eq!(parse_bytes("lots"), None);

@@ -1,11 +1,11 @@
 //! The `check` command: verifies `CURRENT`, the manifest, every table, the WAL and the change files
 //! of a closed database, without modifying it.
 
-use crate::database::{Database, Entry};
+use crate::database::{Database, DirectoryEntry};
 use crate::failure::{Failure, Verdict};
 use crate::manifest::Manifest;
 use crate::progress::Progress;
-use crate::repair::carry_out::cut_off;
+use crate::repair::execute::find_interrupted_repair;
 use crate::report::{self, bytes, count};
 use crate::verify::read_changes;
 use serde_json::json;
@@ -15,7 +15,7 @@ use std::path::Path;
 use treering_lsm::Error;
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::file::name::{self, FileKind};
-use treering_lsm::file::wal::{self, LogStart, RecordOrder, Recovered};
+use treering_lsm::file::wal::{self, WalStart, RecordOrder, Recovered};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::table_info::TableInfo;
 
@@ -23,73 +23,73 @@ use treering_lsm::format::table_info::TableInfo;
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
     /// The corruption that was found, including tables that could not be read.
-    pub(crate) damage: Vec<Error>,
+    pub(crate) errors: Vec<Error>,
     /// Descriptions of the files that are not part of the database: obsolete files, which the next
     /// open deletes, and unrecognized files.
-    pub(crate) strays: Vec<String>,
+    pub(crate) orphans: Vec<String>,
     tables: u64,
     entries: u64,
     bytes: u64,
-    log: Recovered,
+    wal: Recovered,
 }
 
 /// Runs the `check` command.
 pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
-    let mut database = Database::at(directory)?;
-    database.must_hold_something()?;
+    let mut database = Database::from_directory(directory)?;
+    database.require_database_files()?;
     database.lock()?;
     let findings = check(&database)?;
-    let sound = findings.damage.is_empty();
+    let is_intact = findings.errors.is_empty();
     if json {
         let document = json!({
-            "verdict": if sound { "sound" } else { "damaged" },
+            "verdict": if is_intact { "sound" } else { "damaged" },
             "tables": findings.tables,
             "entries": findings.entries,
             "table_bytes": findings.bytes,
-            "log_records": findings.log.records,
-            "log_torn_tail": findings.log.torn_tail,
-            "damage": findings.damage.iter().map(report::damage_json).collect::<Vec<_>>(),
-            "strays": findings.strays,
+            "log_records": findings.wal.records,
+            "log_torn_tail": findings.wal.torn_tail,
+            "damage": findings.errors.iter().map(report::error_json).collect::<Vec<_>>(),
+            "strays": findings.orphans,
         });
         writeln!(out, "{document}")?;
-        return Ok(Verdict::of(sound));
+        return Ok(Verdict::intact_if(is_intact));
     }
-    for damage in &findings.damage {
-        writeln!(out, "corrupt: {}", report::damage_line(damage))?;
+    for error in &findings.errors {
+        writeln!(out, "corrupt: {}", report::error_line(error))?;
     }
-    for orphan in &findings.strays {
+    for orphan in &findings.orphans {
         writeln!(out, "orphaned file: {orphan}")?;
     }
-    let torn = if findings.log.torn_tail { ", followed by a torn tail" } else { "" };
+    let torn = if findings.wal.torn_tail { ", followed by a torn tail" } else { "" };
     writeln!(
         out,
         "{}, {}, {} in tables; {} in the WAL{torn}",
         count(findings.tables, "table"),
         count(findings.entries, "entry"),
         bytes(findings.bytes),
-        count(findings.log.records, "record"),
+        count(findings.wal.records, "record"),
     )?;
-    match sound {
+    match is_intact {
         true => writeln!(out, "OK: {}", directory.display())?,
         false => writeln!(
             out,
             "CORRUPT: {}: {} found; see docs/durability.md for how to recover",
             directory.display(),
-            count(findings.damage.len() as u64, "error")
+            count(findings.errors.len() as u64, "error")
         )?,
     }
-    Ok(Verdict::of(sound))
+    Ok(Verdict::intact_if(is_intact))
 }
 
 /// Checks the whole database. Corruption is returned in the findings, not as an error.
 pub(crate) fn check(database: &Database) -> Result<Findings, Failure> {
     let mut findings = Findings::default();
-    if let Some((lost, _)) = cut_off(database)? {
+    if let Some((lost, _)) = find_interrupted_repair(database)? {
         let detail =
             "a repair was interrupted and the original WAL is in this directory; run `treering-tool repair` to restore it and start over";
-        findings.damage.push(Error::corruption(&lost, 0, detail));
+        findings.errors.push(Error::corruption(&lost, 0, detail));
     }
-    let manifest = match Manifest::in_force(database) {
+    let manifest = match Manifest::read_current(database) {
         Ok(manifest) => manifest,
         Err(error @ Error::NotADatabase { .. }) => {
             let path = database.path.join(name::CURRENT);
@@ -97,51 +97,51 @@ pub(crate) fn check(database: &Database) -> Result<Findings, Failure> {
                 Error::NotADatabase { detail, .. } => detail,
                 other => other.to_string(),
             };
-            findings.damage.push(Error::corruption(&path, 0, detail));
+            findings.errors.push(Error::corruption(&path, 0, detail));
             return Ok(findings);
         }
         Err(error @ Error::Corruption { .. }) => {
-            findings.damage.push(error);
+            findings.errors.push(error);
             return Ok(findings);
         }
         Err(error) => return Err(error.into()),
     };
-    findings.damage.extend(manifest.walked.damage.clone());
-    check_shape(database, &manifest, &mut findings);
+    findings.errors.extend(manifest.walked.corruption.clone());
+    check_levels(database, &manifest, &mut findings);
     check_tables(database, &manifest, &mut findings)?;
-    check_log(database, &manifest, &mut findings)?;
+    check_wal(database, &manifest, &mut findings)?;
     let entries = database.entries()?;
     for entry in &entries {
         let Some(FileKind::Changes(first)) = entry.kind else { continue };
-        if first <= manifest.state.changes {
+        if first <= manifest.state.change_log_sequence {
             match read_changes(database, first) {
                 Err(error @ (Error::Corruption { .. } | Error::NewerFormat { .. })) => {
-                    findings.damage.push(error);
+                    findings.errors.push(error);
                 }
                 other => drop(other?),
             }
         }
     }
-    findings.strays = entries.iter().filter_map(|entry| stray(entry, &manifest)).collect();
+    findings.orphans = entries.iter().filter_map(|entry| describe_orphan(entry, &manifest)).collect();
     Ok(findings)
 }
 
 /// Checks the manifest for overlapping tables, duplicate tables and out-of-range sequence numbers.
-fn check_shape(database: &Database, manifest: &Manifest, findings: &mut Findings) {
+fn check_levels(database: &Database, manifest: &Manifest, findings: &mut Findings) {
     let path = name::manifest(&database.path, manifest.number);
-    let mut wrong = |detail: String| findings.damage.push(Error::corruption(&path, 0, detail));
+    let mut add_error = |detail: String| findings.errors.push(Error::corruption(&path, 0, detail));
     let state = &manifest.state;
     for (keyspace, level, left, right) in state.overlaps() {
-        wrong(format!("tables {left} and {right} overlap in L{level} of keyspace {keyspace:?}"));
+        add_error(format!("tables {left} and {right} overlap in L{level} of keyspace {keyspace:?}"));
     }
     let mut seen = BTreeSet::new();
     for (keyspace, level, table) in state.tables() {
         if !seen.insert(table.table_id) {
             let name = &keyspace.record.name;
-            wrong(format!("table {} is listed a second time, in L{level} of keyspace {name:?}", table.table_id));
+            add_error(format!("table {} is listed a second time, in L{level} of keyspace {name:?}", table.table_id));
         }
         if table.sequence_max > state.last_sequence {
-            wrong(format!(
+            add_error(format!(
                 "table {} contains sequence number {}, but the manifest's last sequence number is {}",
                 table.table_id, table.sequence_max, state.last_sequence
             ));
@@ -158,7 +158,7 @@ fn check_tables(
     let progress = Progress::new("checking", total);
     for (keyspace, _, info) in manifest.state.tables() {
         let path = name::table(&database.path, FileNumber(info.table_id));
-        progress.at(&format!("{:06}.sst", info.table_id));
+        progress.set_file(&format!("{:06}.sst", info.table_id));
         match check_table(database, info, keyspace.record.id.0) {
             Ok(()) => {
                 findings.tables += 1;
@@ -167,10 +167,10 @@ fn check_tables(
             }
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
                 let detail = "the table is listed in the manifest, but the file does not exist";
-                findings.damage.push(Error::corruption(&path, 0, detail));
+                findings.errors.push(Error::corruption(&path, 0, detail));
             }
             // Report read errors as corruption too, and continue with the remaining tables.
-            Err(error) => findings.damage.push(error),
+            Err(error) => findings.errors.push(error),
         }
         progress.add(info.file_bytes);
     }
@@ -179,7 +179,7 @@ fn check_tables(
 
 /// Checks that a table matches its manifest entry, and verifies all of its contents.
 fn check_table(database: &Database, info: &TableInfo, keyspace: u32) -> Result<(), Error> {
-    let reader = database.open_table_as(info)?;
+    let reader = database.open_table_with_info(info)?;
     let written_for = reader.properties().keyspace;
     // An ingested file was written without knowing its keyspace.
     if written_for != keyspace && info.ingested.is_none() {
@@ -190,39 +190,39 @@ fn check_table(database: &Database, info: &TableInfo, keyspace: u32) -> Result<(
     reader.verify().map(drop)
 }
 
-fn check_log(
+fn check_wal(
     database: &Database,
     manifest: &Manifest,
     findings: &mut Findings,
 ) -> Result<(), Failure> {
-    let log = manifest.state.log;
-    let start = LogStart { epoch: log.epoch, lsn: log.lsn };
+    let wal_start = manifest.state.wal_start;
+    let start = WalStart { epoch: wal_start.epoch, lsn: wal_start.lsn };
     let keyspaces = manifest.state.keyspaces.len();
     let path = &database.path;
     let mut order = RecordOrder::default();
     let apply = &mut |sequence: u64, count: u32, batch: &[u8]| {
-        let wrong = |detail: String| {
+        let corruption = |detail: String| {
             let detail = format!("WAL record with sequence number {sequence}: {detail}");
             Err(Error::corruption(path, 0, detail))
         };
         if let Err(detail) = order.next(sequence, count) {
-            return wrong(detail);
+            return corruption(detail);
         }
         for item in BatchReader::new(batch, count) {
             match item {
-                Err(damage) => return wrong(damage.detail.to_owned()),
+                Err(error) => return corruption(error.detail.to_owned()),
                 Ok(operation) if operation.keyspace.0 as usize >= keyspaces => {
-                    return wrong(format!("keyspace {} does not exist", operation.keyspace.0));
+                    return corruption(format!("keyspace {} does not exist", operation.keyspace.0));
                 }
                 Ok(_) => {}
             }
         }
         Ok(())
     };
-    match wal::recover(&database.disk, path, start, manifest.state.promised, apply) {
-        Ok(recovered) => findings.log = recovered,
+    match wal::recover(&database.disk, path, start, manifest.state.durable_lsn, apply) {
+        Ok(recovered) => findings.wal = recovered,
         Err(error @ (Error::Corruption { .. } | Error::NewerFormat { .. })) => {
-            findings.damage.push(error);
+            findings.errors.push(error);
         }
         Err(error) => return Err(error.into()),
     }
@@ -230,7 +230,7 @@ fn check_log(
 }
 
 /// Returns the file's name and the reason if it is not part of the database, or `None` if it is.
-fn stray(entry: &Entry, manifest: &Manifest) -> Option<String> {
+fn describe_orphan(entry: &DirectoryEntry, manifest: &Manifest) -> Option<String> {
     let name = &entry.name;
     match entry.kind {
         Some(FileKind::Table(number))
@@ -241,7 +241,7 @@ fn stray(entry: &Entry, manifest: &Manifest) -> Option<String> {
         Some(FileKind::Manifest(number)) if number != manifest.number => {
             Some(format!("{name} (not the current manifest; the next open deletes it)"))
         }
-        Some(FileKind::Changes(first)) if first > manifest.state.changes => {
+        Some(FileKind::Changes(first)) if first > manifest.state.change_log_sequence => {
             Some(format!("{name} (not recorded in the manifest; the next open deletes it)"))
         }
         Some(FileKind::Temporary) => Some(format!("{name} (incomplete temporary file; the next open deletes it)")),

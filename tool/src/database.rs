@@ -32,7 +32,7 @@ pub(crate) struct Database {
 
 /// An entry in a database directory.
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
+pub(crate) struct DirectoryEntry {
     pub(crate) name: String,
     /// `None` if the entry is not a database file.
     pub(crate) kind: Option<FileKind>,
@@ -40,11 +40,11 @@ pub(crate) struct Entry {
 
 impl Database {
     /// Creates a handle for the directory `path`, which must exist. Opens no files.
-    pub(crate) fn at(path: &Path) -> std::result::Result<Database, Failure> {
+    pub(crate) fn from_directory(path: &Path) -> std::result::Result<Database, Failure> {
         if !path.is_dir() {
-            let what = if path.exists() { "is not a directory" } else { "does not exist" };
-            return Failure::refused(format!(
-                "{} {what}; pass a database directory",
+            let problem = if path.exists() { "is not a directory" } else { "does not exist" };
+            return Failure::usage(format!(
+                "{} {problem}; pass a database directory",
                 path.display()
             ));
         }
@@ -56,17 +56,17 @@ impl Database {
 
     /// Returns the directory that contains `file`, and the file's kind as parsed from its name. The
     /// file must exist.
-    pub(crate) fn of_file(
+    pub(crate) fn from_file(
         file: &Path,
     ) -> std::result::Result<(Database, Option<FileKind>), Failure> {
         if !file.is_file() {
-            let what = match file.is_dir() {
+            let problem = match file.is_dir() {
                 true => "is a directory; pass one of its files, or `check` the whole database",
                 false => "does not exist",
             };
-            return Failure::refused(format!("{} {what}", file.display()));
+            return Failure::usage(format!("{} {problem}", file.display()));
         }
-        let database = Database::at(&treering_lsm::io::parent(file))?;
+        let database = Database::from_directory(&treering_lsm::io::parent(file))?;
         let name = file.file_name().map(|name| name.to_string_lossy().into_owned());
         Ok((database, name.and_then(|name| name::parse(&name))))
     }
@@ -93,7 +93,7 @@ impl Database {
     }
 
     /// Lists the directory, and fails if it contains no database files.
-    pub(crate) fn must_hold_something(&self) -> std::result::Result<Vec<Entry>, Failure> {
+    pub(crate) fn require_database_files(&self) -> std::result::Result<Vec<DirectoryEntry>, Failure> {
         let entries = self.entries()?;
         if entries.iter().all(|entry| entry.kind.is_none()) {
             let detail = "it contains no database files".to_owned();
@@ -103,7 +103,7 @@ impl Database {
     }
 
     /// Lists the directory, sorted by name.
-    pub(crate) fn entries(&self) -> Result<Vec<Entry>> {
+    pub(crate) fn entries(&self) -> Result<Vec<DirectoryEntry>> {
         let names =
             self.disk.list(&self.path).map_err(|error| Error::io("list", &self.path, error))?;
         Ok(names
@@ -111,7 +111,7 @@ impl Database {
             .filter(|name| !name::is_ignored(name))
             .map(|name| {
                 let is_file = !self.path.join(&name).is_dir();
-                Entry { kind: name::parse(&name).filter(|_| is_file), name }
+                DirectoryEntry { kind: name::parse(&name).filter(|_| is_file), name }
             })
             .collect())
     }
@@ -124,17 +124,17 @@ impl Database {
         let path = name::table(&self.path, number);
         let info = TableReader::info_from_file(&self.disk, &path)?;
         if info.table_id != number.0 && info.sequence_max == 0 {
-            return self.open_table_as(&info.ingested_as(number.0, 0));
+            return self.open_table_with_info(&info.ingested_as(number.0, 0));
         }
         if info.table_id != number.0 {
             let detail = format!("the file contains table {}, which does not match its name", info.table_id);
             return Err(Error::corruption(&path, info.file_bytes, detail));
         }
-        self.open_table_as(&info)
+        self.open_table_with_info(&info)
     }
 
     /// Opens a table and checks that its metadata matches `info`, its manifest entry.
-    pub(crate) fn open_table_as(&self, info: &TableInfo) -> Result<Arc<TableReader>> {
+    pub(crate) fn open_table_with_info(&self, info: &TableInfo) -> Result<Arc<TableReader>> {
         let path = name::table(&self.path, FileNumber(info.table_id));
         let cache = Arc::clone(&self.cache);
         let reader = TableReader::open(&self.disk, &path, info, false, cache, &self.budget)?;

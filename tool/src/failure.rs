@@ -8,15 +8,15 @@ use treering_lsm::Error;
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Verdict {
     /// No corruption was found.
-    Sound,
+    Intact,
     /// Corruption was found and has been printed.
-    Damaged,
+    Corrupt,
 }
 
 impl Verdict {
     /// Returns `Intact` if the argument is true, and `Corrupt` otherwise.
-    pub(crate) fn of(sound: bool) -> Verdict {
-        if sound { Verdict::Sound } else { Verdict::Damaged }
+    pub(crate) fn intact_if(is_intact: bool) -> Verdict {
+        if is_intact { Verdict::Intact } else { Verdict::Corrupt }
     }
 }
 
@@ -24,7 +24,7 @@ impl Verdict {
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// The arguments are invalid, or the user must do something before the command can run.
-    Refused(String),
+    Usage(String),
     /// The storage engine returned an error.
     Engine(Error),
     /// Writing the output failed.
@@ -33,8 +33,8 @@ pub(crate) enum Failure {
 
 impl Failure {
     /// Returns a [`Failure::Usage`] error with the message `text`.
-    pub(crate) fn refused<T>(text: impl Into<String>) -> Result<T, Failure> {
-        Err(Failure::Refused(text.into()))
+    pub(crate) fn usage<T>(text: impl Into<String>) -> Result<T, Failure> {
+        Err(Failure::Usage(text.into()))
     }
 
     /// Returns the process exit code: 1 for corruption and 2 for any other error.
@@ -61,7 +61,7 @@ impl From<io::Error> for Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Refused(text) => f.write_str(text),
+            Failure::Usage(text) => f.write_str(text),
             Failure::Engine(error) => error.fmt(f),
             Failure::Output(error) => write!(f, "cannot write the output: {error}"),
         }

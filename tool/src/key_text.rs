@@ -53,20 +53,20 @@ pub(crate) fn parse(text: &str) -> Result<Key, String> {
             [b'n', ..] => (Some(b'\n'), 1),
             [b't', ..] => (Some(b'\t'), 1),
             [b'r', ..] => (Some(b'\r'), 1),
-            [b'x', digits @ ..] => (digits.get(..2).and_then(byte_of), 3),
+            [b'x', digits @ ..] => (digits.get(..2).and_then(parse_hex_byte), 3),
             _ => (None, 0),
         };
-        let wrong = || {
+        let invalid = || {
             let at = text.len() - after.len() - 1;
             format!("invalid escape sequence at byte {at}; expected \\xNN, \\n, \\r, \\t or \\\\")
         };
-        bytes.push(escaped.ok_or_else(wrong)?);
+        bytes.push(escaped.ok_or_else(invalid)?);
         rest = &after[used..];
     }
     Ok(Key(bytes))
 }
 
-fn byte_of(digits: &[u8]) -> Option<u8> {
+fn parse_hex_byte(digits: &[u8]) -> Option<u8> {
     // Check the digits explicitly, because `from_str_radix` also accepts a sign.
     let text = std::str::from_utf8(digits).ok()?;
     let is_hexadecimal = digits.iter().all(u8::is_ascii_hexdigit);
@@ -78,13 +78,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_that_is_printed_can_be_given_back() {
+    fn escaped_keys_round_trip_and_invalid_escapes_are_rejected() {
         let all: Vec<u8> = (0..=255).collect();
         assert_eq!(parse(&escape(&all)), Ok(Key(all)));
         assert_eq!(escape(b"a\\b\0\xff"), "a\\\\b\\x00\\xff");
         assert_eq!(parse("caf\u{e9}\\n"), Ok(Key("caf\u{e9}\n".into())));
-        for wrong in ["\\", "\\x", "\\x4", "\\x+4", "\\q"] {
-            assert!(parse(wrong).is_err_and(|why| why.contains("byte 0")), "{wrong}");
+        for invalid in ["\\", "\\x", "\\x4", "\\x+4", "\\q"] {
+            assert!(parse(invalid).is_err_and(|message| message.contains("byte 0")), "{invalid}");
         }
     }
 }

@@ -41,8 +41,8 @@ fn main() -> ExitCode {
         Ok(verdict)
     });
     match outcome {
-        Ok(Verdict::Sound) => ExitCode::SUCCESS,
-        Ok(Verdict::Damaged) => ExitCode::from(1),
+        Ok(Verdict::Intact) => ExitCode::SUCCESS,
+        Ok(Verdict::Corrupt) => ExitCode::from(1),
         // The reader closed the pipe early, as `head` does. This is not an error.
         Err(Failure::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS

@@ -5,7 +5,7 @@ use crate::database::{Database, file_name};
 use crate::failure::{Failure, Verdict};
 use crate::key_text::escape;
 use crate::report::{self, count};
-use crate::state::State;
+use crate::state::ManifestState;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -14,7 +14,7 @@ use treering_lsm::Error;
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::base::key::KeyspaceId;
 use treering_lsm::base::range_deletes::RangeDelete;
-use treering_lsm::file::manifest::walk::{self, Walked};
+use treering_lsm::file::manifest::walk::{self, WalkResult};
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::format::edit::VersionEdit;
 
@@ -22,12 +22,12 @@ use treering_lsm::format::edit::VersionEdit;
 #[derive(Debug)]
 pub(crate) struct Manifest {
     pub(crate) number: FileNumber,
-    pub(crate) walked: Walked,
+    pub(crate) walked: WalkResult,
     /// The result of applying the edits, up to the first one that is inconsistent with earlier
     /// ones.
-    pub(crate) state: State,
+    pub(crate) state: ManifestState,
     /// The durable length recorded in `CURRENT`, or `None` if this is not the current manifest.
-    pub(crate) vouched: Option<u64>,
+    pub(crate) durable_bytes: Option<u64>,
 }
 
 impl Manifest {
@@ -39,31 +39,31 @@ impl Manifest {
     pub(crate) fn read(
         database: &Database,
         number: FileNumber,
-        vouched: Option<u64>,
+        durable_bytes: Option<u64>,
     ) -> Result<Manifest, Error> {
-        let mut walked = walk::walk(&database.disk, &database.path, number, vouched.unwrap_or(0))?;
-        let mut state = State::default();
+        let mut walked = walk::walk(&database.disk, &database.path, number, durable_bytes.unwrap_or(0))?;
+        let mut state = ManifestState::default();
         for record in &walked.records {
             let Some(edit) = &record.edit else { continue };
             if let Err(detail) = state.apply(edit) {
                 let path = name::manifest(&database.path, number);
-                walked.damage = Some(Error::corruption(&path, record.offset, detail));
+                walked.corruption = Some(Error::corruption(&path, record.offset, detail));
                 break;
             }
         }
-        if walked.damage.is_none() && state.keyspaces.is_empty() {
+        if walked.corruption.is_none() && state.keyspaces.is_empty() {
             let path = name::manifest(&database.path, number);
-            walked.damage = Some(Error::corruption(&path, 0, "the manifest has no default keyspace"));
+            walked.corruption = Some(Error::corruption(&path, 0, "the manifest has no default keyspace"));
         }
-        Ok(Manifest { number, walked, state, vouched })
+        Ok(Manifest { number, walked, state, durable_bytes })
     }
 
     /// Reads the current manifest, which is the one that `CURRENT` points to.
     ///
     /// # Errors
     /// [`Error::NotADatabase`] if `CURRENT` is missing, and the errors of [`Manifest::read`].
-    pub(crate) fn in_force(database: &Database) -> Result<Manifest, Error> {
-        match walk::named(&database.disk, &database.path)? {
+    pub(crate) fn read_current(database: &Database) -> Result<Manifest, Error> {
+        match walk::read_current(&database.disk, &database.path)? {
             Some((number, durable)) => Manifest::read(database, number, Some(durable)),
             None => {
                 let detail = "CURRENT is missing; run `treering-tool repair` to rebuild it";
@@ -77,10 +77,10 @@ impl Manifest {
     ///
     /// # Errors
     /// Any corruption in the manifest, and the errors of [`Manifest::read_current`].
-    pub(crate) fn sound(database: &Database) -> Result<Manifest, Error> {
-        let manifest = Manifest::in_force(database)?;
-        match &manifest.walked.damage {
-            Some(damage) => Err(damage.clone()),
+    pub(crate) fn read_intact(database: &Database) -> Result<Manifest, Error> {
+        let manifest = Manifest::read_current(database)?;
+        match &manifest.walked.corruption {
+            Some(error) => Err(error.clone()),
             None => Ok(manifest),
         }
     }
@@ -88,52 +88,52 @@ impl Manifest {
 
 /// Runs the `manifest` command.
 pub(crate) fn run(target: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
-    let manifest = find(target)?;
+    let manifest = read_target(target)?;
     if json {
-        let document = document(&manifest);
-        serde_json::to_writer(&mut *out, &document).map_err(std::io::Error::from)?;
+        let json_document = json_document(&manifest);
+        serde_json::to_writer(&mut *out, &json_document).map_err(std::io::Error::from)?;
         writeln!(out)?;
     } else {
         print(&manifest, out)?;
     }
-    Ok(Verdict::of(manifest.walked.damage.is_none()))
+    Ok(Verdict::intact_if(manifest.walked.corruption.is_none()))
 }
 
-fn find(target: &Path) -> Result<Manifest, Failure> {
+fn read_target(target: &Path) -> Result<Manifest, Failure> {
     if target.is_dir() {
-        return Ok(Manifest::in_force(&Database::at(target)?)?);
+        return Ok(Manifest::read_current(&Database::from_directory(target)?)?);
     }
-    match Database::of_file(target)? {
+    match Database::from_file(target)? {
         (database, Some(FileKind::Manifest(number))) => {
             // Ignore errors from `CURRENT`. Only this manifest was requested.
-            let named = walk::named(&database.disk, &database.path).unwrap_or(None);
-            let vouched = named.filter(|(of, _)| *of == number).map(|(_, durable)| durable);
-            Ok(Manifest::read(&database, number, vouched)?)
+            let current = walk::read_current(&database.disk, &database.path).unwrap_or(None);
+            let durable_bytes = current.filter(|(current_number, _)| *current_number == number).map(|(_, durable)| durable);
+            Ok(Manifest::read(&database, number, durable_bytes)?)
         }
         _ => {
             let name = file_name(target);
-            Failure::refused(format!("{name} is not a manifest file name; expected a name like MANIFEST-000012"))
+            Failure::usage(format!("{name} is not a manifest file name; expected a name like MANIFEST-000012"))
         }
     }
 }
 
 fn print(manifest: &Manifest, out: &mut dyn Write) -> std::io::Result<()> {
-    let Manifest { number, walked, state, vouched } = manifest;
+    let Manifest { number, walked, state, durable_bytes } = manifest;
     let edits = walked.records.iter().filter(|record| record.edit.is_some()).count();
     write!(out, "MANIFEST-{:06}: {}, ", number.0, count(edits as u64, "edit"))?;
     write!(out, "{} of {} bytes valid; ", walked.end, walked.file_bytes)?;
-    match vouched {
+    match durable_bytes {
         Some(durable) => writeln!(out, "current manifest, durable length {durable} bytes")?,
         None => writeln!(out, "not referenced by CURRENT")?,
     }
-    let mut made = BTreeSet::new();
+    let mut created = BTreeSet::new();
     for record in &walked.records {
         if let Some(edit) = &record.edit {
-            writeln!(out, "@{:<8} {}", record.offset, edit_line(edit, &mut made))?;
+            writeln!(out, "@{:<8} {}", record.offset, edit_line(edit, &mut created))?;
         }
     }
-    match &walked.damage {
-        Some(damage) => writeln!(out, "corrupt: {}", report::damage_line(damage))?,
+    match &walked.corruption {
+        Some(error) => writeln!(out, "corrupt: {}", report::error_line(error))?,
         None if walked.end < walked.file_bytes => {
             writeln!(out, "torn tail: the last edit is incomplete and was never acknowledged")?;
         }
@@ -143,12 +143,12 @@ fn print(manifest: &Manifest, out: &mut dyn Write) -> std::io::Result<()> {
 }
 
 /// Prints the counters, keyspaces, levels and tables.
-fn print_state(state: &State, out: &mut dyn Write) -> std::io::Result<()> {
+fn print_state(state: &ManifestState, out: &mut dyn Write) -> std::io::Result<()> {
     writeln!(out)?;
     writeln!(
         out,
         "next file {}, last sequence {}, WAL start at epoch {} LSN {}, durable LSN {}",
-        state.next_file, state.last_sequence, state.log.epoch, state.log.lsn, state.promised
+        state.next_file, state.last_sequence, state.wal_start.epoch, state.wal_start.lsn, state.durable_lsn
     )?;
     for keyspace in &state.keyspaces {
         let record = &keyspace.record;
@@ -171,10 +171,10 @@ fn print_state(state: &State, out: &mut dyn Write) -> std::io::Result<()> {
 
 /// Formats an edit on one line. `created` tracks the keyspaces created so far, to distinguish the
 /// creation of a keyspace from a change of its options.
-fn edit_line(edit: &VersionEdit, made: &mut BTreeSet<KeyspaceId>) -> String {
+fn edit_line(edit: &VersionEdit, created: &mut BTreeSet<KeyspaceId>) -> String {
     let mut parts = Vec::new();
     for record in &edit.keyspaces {
-        let verb = if made.insert(record.id) { "create" } else { "change options of" };
+        let verb = if created.insert(record.id) { "create" } else { "change options of" };
         parts.push(format!("{verb} keyspace {} \"{}\"", record.id.0, record.name.escape_debug()));
     }
     for (keyspace, level, number) in &edit.removed {
@@ -190,14 +190,14 @@ fn edit_line(edit: &VersionEdit, made: &mut BTreeSet<KeyspaceId>) -> String {
             info.sequence_max
         ));
     }
-    for (word, ranges) in [("remove range delete", &edit.range_forgets), ("delete range", &edit.range_deletes)] {
+    for (action, ranges) in [("remove range delete", &edit.removed_range_deletes), ("delete range", &edit.range_deletes)] {
         for (keyspace, range) in ranges {
             let end = match &range.end[..] {
                 [] => "the end".to_owned(),
                 end => format!("\"{}\"", end.escape_ascii()),
             };
             parts.push(format!(
-                "{word} \"{}\" to {end} in keyspace {} at seq {}",
+                "{action} \"{}\" to {end} in keyspace {} at seq {}",
                 range.start.escape_ascii(),
                 keyspace.0,
                 range.sequence
@@ -220,11 +220,11 @@ fn edit_line(edit: &VersionEdit, made: &mut BTreeSet<KeyspaceId>) -> String {
     for mark in &edit.time_marks {
         parts.push(format!("time mark: seq {} at Unix time {} ms", mark.sequence, mark.millis));
     }
-    if let Some(log) = edit.log {
-        parts.push(format!("WAL start at epoch {} LSN {}", log.epoch, log.lsn));
+    if let Some(wal_start) = edit.wal_start {
+        parts.push(format!("WAL start at epoch {} LSN {}", wal_start.epoch, wal_start.lsn));
     }
-    if let Some(promised) = edit.promised {
-        parts.push(format!("durable LSN {promised}"));
+    if let Some(durable_lsn) = edit.durable_lsn {
+        parts.push(format!("durable LSN {durable_lsn}"));
     }
     if let Some(sequence) = edit.last_sequence {
         parts.push(format!("last sequence {sequence}"));
@@ -249,8 +249,8 @@ fn ranges_json(ranges: &[(KeyspaceId, RangeDelete)]) -> Vec<Value> {
         .collect()
 }
 
-fn document(manifest: &Manifest) -> Value {
-    let Manifest { number, walked, state, vouched } = manifest;
+fn json_document(manifest: &Manifest) -> Value {
+    let Manifest { number, walked, state, durable_bytes } = manifest;
     let edits: Vec<Value> = walked
         .records
         .iter()
@@ -260,8 +260,8 @@ fn document(manifest: &Manifest) -> Value {
                 "offset": record.offset,
                 "next_file": edit.next_file,
                 "last_sequence": edit.last_sequence,
-                "log": edit.log.map(|log| json!({ "epoch": log.epoch, "lsn": log.lsn })),
-                "promised": edit.promised,
+                "log": edit.wal_start.map(|wal_start| json!({ "epoch": wal_start.epoch, "lsn": wal_start.lsn })),
+                "promised": edit.durable_lsn,
                 "keyspaces": edit.keyspaces.iter()
                     .map(|record| json!({ "id": record.id.0, "name": record.name }))
                     .collect::<Vec<_>>(),
@@ -276,7 +276,7 @@ fn document(manifest: &Manifest) -> Value {
                     }))
                     .collect::<Vec<_>>(),
                 "range_deletes": ranges_json(&edit.range_deletes),
-                "range_forgets": ranges_json(&edit.range_forgets),
+                "range_forgets": ranges_json(&edit.removed_range_deletes),
                 "expired": edit.expired.iter()
                     .map(|(keyspace, sequence)| json!({ "keyspace": keyspace.0, "sequence": sequence }))
                     .collect::<Vec<_>>(),
@@ -313,16 +313,16 @@ fn document(manifest: &Manifest) -> Value {
         .collect();
     json!({
         "number": number.0,
-        "in_force": vouched.is_some(),
-        "vouched_bytes": vouched,
+        "in_force": durable_bytes.is_some(),
+        "vouched_bytes": durable_bytes,
         "record_bytes": walked.end,
         "file_bytes": walked.file_bytes,
-        "damage": walked.damage.as_ref().map(report::damage_json),
+        "damage": walked.corruption.as_ref().map(report::error_json),
         "edits": edits,
         "next_file": state.next_file,
         "last_sequence": state.last_sequence,
-        "log": { "epoch": state.log.epoch, "lsn": state.log.lsn },
-        "promised": state.promised,
+        "log": { "epoch": state.wal_start.epoch, "lsn": state.wal_start.lsn },
+        "promised": state.durable_lsn,
         "keyspaces": keyspaces,
     })
 }

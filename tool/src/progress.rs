@@ -8,19 +8,19 @@ pub(crate) struct Progress(ProgressBar);
 
 impl Progress {
     /// Creates a bar for a total of `bytes`, preceded by `label`.
-    pub(crate) fn new(what: &'static str, bytes: u64) -> Progress {
+    pub(crate) fn new(label: &'static str, bytes: u64) -> Progress {
         // indicatif hides the bar if stderr is not a terminal.
         let bar = ProgressBar::with_draw_target(Some(bytes), ProgressDrawTarget::stderr());
         let template = "{prefix} [{bar:30}] {bytes} of {total_bytes}, {eta} left  {wide_msg}";
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style.progress_chars("=> "));
         }
-        bar.set_prefix(what);
+        bar.set_prefix(label);
         Progress(bar)
     }
 
     /// Shows the name of the file being read.
-    pub(crate) fn at(&self, name: &str) {
+    pub(crate) fn set_file(&self, name: &str) {
         self.0.set_message(name.to_owned());
     }
 

@@ -24,12 +24,12 @@ pub(crate) fn bytes(count: u64) -> String {
 }
 
 /// Formats a count with a singular or plural noun: "1 table", "2 tables".
-pub(crate) fn count(number: u64, what: &str) -> String {
+pub(crate) fn count(number: u64, noun: &str) -> String {
     // "entry" becomes "entries", but "key" becomes "keys".
-    match (number, what.strip_suffix('y').filter(|stem| !stem.ends_with('e'))) {
-        (1, _) => format!("1 {what}"),
+    match (number, noun.strip_suffix('y').filter(|stem| !stem.ends_with('e'))) {
+        (1, _) => format!("1 {noun}"),
         (_, Some(stem)) => format!("{number} {stem}ies"),
-        _ => format!("{number} {what}s"),
+        _ => format!("{number} {noun}s"),
     }
 }
 
@@ -124,7 +124,7 @@ pub(crate) fn kind(kind: Kind) -> String {
 }
 
 /// Formats an error on one line. For corruption, the line starts with the file name and offset.
-pub(crate) fn damage_line(error: &Error) -> String {
+pub(crate) fn error_line(error: &Error) -> String {
     match error {
         Error::Corruption { path, offset, detail } => {
             format!("{} at offset {offset}: {detail}", file_name(path))
@@ -134,7 +134,7 @@ pub(crate) fn damage_line(error: &Error) -> String {
 }
 
 /// Formats an error as JSON, with the file name and offset if it is corruption.
-pub(crate) fn damage_json(error: &Error) -> Value {
+pub(crate) fn error_json(error: &Error) -> Value {
     match error {
         Error::Corruption { path, offset, detail } => {
             json!({ "file": file_name(path), "offset": offset, "reason": detail })

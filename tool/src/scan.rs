@@ -12,15 +12,15 @@ use treering_lsm::{Db, Error, Keyspace, Options, Range, ReadOptions};
 
 /// Runs the `scan` command.
 pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
-    Database::at(&arguments.directory)?;
+    Database::from_directory(&arguments.directory)?;
     let mut options = Options::default();
     // The memory is for replaying the WAL. A scan reads each block once, so it needs no cache.
     options.memory_limit = 1 << 30;
     let db = Db::open_read_only(&arguments.directory, options)?;
     let keyspace = match db.keyspace(&arguments.keyspace) {
         Err(Error::KeyspaceNotFound { name }) => {
-            let there = db.keyspace_names().join(", ");
-            return Failure::refused(format!("no keyspace named {name:?}; available keyspaces: {there}"));
+            let available = db.keyspace_names().join(", ");
+            return Failure::usage(format!("no keyspace named {name:?}; available keyspaces: {available}"));
         }
         other => other?,
     };
@@ -39,8 +39,8 @@ pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<V
         writeln!(out, "{count}")?;
     }
     let others = db.keyspace_names().split_off(1).join(", ");
-    let is_whole = arguments.from.is_none() && arguments.to.is_none() && arguments.prefix.is_none();
-    if count == 0 && is_whole && limit > 0 && keyspace.id().0 == 0 && !others.is_empty() {
+    let is_full_scan = arguments.from.is_none() && arguments.to.is_none() && arguments.prefix.is_none();
+    if count == 0 && is_full_scan && limit > 0 && keyspace.id().0 == 0 && !others.is_empty() {
         // Print the hint to stderr, because stdout may be piped to another program.
         eprintln!(
             "treering-tool: the keyspace \"default\" is empty; use --keyspace to scan another: {others}"
@@ -48,7 +48,7 @@ pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<V
     }
     drop(keyspace);
     db.close()?;
-    Ok(Verdict::Sound)
+    Ok(Verdict::Intact)
 }
 
 fn range(keyspace: &Keyspace, arguments: &Scan) -> Result<Range, Error> {

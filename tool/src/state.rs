@@ -10,7 +10,7 @@ use treering_lsm::KeyspaceOptions;
 use treering_lsm::base::guard_keys::GuardKeys;
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::base::range_deletes::{RangeDelete, RangeDeletes};
-use treering_lsm::format::edit::{KeyspaceRecord, LogMark, TimeMark, VersionEdit};
+use treering_lsm::format::edit::{KeyspaceRecord, WalPosition, TimeMark, VersionEdit};
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::limits::LEVEL_COUNT;
 
@@ -32,22 +32,22 @@ pub(crate) struct KeyspaceState {
 
 /// The cumulative result of a sequence of version edits.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct ManifestState {
     pub(crate) keyspaces: Vec<KeyspaceState>,
     pub(crate) next_file: u64,
     pub(crate) last_sequence: u64,
-    pub(crate) log: LogMark,
-    pub(crate) promised: u64,
+    pub(crate) wal_start: WalPosition,
+    pub(crate) durable_lsn: u64,
     /// Change files are live if their first sequence number is at most this value.
-    pub(crate) changes: u64,
+    pub(crate) change_log_sequence: u64,
     pub(crate) time_marks: Vec<TimeMark>,
     /// Tables that were removed and not added again.
     pub(crate) removed: BTreeSet<u64>,
     /// Every table that any edit added.
-    pub(crate) named: BTreeSet<u64>,
+    pub(crate) ever_added: BTreeSet<u64>,
 }
 
-impl State {
+impl ManifestState {
     /// Applies `edit`.
     ///
     /// # Errors
@@ -114,10 +114,10 @@ impl State {
                 tables.sort_by(|a, b| a.smallest.cmp(&b.smallest));
             }
             next.removed.remove(&info.table_id);
-            next.named.insert(info.table_id);
+            next.ever_added.insert(info.table_id);
         }
-        for (keyspace, RangeDelete { start, end, sequence }) in &edit.range_forgets {
-            next.ranges(keyspace.0)?.forget(start, end, *sequence);
+        for (keyspace, RangeDelete { start, end, sequence }) in &edit.removed_range_deletes {
+            next.ranges(keyspace.0)?.remove_up_to(start, end, *sequence);
         }
         for (keyspace, RangeDelete { start, end, sequence }) in &edit.range_deletes {
             next.ranges(keyspace.0)?.add_superseding(start, end, *sequence, 0);
@@ -136,9 +136,9 @@ impl State {
         next.time_marks.extend(&edit.time_marks);
         next.next_file = next.next_file.max(edit.next_file.unwrap_or(0));
         next.last_sequence = next.last_sequence.max(edit.last_sequence.unwrap_or(0));
-        next.log = edit.log.unwrap_or(next.log);
-        next.promised = next.promised.max(edit.promised.unwrap_or(0));
-        next.changes = next.changes.max(edit.changes.unwrap_or(0));
+        next.wal_start = edit.wal_start.unwrap_or(next.wal_start);
+        next.durable_lsn = next.durable_lsn.max(edit.durable_lsn.unwrap_or(0));
+        next.change_log_sequence = next.change_log_sequence.max(edit.changes.unwrap_or(0));
         *self = next;
         Ok(())
     }

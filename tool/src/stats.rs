@@ -15,7 +15,7 @@ const BAR_COLUMNS: usize = 40;
 
 /// Totals over the tables of one level.
 #[derive(Clone, Copy, Debug, Default)]
-struct LevelSums {
+struct LevelTotals {
     tables: u64,
     bytes: u64,
     entries: u64,
@@ -29,38 +29,38 @@ struct LevelSums {
     stored_bytes: f64,
 }
 
-impl LevelSums {
+impl LevelTotals {
     fn ratio(&self) -> f64 {
         if self.stored_bytes == 0.0 { 1.0 } else { self.data_bytes as f64 / self.stored_bytes }
     }
 
-    fn per(sum: u64, count: u64) -> f64 {
+    fn mean(sum: u64, count: u64) -> f64 {
         sum as f64 / count.max(1) as f64
     }
 }
 
 /// Runs the `stats` command.
 pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
-    let database = Database::at(directory)?;
-    database.must_hold_something()?;
-    let manifest = Manifest::sound(&database)?;
+    let database = Database::from_directory(directory)?;
+    database.require_database_files()?;
+    let manifest = Manifest::read_intact(&database)?;
     let mut documents: Vec<Value> = Vec::new();
     for keyspace in &manifest.state.keyspaces {
-        let mut levels = [LevelSums::default(); LEVEL_COUNT];
-        for (sums, tables) in levels.iter_mut().zip(&keyspace.levels) {
+        let mut levels = [LevelTotals::default(); LEVEL_COUNT];
+        for (totals, tables) in levels.iter_mut().zip(&keyspace.levels) {
             for info in tables {
-                let reader = database.open_table_as(info)?;
+                let reader = database.open_table_with_info(info)?;
                 let properties = reader.properties();
-                sums.tables += 1;
-                sums.bytes += info.file_bytes;
-                sums.entries += info.entry_count;
-                sums.tombstones += info.tombstone_count;
-                sums.keys += properties.key_count;
-                sums.key_bytes += info.raw_key_bytes;
-                sums.value_bytes += info.raw_value_bytes;
-                sums.filter_bytes += properties.filter_bytes;
-                sums.data_bytes += properties.data_bytes;
-                sums.stored_bytes += properties.data_bytes as f64 / compression_ratio(properties);
+                totals.tables += 1;
+                totals.bytes += info.file_bytes;
+                totals.entries += info.entry_count;
+                totals.tombstones += info.tombstone_count;
+                totals.keys += properties.key_count;
+                totals.key_bytes += info.raw_key_bytes;
+                totals.value_bytes += info.raw_value_bytes;
+                totals.filter_bytes += properties.filter_bytes;
+                totals.data_bytes += properties.data_bytes;
+                totals.stored_bytes += properties.data_bytes as f64 / compression_ratio(properties);
             }
         }
         let record = &keyspace.record;
@@ -77,46 +77,46 @@ pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<V
     if json {
         writeln!(out, "{}", json!({ "keyspaces": documents }))?;
     }
-    Ok(Verdict::Sound)
+    Ok(Verdict::Intact)
 }
 
-fn print(levels: &[LevelSums; LEVEL_COUNT], out: &mut dyn Write) -> std::io::Result<()> {
+fn print(levels: &[LevelTotals; LEVEL_COUNT], out: &mut dyn Write) -> std::io::Result<()> {
     writeln!(
         out,
         "  level tables      bytes     entries tombstones  ratio filter b/key  key B  value B"
     )?;
-    let largest = levels.iter().map(|sums| sums.bytes).max().unwrap_or(0).max(1);
-    for (level, sums) in levels.iter().enumerate().filter(|(_, sums)| sums.tables > 0) {
-        let columns = (sums.bytes as f64 / largest as f64 * BAR_COLUMNS as f64).ceil() as usize;
+    let largest = levels.iter().map(|totals| totals.bytes).max().unwrap_or(0).max(1);
+    for (level, totals) in levels.iter().enumerate().filter(|(_, totals)| totals.tables > 0) {
+        let columns = (totals.bytes as f64 / largest as f64 * BAR_COLUMNS as f64).ceil() as usize;
         writeln!(
             out,
             "  L{level}    {:>6} {:>10} {:>11} {:>10} {:>6.2} {:>12.1} {:>6.1} {:>8.1}  {}",
-            sums.tables,
-            bytes(sums.bytes),
-            sums.entries,
-            sums.tombstones,
-            sums.ratio(),
-            LevelSums::per(sums.filter_bytes * 8, sums.keys),
-            LevelSums::per(sums.key_bytes, sums.entries),
-            LevelSums::per(sums.value_bytes, sums.entries - sums.tombstones),
+            totals.tables,
+            bytes(totals.bytes),
+            totals.entries,
+            totals.tombstones,
+            totals.ratio(),
+            LevelTotals::mean(totals.filter_bytes * 8, totals.keys),
+            LevelTotals::mean(totals.key_bytes, totals.entries),
+            LevelTotals::mean(totals.value_bytes, totals.entries - totals.tombstones),
             "#".repeat(columns)
         )?;
     }
-    if levels.iter().all(|sums| sums.tables == 0) {
+    if levels.iter().all(|totals| totals.tables == 0) {
         writeln!(out, "  no tables")?;
     }
     Ok(())
 }
 
-fn level_json(sums: &LevelSums) -> Value {
+fn level_json(totals: &LevelTotals) -> Value {
     json!({
-        "tables": sums.tables,
-        "bytes": sums.bytes,
-        "entries": sums.entries,
-        "tombstones": sums.tombstones,
-        "compression_ratio": sums.ratio(),
-        "filter_bits_per_key": LevelSums::per(sums.filter_bytes * 8, sums.keys),
-        "key_bytes_mean": LevelSums::per(sums.key_bytes, sums.entries),
-        "value_bytes_mean": LevelSums::per(sums.value_bytes, sums.entries - sums.tombstones),
+        "tables": totals.tables,
+        "bytes": totals.bytes,
+        "entries": totals.entries,
+        "tombstones": totals.tombstones,
+        "compression_ratio": totals.ratio(),
+        "filter_bits_per_key": LevelTotals::mean(totals.filter_bytes * 8, totals.keys),
+        "key_bytes_mean": LevelTotals::mean(totals.key_bytes, totals.entries),
+        "value_bytes_mean": LevelTotals::mean(totals.value_bytes, totals.entries - totals.tombstones),
     })
 }

@@ -18,25 +18,25 @@ use treering_lsm::file::table_reader::{TableCheck, TableReader};
 use treering_lsm::format::properties::Properties;
 
 /// Cursor options for reading a whole table: read ahead, and do not fill the block cache.
-pub(crate) const SCAN: TableCursorOptions = TableCursorOptions {
+pub(crate) const SCAN_OPTIONS: TableCursorOptions = TableCursorOptions {
     fill_cache: false,
     read_ahead: ReadAhead::Full { chunk_bytes: 256 << 10 },
 };
 
 /// Runs the `table` command.
 pub(crate) fn run(arguments: &Table, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
-    let (database, kind) = Database::of_file(&arguments.file)?;
+    let (database, kind) = Database::from_file(&arguments.file)?;
     let Some(FileKind::Table(number)) = kind else {
         let name = file_name(&arguments.file);
-        return Failure::refused(format!("{name} is not a table file name; expected a name like 000012.sst"));
+        return Failure::usage(format!("{name} is not a table file name; expected a name like 000012.sst"));
     };
     let table = match database.open_table(number) {
-        Err(error @ Error::Corruption { .. }) => return print_damage(&error, json, out),
+        Err(error @ Error::Corruption { .. }) => return print_corruption(&error, json, out),
         other => other?,
     };
     let checked = arguments.verify.then(|| {
         let progress = Progress::new("verifying", table.properties().info.file_bytes);
-        progress.at(&file_name(&arguments.file));
+        progress.set_file(&file_name(&arguments.file));
         table.verify()
     });
     if json {
@@ -48,14 +48,14 @@ pub(crate) fn run(arguments: &Table, json: bool, out: &mut dyn Write) -> Result<
         print_entries(&table, json, out)?;
     }
     match checked {
-        Some(Err(error @ Error::Corruption { .. })) if !json => print_damage(&error, json, out),
-        Some(Err(Error::Corruption { .. })) => Ok(Verdict::Damaged),
+        Some(Err(error @ Error::Corruption { .. })) if !json => print_corruption(&error, json, out),
+        Some(Err(Error::Corruption { .. })) => Ok(Verdict::Corrupt),
         Some(Err(error)) => Err(error.into()),
         Some(Ok(check)) if !json => {
             writeln!(out, "OK: {}", check_line(&check))?;
-            Ok(Verdict::Sound)
+            Ok(Verdict::Intact)
         }
-        _ => Ok(Verdict::Sound),
+        _ => Ok(Verdict::Intact),
     }
 }
 
@@ -70,19 +70,19 @@ pub(crate) fn check_line(check: &TableCheck) -> String {
     )
 }
 
-fn print_damage(error: &Error, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
+fn print_corruption(error: &Error, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
     if json {
-        writeln!(out, "{}", json!({ "damage": report::damage_json(error) }))?;
+        writeln!(out, "{}", json!({ "damage": report::error_json(error) }))?;
     } else {
-        writeln!(out, "corrupt: {}", report::damage_line(error))?;
+        writeln!(out, "corrupt: {}", report::error_line(error))?;
     }
-    Ok(Verdict::Damaged)
+    Ok(Verdict::Corrupt)
 }
 
 /// Estimates the compression ratio of the data blocks: uncompressed size divided by stored size.
 pub(crate) fn compression_ratio(properties: &Properties) -> f64 {
-    let beside = properties.index_bytes + properties.filter_bytes;
-    let stored = properties.info.file_bytes.saturating_sub(beside);
+    let metadata_bytes = properties.index_bytes + properties.filter_bytes;
+    let stored = properties.info.file_bytes.saturating_sub(metadata_bytes);
     properties.data_bytes as f64 / stored.max(1) as f64
 }
 
@@ -92,7 +92,7 @@ fn print(properties: &Properties, out: &mut dyn Write) -> std::io::Result<()> {
     let mean = |bytes: u64| bytes as f64 / info.entry_count.max(1) as f64;
     writeln!(out, "table {:06}.sst", info.table_id)?;
     if let Some(ingested) = info.ingested {
-        writeln!(out, "  origin         external SST file, original id {:x}", ingested.made_as)?;
+        writeln!(out, "  origin         external SST file, original id {:x}", ingested.original_id)?;
     }
     writeln!(out, "  keyspace       {}, written for L{}", properties.keyspace, properties.level)?;
     writeln!(out, "  format version {}", properties.creation_version)?;
@@ -151,8 +151,8 @@ fn print_json(
     checked: Option<&Result<TableCheck, Error>>,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
-    let damage = match checked {
-        Some(Err(error)) => report::damage_json(error),
+    let corruption = match checked {
+        Some(Err(error)) => report::error_json(error),
         _ => serde_json::Value::Null,
     };
     let document = json!({
@@ -171,13 +171,13 @@ fn print_json(
         "filter_bytes": properties.filter_bytes,
         "data_bytes": properties.data_bytes,
         "verified": checked.map(Result::is_ok),
-        "damage": damage,
+        "damage": corruption,
     });
     writeln!(out, "{document}")
 }
 
 fn print_entries(table: &Arc<TableReader>, json: bool, out: &mut dyn Write) -> Result<(), Failure> {
-    let mut cursor = table.cursor(SCAN);
+    let mut cursor = table.cursor(SCAN_OPTIONS);
     cursor.seek_to_first()?;
     while cursor.valid() {
         let (key, tag) = (cursor.key(), cursor.tag());

@@ -14,12 +14,12 @@ use serde_json::{Value, json};
 use std::io::Write;
 use treering_lsm::Error;
 use treering_lsm::file::name::{self, FileKind};
-use treering_lsm::file::wal::LogStart;
-use treering_lsm::file::wal::walk::{self, Walked};
+use treering_lsm::file::wal::WalStart;
+use treering_lsm::file::wal::walk::{self, WalkResult};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::log::{
-    FRAME_BYTES, HeaderError, LOG_HEADER_BYTES, RingHeader, SegmentHeader, decode_fragment,
-    decode_promise, frame_ceil,
+    FRAME_BYTES, HeaderError, WAL_HEADER_BYTES, RingHeader, SegmentHeader, decode_fragment,
+    decode_durable_lsn, frame_ceil,
 };
 use treering_lsm::io::{AlignedBuffer, OpenMode, read_full};
 use treering_lsm::limits::FORMAT_VERSION;
@@ -28,10 +28,10 @@ use treering_lsm::limits::FORMAT_VERSION;
 const RING_BYTES_MAX: u64 = 1 << 31;
 /// Number of ring buffer laps to try first, starting near the highest known LSN. A new epoch starts
 /// a few laps after the previous one.
-const LAPS_NEAR: usize = 64;
+const NEARBY_LAPS: usize = 64;
 /// Limit of the exhaustive search for the ring buffer's LSN. Searching 1 TiB of WAL takes roughly
 /// 10 seconds.
-const LSN_TRIED_MAX: u64 = 1 << 40;
+const SEARCH_LSN_MAX: u64 = 1 << 40;
 
 /// A WAL segment file.
 #[derive(Clone, Debug)]
@@ -46,7 +46,7 @@ pub(crate) struct Segment {
 
 /// The WAL files in a directory, with their headers.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LogFiles {
+pub(crate) struct WalFiles {
     pub(crate) segments: Vec<Segment>,
     pub(crate) ring: Option<RingHeader>,
     /// Whether a `RING` file exists, even an invalid one.
@@ -54,20 +54,20 @@ pub(crate) struct LogFiles {
     /// The contents of the ring buffer, for finding the start of the WAL when no other file has it.
     ring_bytes: Vec<u8>,
     /// The durable LSN stored in the ring buffer's header.
-    pub(crate) ring_promise: Option<u64>,
+    pub(crate) ring_durable_lsn: Option<u64>,
 }
 
-impl LogFiles {
+impl WalFiles {
     /// Reads the header of every WAL file, and the contents of the ring buffer.
     ///
     /// # Errors
     /// [`Error::NewerFormat`], [`Error::Io`].
-    pub(crate) fn read(database: &Database) -> Result<LogFiles, Error> {
-        let mut files = LogFiles::default();
+    pub(crate) fn read(database: &Database) -> Result<WalFiles, Error> {
+        let mut files = WalFiles::default();
         for entry in database.entries()? {
             let path = database.path.join(&entry.name);
             let newer = |error| match error {
-                HeaderError::Newer(found) => Some(Error::NewerFormat {
+                HeaderError::NewerFormat(found) => Some(Error::NewerFormat {
                     path: path.clone(),
                     found,
                     supported: FORMAT_VERSION,
@@ -82,7 +82,7 @@ impl LogFiles {
             };
             let failed = |error| Error::io("read", &path, error);
             let file = file.map_err(failed)?;
-            let mut block = AlignedBuffer::zeroed(LOG_HEADER_BYTES);
+            let mut block = AlignedBuffer::zeroed(WAL_HEADER_BYTES);
             let length = read_full(&*file, 0, &mut block).map_err(failed)?;
             let file_bytes = file.size().map_err(failed)?;
             match entry.kind {
@@ -101,10 +101,10 @@ impl LogFiles {
                         Err(error) => newer(error).map_or(Ok(None), Err)?,
                     };
                     let Some(header) = files.ring else { continue };
-                    files.ring_promise = decode_promise(header.epoch, &block);
+                    files.ring_durable_lsn = decode_durable_lsn(header.epoch, &block);
                     if header.capacity <= RING_BYTES_MAX.min(file_bytes) {
                         files.ring_bytes = vec![0; header.capacity as usize];
-                        read_full(&*file, LOG_HEADER_BYTES as u64, &mut files.ring_bytes)
+                        read_full(&*file, WAL_HEADER_BYTES as u64, &mut files.ring_bytes)
                             .map_err(failed)?;
                     }
                 }
@@ -129,8 +129,8 @@ impl LogFiles {
     }
 
     /// Returns the lowest LSN at which `epoch` may have data.
-    pub(crate) fn lowest(&self, epoch: u64) -> Option<u64> {
-        self.bases(epoch).first().copied().into_iter().chain(self.lowest_in_ring(epoch)).min()
+    pub(crate) fn lowest_lsn(&self, epoch: u64) -> Option<u64> {
+        self.bases(epoch).first().copied().into_iter().chain(self.lowest_lsn_in_ring(epoch)).min()
     }
 
     /// Returns the lowest LSN of a frame of `epoch` in the ring buffer.
@@ -139,25 +139,25 @@ impl LogFiles {
     /// each byte at its LSN modulo the capacity, and a fragment's checksum is valid only at its own
     /// LSN. This function therefore tries one lap after another, starting where earlier epochs
     /// ended.
-    fn lowest_in_ring(&self, epoch: u64) -> Option<u64> {
+    fn lowest_lsn_in_ring(&self, epoch: u64) -> Option<u64> {
         let ring = self.ring.filter(|ring| ring.epoch == epoch && !self.ring_bytes.is_empty())?;
-        let lap = ring.capacity;
+        let capacity = ring.capacity;
         let frame = |offset: u64| &self.ring_bytes[offset as usize..offset as usize + FRAME_BYTES];
-        let holds = |offset: u64, lsn: u64| decode_fragment(epoch, lsn, frame(offset)).is_some();
-        let offsets = || (0..lap).step_by(FRAME_BYTES);
+        let validates = |offset: u64, lsn: u64| decode_fragment(epoch, lsn, frame(offset)).is_some();
+        let offsets = || (0..capacity).step_by(FRAME_BYTES);
         let written = |offset: &u64| frame(*offset)[6] != 0;
         let ends = self.segments.iter().filter_map(|segment| segment.header).map(|h| h.base);
-        let known = ends.chain(self.ring_promise).max().unwrap_or(0);
+        let known = ends.chain(self.ring_durable_lsn).max().unwrap_or(0);
         // Try the nearby laps first. LSNs grow for the life of a database, so they can exceed the
         // limit of the exhaustive search.
-        let near = ((known / lap).saturating_sub(1)..).take(LAPS_NEAR).map(|index| index * lap);
-        let all = (0..LSN_TRIED_MAX / lap).map(|index| index * lap);
-        let any = |turn: &u64| offsets().filter(written).any(|offset| holds(offset, turn + offset));
-        let turn = near.chain(all).find(any)?;
-        let turns = [turn.saturating_sub(lap), turn, turn + lap];
+        let near = ((known / capacity).saturating_sub(1)..).take(NEARBY_LAPS).map(|index| index * capacity);
+        let all = (0..SEARCH_LSN_MAX / capacity).map(|index| index * capacity);
+        let any = |lap_start: &u64| offsets().filter(written).any(|offset| validates(offset, lap_start + offset));
+        let lap_start = near.chain(all).find(any)?;
+        let lap_starts = [lap_start.saturating_sub(capacity), lap_start, lap_start + capacity];
         let found = offsets().filter(written).flat_map(|offset| {
-            let there = move |turn: &u64| holds(offset, turn + offset);
-            turns.into_iter().filter(there).map(move |turn| turn + offset)
+            let is_valid = move |lap_start: &u64| validates(offset, lap_start + offset);
+            lap_starts.into_iter().filter(is_valid).map(move |lap_start| lap_start + offset)
         });
         found.min()
     }
@@ -169,18 +169,18 @@ pub(crate) fn run(
     json: bool,
     out: &mut dyn Write,
 ) -> Result<Verdict, Failure> {
-    let (database, only) = target(arguments)?;
-    let files = LogFiles::read(&database)?;
+    let (database, lsn_range) = target(arguments)?;
+    let files = WalFiles::read(&database)?;
     // Without an intact manifest the start of the WAL is unknown, so use its lowest LSN.
-    let manifest = Manifest::sound(&database);
-    let (start, promised) = match &manifest {
+    let manifest = Manifest::read_intact(&database);
+    let (start, durable_lsn) = match &manifest {
         Ok(manifest) => {
-            let log = manifest.state.log;
-            (LogStart { epoch: log.epoch, lsn: log.lsn }, manifest.state.promised)
+            let wal_start = manifest.state.wal_start;
+            (WalStart { epoch: wal_start.epoch, lsn: wal_start.lsn }, manifest.state.durable_lsn)
         }
         Err(_) => {
             let epoch = files.epoch().unwrap_or(0);
-            (LogStart { epoch, lsn: files.lowest(epoch).unwrap_or(0) }, 0)
+            (WalStart { epoch, lsn: files.lowest_lsn(epoch).unwrap_or(0) }, 0)
         }
     };
     if json {
@@ -190,9 +190,9 @@ pub(crate) fn run(
     }
     let mut records = 0u64;
     let mut operations = 0u64;
-    let mut trouble: Option<std::io::Error> = None;
+    let mut output_error: Option<std::io::Error> = None;
     let walked = walk::walk(&database.disk, &database.path, start, &mut |record| {
-        if only.as_ref().is_some_and(|range| !range.contains(&record.lsn)) {
+        if lsn_range.as_ref().is_some_and(|range| !range.contains(&record.lsn)) {
             return Ok(());
         }
         records += 1;
@@ -205,40 +205,40 @@ pub(crate) fn run(
         // The callback can only return engine errors. Save the output error, and stop the walk with
         // a placeholder error that is discarded below.
         printed.map_err(|error| {
-            trouble = Some(error);
+            output_error = Some(error);
             Error::Closed
         })
     });
-    if let Some(error) = trouble {
+    if let Some(error) = output_error {
         return Err(error.into());
     }
     let walked = walked?;
-    let promised = walked.promised.max(promised);
-    let sound = is_sound(&walked, promised);
+    let durable_lsn = walked.durable_lsn.max(durable_lsn);
+    let intact = is_intact(&walked, durable_lsn);
     if json {
         let ending = json!({
-            "end": ending_json(&walked, promised, sound), "records": records, "operations": operations
+            "end": ending_json(&walked, durable_lsn, intact), "records": records, "operations": operations
         });
         writeln!(out, "{ending}")?;
     } else {
         let counts = (count(records, "record"), count(operations, "operation"));
         writeln!(out, "{}, {}", counts.0, counts.1)?;
-        print_ending(&walked, promised, sound, out)?;
+        print_ending(&walked, durable_lsn, intact, out)?;
     }
-    Ok(Verdict::of(sound))
+    Ok(Verdict::intact_if(intact))
 }
 
 /// Returns the database, and the LSN range to print if the argument is a single segment.
 fn target(arguments: &arguments::Wal) -> Result<(Database, Option<std::ops::Range<u64>>), Failure> {
     let target = &arguments.target;
     if target.is_dir() {
-        let database = Database::at(target)?;
-        database.must_hold_something()?;
+        let database = Database::from_directory(target)?;
+        database.require_database_files()?;
         return Ok((database, None));
     }
-    match Database::of_file(target)? {
+    match Database::from_file(target)? {
         (database, Some(FileKind::Wal(slot))) => {
-            let files = LogFiles::read(&database)?;
+            let files = WalFiles::read(&database)?;
             let segment = files.segments.iter().find(|segment| segment.slot == slot);
             match segment.and_then(|segment| segment.header) {
                 Some(header) => Ok((database, Some(header.base..header.base + header.capacity))),
@@ -254,26 +254,26 @@ fn target(arguments: &arguments::Wal) -> Result<(Database, Option<std::ops::Rang
         (database, Some(FileKind::Ring)) => Ok((database, None)),
         _ => {
             let name = file_name(target);
-            Failure::refused(format!("{name} is not a WAL file name; expected a name like 000003.wal"))
+            Failure::usage(format!("{name} is not a WAL file name; expected a name like 000003.wal"))
         }
     }
 }
 
 /// Returns true if nothing is missing below the durable LSN and the first gap is not a malformed
 /// fragment. Holes after the durable LSN are torn writes.
-pub(crate) fn is_sound(walked: &Walked, promised: u64) -> bool {
+pub(crate) fn is_intact(walked: &WalkResult, durable_lsn: u64) -> bool {
     let first = walked.holes.first().unwrap_or(&walked.end);
-    first.impossible.is_none() && promised <= first.lsns.start
+    first.invalid_content.is_none() && durable_lsn <= first.lsns.start
 }
 
 fn print_files(
-    files: &LogFiles,
-    start: LogStart,
-    unknown: Option<&Error>,
+    files: &WalFiles,
+    start: WalStart,
+    manifest_error: Option<&Error>,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
-    if let Some(error) = unknown {
-        writeln!(out, "cannot read the WAL start from the manifest ({})", report::damage_line(error))?;
+    if let Some(error) = manifest_error {
+        writeln!(out, "cannot read the WAL start from the manifest ({})", report::error_line(error))?;
     }
     writeln!(out, "WAL starts at epoch {}, LSN {}", start.epoch, frame_ceil(start.lsn))?;
     for Segment { slot, header, is_spare, file_bytes } in &files.segments {
@@ -297,14 +297,14 @@ fn print_files(
             "RING       {:>10}  epoch {}, durable LSN {}",
             report::bytes(ring.capacity),
             ring.epoch,
-            files.ring_promise.map_or("unknown".to_owned(), |lsn| lsn.to_string())
+            files.ring_durable_lsn.map_or("unknown".to_owned(), |lsn| lsn.to_string())
         ),
         None if files.has_ring => writeln!(out, "RING        no valid header"),
         None => Ok(()),
     }
 }
 
-fn print_files_json(files: &LogFiles, start: LogStart, out: &mut dyn Write) -> std::io::Result<()> {
+fn print_files_json(files: &WalFiles, start: WalStart, out: &mut dyn Write) -> std::io::Result<()> {
     let segments: Vec<Value> = files
         .segments
         .iter()
@@ -322,7 +322,7 @@ fn print_files_json(files: &LogFiles, start: LogStart, out: &mut dyn Write) -> s
         "start": { "epoch": start.epoch, "lsn": frame_ceil(start.lsn) },
         "segments": segments,
         "ring": files.ring.map(|ring| json!({
-            "epoch": ring.epoch, "bytes": ring.capacity, "promised": files.ring_promise
+            "epoch": ring.epoch, "bytes": ring.capacity, "promised": files.ring_durable_lsn
         })),
     });
     writeln!(out, "{line}")
@@ -356,8 +356,8 @@ fn print_record(
                     false => writeln!(out, " ({} bytes)", operation.value.len())?,
                 }
             }
-            Err(damage) => {
-                writeln!(out, "  corrupt batch at byte {}: {}", damage.offset, damage.detail)?;
+            Err(error) => {
+                writeln!(out, "  corrupt batch at byte {}: {}", error.offset, error.detail)?;
             }
         }
     }
@@ -385,7 +385,7 @@ fn print_record_json(
                 }
                 value
             }
-            Err(damage) => json!({ "damage": damage.detail, "offset": damage.offset }),
+            Err(error) => json!({ "damage": error.detail, "offset": error.offset }),
         });
         line["operations"] = operations.collect();
     }
@@ -393,27 +393,27 @@ fn print_record_json(
 }
 
 fn print_ending(
-    walked: &Walked,
-    promised: u64,
-    sound: bool,
+    walked: &WalkResult,
+    durable_lsn: u64,
+    intact: bool,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
     let first = walked.holes.first().unwrap_or(&walked.end);
     let end = first.lsns.start;
-    let place = format!("LSN {end} ({} at offset {})", file_name(&first.path), first.offset);
-    if let Some(detail) = first.impossible {
-        writeln!(out, "corrupt at {place}: {detail}")?;
-    } else if !sound {
+    let location = format!("LSN {end} ({} at offset {})", file_name(&first.path), first.offset);
+    if let Some(detail) = first.invalid_content {
+        writeln!(out, "corrupt at {location}: {detail}")?;
+    } else if !intact {
         writeln!(
             out,
-            "corrupt at {place}: no valid fragment here, but the WAL was durable up to LSN {promised}"
+            "corrupt at {location}: no valid fragment here, but the WAL was durable up to LSN {durable_lsn}"
         )?;
     } else if walked.unfinished || !walked.holes.is_empty() {
-        writeln!(out, "torn tail at {place}: the data after it was never acknowledged as durable")?;
-    } else if promised == end {
-        writeln!(out, "clean end at {place}: all records are durable")?;
+        writeln!(out, "torn tail at {location}: the data after it was never acknowledged as durable")?;
+    } else if durable_lsn == end {
+        writeln!(out, "clean end at {location}: all records are durable")?;
     } else {
-        writeln!(out, "ends at {place}; the durable LSN is {promised}, and later records were only buffered")?;
+        writeln!(out, "ends at {location}; the durable LSN is {durable_lsn}, and later records were only buffered")?;
     }
     for hole in &walked.holes {
         writeln!(
@@ -425,10 +425,10 @@ fn print_ending(
     Ok(())
 }
 
-fn ending_json(walked: &Walked, promised: u64, sound: bool) -> Value {
+fn ending_json(walked: &WalkResult, durable_lsn: u64, intact: bool) -> Value {
     let first = walked.holes.first().unwrap_or(&walked.end);
     let torn = walked.unfinished || !walked.holes.is_empty();
-    let why = match (sound, torn) {
+    let why = match (intact, torn) {
         (false, _) => "damage",
         (true, true) => "torn tail",
         (true, false) => "clean end",
@@ -438,7 +438,7 @@ fn ending_json(walked: &Walked, promised: u64, sound: bool) -> Value {
         "lsn": first.lsns.start,
         "file": file_name(&first.path),
         "offset": first.offset,
-        "promised": promised,
-        "reason": first.impossible,
+        "promised": durable_lsn,
+        "reason": first.invalid_content,
     })
 }

@@ -4,24 +4,24 @@
 
 mod common;
 
-use common::{World, flip, options, refusal, run};
+use common::{Fixture, flip_bit, options, run_failing, run};
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
 use treering_lsm::{Db, WriteBatch};
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-fn lines(output: &str) -> Vec<Value> {
+fn json_lines(output: &str) -> Vec<Value> {
     output.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 /// Creates a small database with one table, and one batch that is only in the WAL.
-fn small() -> World {
-    let world = World::new(0);
-    let db = world.open();
+fn small_database() -> Fixture {
+    let fixture = Fixture::new(0);
+    let db = fixture.open();
     db.put(b"oak", b"600 years").unwrap();
     db.put(b"yew\x00\xff", b"2000").unwrap();
     db.delete(b"ash").unwrap();
@@ -35,14 +35,14 @@ fn small() -> World {
     batch.delete(db.default_keyspace(), b"oak").unwrap();
     db.write(&batch, &Default::default()).unwrap();
     db.close().unwrap();
-    world
+    fixture
 }
 
 #[test]
-fn the_manifest_shows_edits_and_what_they_add_up_to() {
-    let world = small();
-    let path = world.path();
-    let shown = run(0, &["manifest", text(&path)]);
+fn manifest_prints_edits_and_resulting_state() {
+    let fixture = small_database();
+    let path = fixture.path();
+    let stdout = run(0, &["manifest", path_str(&path)]);
     for part in [
         "create keyspace 1 \"ages\"",
         "change options of keyspace 1 \"ages\"",
@@ -51,39 +51,39 @@ fn the_manifest_shows_edits_and_what_they_add_up_to() {
         "L0: 1 table",
         "\"ash\" to \"yew",
     ] {
-        assert!(shown.contains(part), "{part}: {shown}");
+        assert!(stdout.contains(part), "{part}: {stdout}");
     }
-    let document = &lines(&run(0, &["--json", "manifest", text(&path)]))[0];
+    let document = &json_lines(&run(0, &["--json", "manifest", path_str(&path)]))[0];
     assert_eq!(document["keyspaces"][1]["name"], "ages");
-    let manifest = world.files(|name| name.starts_with("MANIFEST")).pop().unwrap();
-    assert!(run(0, &["manifest", text(&manifest)]).contains("current manifest"));
-    flip(&manifest, 40);
-    assert!(run(1, &["manifest", text(&manifest)]).contains("corrupt: "));
+    let manifest = fixture.files(|name| name.starts_with("MANIFEST")).pop().unwrap();
+    assert!(run(0, &["manifest", path_str(&manifest)]).contains("current manifest"));
+    flip_bit(&manifest, 40);
+    assert!(run(1, &["manifest", path_str(&manifest)]).contains("corrupt: "));
 }
 
 #[test]
-fn the_log_shows_records_and_operations_and_its_end() {
-    let world = small();
-    let path = world.path();
-    let shown = run(0, &["wal", text(&path), "--operations", "--values"]);
+fn wal_prints_records_operations_and_end() {
+    let fixture = small_database();
+    let path = fixture.path();
+    let stdout = run(0, &["wal", path_str(&path), "--operations", "--values"]);
     for part in ["put keyspace 1 \"elm\" = \"300\"", "delete keyspace 0 \"oak\"", "clean end"] {
-        assert!(shown.contains(part), "{part}: {shown}");
+        assert!(stdout.contains(part), "{part}: {stdout}");
     }
-    let end = lines(&run(0, &["wal", text(&path), "--json"])).pop().unwrap();
+    let end = json_lines(&run(0, &["wal", path_str(&path), "--json"])).pop().unwrap();
     assert_eq!((&end["records"], &end["operations"]), (&Value::from(1), &Value::from(2)));
     assert_eq!(end["end"]["why"], "clean end");
     fs::remove_file(path.join("RING")).unwrap();
-    for segment in world.files(|name| name.ends_with(".wal")) {
-        flip(&segment, 4100);
+    for segment in fixture.files(|name| name.ends_with(".wal")) {
+        flip_bit(&segment, 4100);
     }
-    assert!(run(1, &["wal", text(&path)]).contains("corrupt at LSN"));
+    assert!(run(1, &["wal", path_str(&path)]).contains("corrupt at LSN"));
 }
 
 #[test]
-fn a_table_shows_properties_and_entries() {
-    let world = small();
-    let table = world.files(|name| name.ends_with(".sst")).pop().unwrap();
-    let shown = run(0, &["table", text(&table), "--entries", "--verify"]);
+fn table_prints_properties_and_entries() {
+    let fixture = small_database();
+    let table = fixture.files(|name| name.ends_with(".sst")).pop().unwrap();
+    let stdout = run(0, &["table", path_str(&table), "--entries", "--verify"]);
     for part in [
         "1 tombstone",
         "blocked, 10 bits per key",
@@ -91,29 +91,29 @@ fn a_table_shows_properties_and_entries() {
         "ash @3 delete 0",
         "OK: ",
     ] {
-        assert!(shown.contains(part), "{part}: {shown}");
+        assert!(stdout.contains(part), "{part}: {stdout}");
     }
-    let printed = lines(&run(0, &["table", text(&table), "--entries", "--json"]));
+    let printed = json_lines(&run(0, &["table", path_str(&table), "--entries", "--json"]));
     assert_eq!(printed[0]["table"]["entries"], 3);
     assert_eq!(printed[2]["key"], "oak");
     // A printed key is accepted as an argument.
     assert_eq!(
-        run(0, &["scan", text(&world.path()), "--from", "yew\\x00\\xff", "--keys-only"]),
+        run(0, &["scan", path_str(&fixture.path()), "--from", "yew\\x00\\xff", "--keys-only"]),
         "yew\\x00\\xff\n"
     );
 }
 
 #[test]
-fn a_clean_database_checks_and_every_flipped_bit_is_found_in_its_file() {
+fn check_and_verify_report_the_file_with_a_bit_flip() {
     // `check` must detect a bit flip in a table, the manifest or `CURRENT`, and report that file.
-    let mut world = World::filled(21);
-    let path = world.path();
-    let shown = run(0, &["check", text(&path)]);
-    assert!(shown.contains("OK: "), "{shown}");
-    let all = world.files(|_| true);
-    let files: Vec<&str> = all.iter().map(|file| text(file)).collect();
+    let mut fixture = Fixture::filled(21);
+    let path = fixture.path();
+    let stdout = run(0, &["check", path_str(&path)]);
+    assert!(stdout.contains("OK: "), "{stdout}");
+    let all = fixture.files(|_| true);
+    let files: Vec<&str> = all.iter().map(|file| path_str(file)).collect();
     run(0, &[&["verify"], &files[..]].concat());
-    for file in world
+    for file in fixture
         .files(|name| name.ends_with(".sst") || name.starts_with("MANIFEST") || name == "CURRENT")
     {
         let intact = fs::read(&file).unwrap();
@@ -121,76 +121,76 @@ fn a_clean_database_checks_and_every_flipped_bit_is_found_in_its_file() {
         for _ in 0..2 {
             // Avoid the end of the file. A corrupt final mark record in a manifest counts as a torn
             // tail, and a table has 4 bytes that are never read.
-            let at = world.random.below(intact.len() as u64 * 3 / 4);
-            flip(&file, at);
-            let shown = run(1, &["check", text(&path)]);
-            assert!(shown.contains(name), "{name} at {at}: {shown}");
-            let shown = run(1, &["verify", text(&file)]);
-            assert!(shown.contains("corrupt: ") && shown.contains(name), "{shown}");
+            let at = fixture.random.below(intact.len() as u64 * 3 / 4);
+            flip_bit(&file, at);
+            let stdout = run(1, &["check", path_str(&path)]);
+            assert!(stdout.contains(name), "{name} at {at}: {stdout}");
+            let stdout = run(1, &["verify", path_str(&file)]);
+            assert!(stdout.contains("corrupt: ") && stdout.contains(name), "{stdout}");
             fs::write(&file, &intact).unwrap();
         }
     }
-    run(0, &["check", text(&path)]);
+    run(0, &["check", path_str(&path)]);
 }
 
 #[test]
-fn a_damaged_log_is_found() {
-    let world = small();
-    let path = world.path();
+fn corrupt_wal_is_detected() {
+    let fixture = small_database();
+    let path = fixture.path();
     fs::remove_file(path.join("RING")).unwrap();
-    let segment = world.files(|name| name.ends_with(".wal")).pop().unwrap();
-    flip(&segment, 4100);
+    let segment = fixture.files(|name| name.ends_with(".wal")).pop().unwrap();
+    flip_bit(&segment, 4100);
     let name = segment.file_name().unwrap().to_str().unwrap();
-    assert!(run(1, &["check", text(&path)]).contains(name));
-    assert!(run(1, &["verify", text(&segment)]).contains("corrupt: "));
+    assert!(run(1, &["check", path_str(&path)]).contains(name));
+    assert!(run(1, &["verify", path_str(&segment)]).contains("corrupt: "));
 }
 
 #[test]
-fn missing_and_stray_files_are_named() {
-    let world = small();
-    let path = world.path();
+fn check_reports_missing_and_orphaned_files() {
+    let fixture = small_database();
+    let path = fixture.path();
     fs::write(path.join("000999.sst"), b"").unwrap();
     fs::write(path.join("notes"), b"").unwrap();
-    let shown = run(0, &["check", text(&path)]);
-    assert!(shown.contains("orphaned file: 000999.sst") && shown.contains("orphaned file: notes"), "{shown}");
+    let stdout = run(0, &["check", path_str(&path)]);
+    assert!(stdout.contains("orphaned file: 000999.sst") && stdout.contains("orphaned file: notes"), "{stdout}");
     fs::remove_file(path.join("000002.sst")).unwrap();
-    let document = &lines(&run(1, &["check", text(&path), "--json"]))[0];
+    let document = &json_lines(&run(1, &["check", path_str(&path), "--json"]))[0];
     assert_eq!(document["verdict"], "damaged");
     assert_eq!(document["damage"][0]["file"], "000002.sst");
 }
 
 #[test]
-fn an_open_database_is_refused() {
-    let world = small();
-    let db = world.open();
-    let path = world.path();
+fn open_database_is_rejected() {
+    let fixture = small_database();
+    let db = fixture.open();
+    let path = fixture.path();
     for command in ["check", "repair", "scan"] {
-        assert!(refusal(&[command, text(&path)]).contains("is open elsewhere"), "{command}");
+        assert!(run_failing(&[command, path_str(&path)]).contains("is open elsewhere"), "{command}");
     }
     db.close().unwrap();
 }
 
 #[test]
-fn a_checkpoint_that_was_never_opened_is_checked_without_a_change() {
-    let world = small();
-    let copy = world.directory.path().join("copy");
-    let db = Db::open(world.path(), options()).unwrap();
+fn checking_an_unopened_checkpoint_creates_no_files() {
+    let fixture = small_database();
+    let copy = fixture.directory.path().join("copy");
+    let db = Db::open(fixture.path(), options()).unwrap();
     db.checkpoint(&copy).unwrap();
     db.close().unwrap();
     let before = common::files(&copy, |_| true);
-    run(0, &["check", text(&copy)]);
-    run(0, &["stats", text(&copy)]);
+    run(0, &["check", path_str(&copy)]);
+    run(0, &["stats", path_str(&copy)]);
     assert_eq!(common::files(&copy, |_| true), before);
 }
 
 #[test]
-fn stats_add_up() {
-    let world = World::filled(22);
-    let path = world.path();
-    let shown = run(0, &["stats", text(&path)]);
-    assert!(shown.contains("keyspace 1 \"other\"") && shown.contains("####"), "{shown}");
-    let document = &lines(&run(0, &["stats", text(&path), "--json"]))[0];
-    let check = &lines(&run(0, &["check", text(&path), "--json"]))[0];
+fn stats_totals_match_check() {
+    let fixture = Fixture::filled(22);
+    let path = fixture.path();
+    let stdout = run(0, &["stats", path_str(&path)]);
+    assert!(stdout.contains("keyspace 1 \"other\"") && stdout.contains("####"), "{stdout}");
+    let document = &json_lines(&run(0, &["stats", path_str(&path), "--json"]))[0];
+    let check = &json_lines(&run(0, &["check", path_str(&path), "--json"]))[0];
     let levels = |keyspace: &Value| keyspace["levels"].as_array().unwrap().clone();
     let keyspaces = document["keyspaces"].as_array().unwrap();
     let entries: u64 =
@@ -198,37 +198,37 @@ fn stats_add_up() {
     assert_eq!(Some(entries), check["entries"].as_u64());
     // The repair tests rely on this fixture having several levels.
     let used = levels(&keyspaces[0]).iter().filter(|level| level["tables"] != 0).count();
-    assert!(used >= 3, "{shown}");
+    assert!(used >= 3, "{stdout}");
 }
 
 #[test]
-fn who_looks_in_the_wrong_place_is_told_the_right_one() {
-    let world = World::new(0);
-    let db = world.open();
-    let path = world.path();
+fn wrong_keyspace_or_path_prints_a_hint() {
+    let fixture = Fixture::new(0);
+    let db = fixture.open();
+    let path = fixture.path();
     let scan = || {
-        let output = common::tool(&["scan", text(&path), "--count"]);
+        let output = common::tool(&["scan", path_str(&path), "--count"]);
         assert_eq!((output.status.code(), &output.stdout[..]), (Some(0), &b"0\n"[..]));
         String::from_utf8(output.stderr).unwrap()
     };
     db.close().unwrap();
     assert_eq!(scan(), "");
-    let db = world.open();
+    let db = fixture.open();
     let ages = db.create_keyspace("ages", common::keyspace_options()).unwrap();
     ages.put(b"oak", b"600 years").unwrap();
     drop(ages);
     db.close().unwrap();
     assert!(scan().contains("use --keyspace to scan another: ages"));
     for command in ["verify", "table"] {
-        assert!(refusal(&[command, text(&path)]).contains("or `check` the whole database"));
+        assert!(run_failing(&[command, path_str(&path)]).contains("or `check` the whole database"));
     }
 }
 
 #[test]
-fn a_scan_shows_what_was_asked_for() {
-    let world = small();
-    let path = world.path();
-    let scan = |more: &[&str]| run(0, &[&["scan", text(&path)], more].concat());
+fn scan_honors_range_and_format_options() {
+    let fixture = small_database();
+    let path = fixture.path();
+    let scan = |more: &[&str]| run(0, &[&["scan", path_str(&path)], more].concat());
     assert_eq!(scan(&[]), "yew\\x00\\xff = 2000\n");
     assert_eq!(scan(&["--keyspace", "ages"]), "elm = 300\n");
     assert_eq!(scan(&["--keyspace", "ages", "--hex"]), "656c6d = 333030\n");
@@ -236,50 +236,50 @@ fn a_scan_shows_what_was_asked_for() {
     assert_eq!(scan(&["--keyspace", "ages", "--prefix", "\\x65", "--count"]), "1\n");
     assert_eq!(scan(&["--keyspace", "ages", "--to", "elm"]), "");
     assert_eq!(scan(&["--limit", "0"]), "");
-    assert_eq!(lines(&scan(&["--json"]))[0]["key"], "yew\\x00\\xff");
-    let said = refusal(&["scan", text(&path), "--keyspace", "age"]);
-    assert!(said.contains("available keyspaces: default, ages"), "{said}");
+    assert_eq!(json_lines(&scan(&["--json"]))[0]["key"], "yew\\x00\\xff");
+    let stderr = run_failing(&["scan", path_str(&path), "--keyspace", "age"]);
+    assert!(stderr.contains("available keyspaces: default, ages"), "{stderr}");
 }
 
 #[test]
-fn a_wrong_command_line_is_answered_with_what_is_right() {
-    let world = small();
-    let path = world.path();
+fn invalid_arguments_print_helpful_errors() {
+    let fixture = small_database();
+    let path = fixture.path();
     for (arguments, part) in [
-        (&["chek", text(&path)][..], "'check'"),
-        (&["scan", text(&path), "--from", "a\\q"], "invalid escape sequence"),
-        (&["scan", text(&path), "--prefix", "a", "--from", "b"], "cannot be used with"),
-        (&["wal", text(&path), "--values"], "--operations"),
+        (&["chek", path_str(&path)][..], "'check'"),
+        (&["scan", path_str(&path), "--from", "a\\q"], "invalid escape sequence"),
+        (&["scan", path_str(&path), "--prefix", "a", "--from", "b"], "cannot be used with"),
+        (&["wal", path_str(&path), "--values"], "--operations"),
         (&["check", "/nowhere/at/all"], "does not exist"),
-        (&["table", text(&path.join("CURRENT"))], "is not a table file name"),
+        (&["table", path_str(&path.join("CURRENT"))], "is not a table file name"),
         (&["verify"], "FILE"),
     ] {
-        let said = refusal(arguments);
-        assert!(said.contains(part), "{arguments:?}: {said}");
+        let stderr = run_failing(arguments);
+        assert!(stderr.contains(part), "{arguments:?}: {stderr}");
     }
     assert!(run(0, &["repair", "--help"]).contains("may reappear"));
     assert!(run(0, &["scan", "--help"]).contains("read-only"));
 }
 
 #[test]
-fn change_files_are_checked_and_strange_ones_are_named() {
-    let world = World::new(5);
+fn corrupt_and_orphaned_change_files_are_reported() {
+    let fixture = Fixture::new(5);
     let mut options = common::options();
     options.change_log_bytes = 1 << 20;
-    let db = treering_lsm::Db::open(world.path(), options).unwrap();
+    let db = treering_lsm::Db::open(fixture.path(), options).unwrap();
     for number in 0..2000u32 {
         db.put(&number.to_be_bytes(), &[1; 50]).unwrap();
     }
     db.flush().unwrap();
     db.close().unwrap();
-    let path = world.path();
-    run(0, &["check", text(&path)]);
-    let files = world.files(|name| name == "000002.chg");
-    assert!(run(0, &["verify", text(&files[0])]).contains("commits, sequence numbers 2 to"));
-    let stray = path.join("999999.chg");
-    std::fs::copy(&files[0], &stray).unwrap();
-    assert!(run(0, &["check", text(&path)]).contains("999999.chg (not recorded in the manifest"));
-    common::flip(&files[0], 60);
-    run(1, &["verify", text(&files[0])]);
-    assert!(run(1, &["check", text(&path)]).contains(".chg at offset 32"));
+    let path = fixture.path();
+    run(0, &["check", path_str(&path)]);
+    let files = fixture.files(|name| name == "000002.chg");
+    assert!(run(0, &["verify", path_str(&files[0])]).contains("commits, sequence numbers 2 to"));
+    let orphan = path.join("999999.chg");
+    std::fs::copy(&files[0], &orphan).unwrap();
+    assert!(run(0, &["check", path_str(&path)]).contains("999999.chg (not recorded in the manifest"));
+    common::flip_bit(&files[0], 60);
+    run(1, &["verify", path_str(&files[0])]);
+    assert!(run(1, &["check", path_str(&path)]).contains(".chg at offset 32"));
 }

@@ -6,8 +6,8 @@ use treering_random::Random;
 const THETA: f64 = 0.99;
 
 /// Returns a uniform random number in `[0, 1)`.
-pub(crate) fn share(chance: &mut Random) -> f64 {
-    (chance.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
+pub(crate) fn uniform(rng: &mut Random) -> f64 {
+    (rng.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
 }
 
 /// Hashes `number` to a pseudo-random value. Distinct inputs give distinct outputs.
@@ -29,28 +29,28 @@ impl Zipf {
     /// Creates a generator over `count` records. Takes O(`count`) time, a few ns per record.
     pub(crate) fn new(count: u64) -> Zipf {
         let zeta = |count: u64| (1..=count).map(|rank| (rank as f64).powf(-THETA)).sum::<f64>();
-        let all = zeta(count);
-        let eta = (1.0 - (2.0 / count as f64).powf(1.0 - THETA)) / (1.0 - zeta(2) / all);
-        Zipf { count, zeta: all, alpha: 1.0 / (1.0 - THETA), eta }
+        let zeta_total = zeta(count);
+        let eta = (1.0 - (2.0 / count as f64).powf(1.0 - THETA)) / (1.0 - zeta(2) / zeta_total);
+        Zipf { count, zeta: zeta_total, alpha: 1.0 / (1.0 - THETA), eta }
     }
 
     /// Returns a random popularity rank. Rank 0 is the most frequent.
-    pub(crate) fn rank(&self, chance: &mut Random) -> u64 {
-        let share = share(chance);
-        let scaled = share * self.zeta;
+    pub(crate) fn rank(&self, rng: &mut Random) -> u64 {
+        let uniform = uniform(rng);
+        let scaled = uniform * self.zeta;
         if scaled < 1.0 {
             return 0;
         }
         if scaled < 1.0 + 0.5_f64.powf(THETA) {
             return 1.min(self.count - 1);
         }
-        let rank = self.count as f64 * (self.eta * share - self.eta + 1.0).powf(self.alpha);
+        let rank = self.count as f64 * (self.eta * uniform - self.eta + 1.0).powf(self.alpha);
         (rank as u64).min(self.count - 1)
     }
 
     /// Returns a random record number. Popular records are scattered across the key range.
-    pub(crate) fn record(&self, chance: &mut Random) -> u64 {
-        scramble(self.rank(chance).wrapping_add(1)) % self.count
+    pub(crate) fn record(&self, rng: &mut Random) -> u64 {
+        scramble(self.rank(rng).wrapping_add(1)) % self.count
     }
 }
 
@@ -59,12 +59,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_popular_are_as_popular_as_the_law_says() {
-        let (zipf, mut chance) = (Zipf::new(1000), Random::new(7));
+    fn rank_frequencies_follow_zipf_distribution() {
+        let (zipf, mut rng) = (Zipf::new(1000), Random::new(7));
         let mut counts = vec![0_u32; 1000];
-        (0..200_000).for_each(|_| counts[zipf.rank(&mut chance) as usize] += 1);
-        let wanted = 200_000.0 / zipf.zeta;
-        assert!((f64::from(counts[0]) / wanted - 1.0).abs() < 0.05, "rank 0 was drawn {} times, expected {wanted}", counts[0]);
+        (0..200_000).for_each(|_| counts[zipf.rank(&mut rng) as usize] += 1);
+        let expected = 200_000.0 / zipf.zeta;
+        assert!((f64::from(counts[0]) / expected - 1.0).abs() < 0.05, "rank 0 was drawn {} times, expected {expected}", counts[0]);
         assert!(counts[0] > counts[1] && counts[1] > counts[10] && counts[10] > counts[500]);
     }
 }

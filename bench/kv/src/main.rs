@@ -22,7 +22,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
-use target::{Failure, Kind, Target};
+use target::{Failure, TargetKind, Target};
 use treering_random::Random;
 use treering_client::Level;
 use workload::{Operation, Workload};
@@ -31,7 +31,7 @@ use workload::{Operation, Workload};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Number of records per partition key in the scan workload (E).
-const GROUP: u64 = 1000;
+const RECORDS_PER_PARTITION: u64 = 1000;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum LevelName {
@@ -47,7 +47,7 @@ enum LevelName {
 struct Settings {
     /// System to benchmark
     #[arg(long, value_enum, default_value = "treering")]
-    target: Kind,
+    target: TargetKind,
     /// Node addresses, comma-separated
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', default_value = "127.0.0.1:4200")]
     nodes: Vec<String>,
@@ -94,7 +94,7 @@ struct Settings {
 
 /// Latency histograms in microseconds, by operation name. All clients share them, because
 /// per-client histograms would not fit in the CPU caches.
-type Seen = BTreeMap<&'static str, Histogram<u64>>;
+type Histograms = BTreeMap<&'static str, Histogram<u64>>;
 
 struct Run {
     settings: Settings,
@@ -103,12 +103,12 @@ struct Run {
     zipf: Option<Zipf>,
     workload: Workload,
     /// Number of records that exist. Inserts increase it.
-    count: AtomicU64,
-    next: AtomicU64,
-    began: Instant,
-    ends: Instant,
+    record_count: AtomicU64,
+    next_operation: AtomicU64,
+    start: Instant,
+    deadline: Instant,
     progress: ProgressBar,
-    seen: Mutex<Seen>,
+    histograms: Mutex<Histograms>,
 }
 
 fn main() -> ExitCode {
@@ -148,17 +148,17 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     let zipf = (!settings.uniform).then(|| Zipf::new(settings.records));
     let mut count = settings.records;
     for workload in settings.workload.clone() {
-        let began = Instant::now();
+        let start = Instant::now();
         let run = Arc::new(Run {
             settings: settings.clone(),
             targets: targets.clone(),
             zipf: zipf.clone(),
             workload,
-            count: AtomicU64::new(count),
-            next: AtomicU64::new(0),
-            began,
-            seen: Mutex::default(),
-            ends: began + Duration::from_secs_f64(settings.seconds),
+            record_count: AtomicU64::new(count),
+            next_operation: AtomicU64::new(0),
+            start,
+            histograms: Mutex::default(),
+            deadline: start + Duration::from_secs_f64(settings.seconds),
             progress: bar(
                 &settings,
                 (settings.seconds * 1000.0) as u64,
@@ -167,14 +167,14 @@ async fn run(settings: Settings) -> Result<(), Failure> {
         });
         run.progress.set_prefix(format!("{workload:?}"));
         let clients: Vec<_> = (0..settings.clients)
-            .map(|client| tokio::spawn(Arc::clone(&run).work(client)))
+            .map(|client| tokio::spawn(Arc::clone(&run).run_client(client)))
             .collect();
         for client in clients {
             client.await??;
         }
         run.progress.finish_and_clear();
-        report(&run, &run.seen());
-        count = run.count.load(Ordering::Relaxed);
+        report(&run, &run.histograms());
+        count = run.record_count.load(Ordering::Relaxed);
     }
     Ok(())
 }
@@ -195,9 +195,9 @@ fn key(workload: Option<Workload>, record: u64) -> Bytes {
     }
 }
 
-fn value(settings: &Settings, chance: &mut Random) -> Bytes {
+fn value(settings: &Settings, rng: &mut Random) -> Bytes {
     // Values are random so that server-side compression has no effect.
-    let words = (0..settings.value_bytes.div_ceil(8)).map(|_| chance.next_u64().to_le_bytes());
+    let words = (0..settings.value_bytes.div_ceil(8)).map(|_| rng.next_u64().to_le_bytes());
     let mut value = words.collect::<Vec<_>>().into_flattened();
     value.truncate(settings.value_bytes);
     value.into()
@@ -217,17 +217,17 @@ async fn load(settings: &Settings, targets: &[Target]) -> Result<(), Failure> {
                 (settings.clone(), Arc::clone(&next), progress.clone());
             let target = targets[client as usize % targets.len()].clone();
             tokio::spawn(async move {
-                let mut chance = Random::new(settings.seed ^ client << 32);
+                let mut rng = Random::new(settings.seed ^ client << 32);
                 loop {
                     let record = next.fetch_add(1, Ordering::Relaxed);
                     if record >= settings.records {
                         return Ok::<(), Failure>(());
                     }
-                    let value = value(&settings, &mut chance);
+                    let value = value(&settings, &mut rng);
                     if is_sorted {
                         target
                             .insert_sorted(
-                                record / GROUP,
+                                record / RECORDS_PER_PARTITION,
                                 key(Some(Workload::E), record),
                                 value.clone(),
                             )
@@ -247,93 +247,93 @@ async fn load(settings: &Settings, targets: &[Target]) -> Result<(), Failure> {
 }
 
 impl Run {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().expect("no client panics while holding the histogram lock")
+    fn histograms(&self) -> MutexGuard<'_, Histograms> {
+        self.histograms.lock().expect("no client panics while holding the histogram lock")
     }
 
     /// Runs one client until the workload ends. With `--rate`, the client claims the next scheduled
     /// operation and waits for its start time.
-    async fn work(self: Arc<Run>, client: u64) -> Result<(), Failure> {
+    async fn run_client(self: Arc<Run>, client: u64) -> Result<(), Failure> {
         let target = &self.targets[client as usize % self.targets.len()];
-        let mut chance = Random::new(self.settings.seed.wrapping_mul(31).wrapping_add(client));
+        let mut rng = Random::new(self.settings.seed.wrapping_mul(31).wrapping_add(client));
         loop {
-            let due = match self.settings.rate {
+            let scheduled_at = match self.settings.rate {
                 None => Instant::now(),
                 Some(rate) => {
-                    let number = self.next.fetch_add(1, Ordering::Relaxed);
-                    let due = self.began + Duration::from_secs_f64(number as f64 / rate);
-                    tokio::time::sleep_until(due.into()).await;
-                    due
+                    let number = self.next_operation.fetch_add(1, Ordering::Relaxed);
+                    let scheduled_at = self.start + Duration::from_secs_f64(number as f64 / rate);
+                    tokio::time::sleep_until(scheduled_at.into()).await;
+                    scheduled_at
                 }
             };
-            if due >= self.ends {
+            if scheduled_at >= self.deadline {
                 return Ok(());
             }
-            let count = self.count.load(Ordering::Relaxed);
-            let operation = self.workload.next(self.zipf.as_ref(), count, &mut chance);
-            self.carry_out(target, operation, &mut chance).await?;
-            let took = due.elapsed().as_micros() as u64;
-            let mut seen = self.seen();
-            let histogram = match seen.entry(operation.name()) {
+            let count = self.record_count.load(Ordering::Relaxed);
+            let operation = self.workload.next(self.zipf.as_ref(), count, &mut rng);
+            self.execute(target, operation, &mut rng).await?;
+            let latency_us = scheduled_at.elapsed().as_micros() as u64;
+            let mut histograms = self.histograms();
+            let histogram = match histograms.entry(operation.name()) {
                 std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
                 std::collections::btree_map::Entry::Vacant(new) => new.insert(Histogram::new(3)?),
             };
-            histogram.record(took.max(1))?;
+            histogram.record(latency_us.max(1))?;
             if client == 0 {
-                self.progress.set_position(self.began.elapsed().as_millis() as u64);
+                self.progress.set_position(self.start.elapsed().as_millis() as u64);
             }
         }
     }
 
-    async fn carry_out(
+    async fn execute(
         &self,
         target: &Target,
         operation: Operation,
-        chance: &mut Random,
+        rng: &mut Random,
     ) -> Result<(), Failure> {
         let key = |record| key(Some(self.workload), record);
-        let must_be_there = |is_there: bool, record: u64| match is_there {
+        let require_found = |is_found: bool, record: u64| match is_found {
             true => Ok(()),
             false => Err(Failure::from(format!(
                 "record {record} was not found; omit --loaded, or pass the --records value that was used for loading"
             ))),
         };
         match operation {
-            Operation::Read(record) => must_be_there(target.read(key(record)).await?, record),
+            Operation::Read(record) => require_found(target.read(key(record)).await?, record),
             Operation::Update(record) => {
-                target.write(key(record), value(&self.settings, chance)).await
+                target.write(key(record), value(&self.settings, rng)).await
             }
-            Operation::Modify(record) => {
-                must_be_there(target.read(key(record)).await?, record)?;
-                target.write(key(record), value(&self.settings, chance)).await
+            Operation::ReadModifyWrite(record) => {
+                require_found(target.read(key(record)).await?, record)?;
+                target.write(key(record), value(&self.settings, rng)).await
             }
-            Operation::Scan(record, count) => target.scan(record / GROUP, key(record), count).await,
+            Operation::Scan(record, count) => target.scan(record / RECORDS_PER_PARTITION, key(record), count).await,
             Operation::Insert => {
-                let value = value(&self.settings, chance);
+                let value = value(&self.settings, rng);
                 // Readers of the latest record must find it, so the count is raised only after the
                 // write completes. Concurrent inserts may therefore write the same record.
-                let record = self.count.load(Ordering::Relaxed);
+                let record = self.record_count.load(Ordering::Relaxed);
                 match self.workload {
-                    Workload::E => target.insert_sorted(record / GROUP, key(record), value).await?,
+                    Workload::E => target.insert_sorted(record / RECORDS_PER_PARTITION, key(record), value).await?,
                     _ => target.write(key(record), value).await?,
                 }
-                self.count.fetch_max(record + 1, Ordering::Relaxed);
+                self.record_count.fetch_max(record + 1, Ordering::Relaxed);
                 Ok(())
             }
         }
     }
 }
 
-fn report(run: &Run, seen: &Seen) {
-    let seconds = run.began.elapsed().as_secs_f64();
-    let total: u64 = seen.values().map(|histogram| histogram.len()).sum();
-    let figures =
-        |it: &Histogram<u64>| [50.0, 99.0, 99.9].map(|share| it.value_at_percentile(share));
+fn report(run: &Run, histograms: &Histograms) {
+    let seconds = run.start.elapsed().as_secs_f64();
+    let total: u64 = histograms.values().map(|histogram| histogram.len()).sum();
+    let percentiles =
+        |it: &Histogram<u64>| [50.0, 99.0, 99.9].map(|percent| it.value_at_percentile(percent));
     if run.settings.json {
-        let operations: serde_json::Map<String, serde_json::Value> = seen
+        let operations: serde_json::Map<String, serde_json::Value> = histograms
             .iter()
             .map(|(name, histogram)| {
-                let [p50, p99, p999] = figures(histogram);
+                let [p50, p99, p999] = percentiles(histogram);
                 let max = histogram.max();
                 ((*name).to_owned(), json!({"count": histogram.len(), "p50_us": p50, "p99_us": p99, "p99.9_us": p999, "max_us": max}))
             })
@@ -351,8 +351,8 @@ fn report(run: &Run, seen: &Seen) {
         "  {:<18} {:>10} {:>9} {:>9} {:>9} {:>9}",
         "latency (us)", "count", "p50", "p99", "p99.9", "max"
     );
-    for (name, histogram) in seen {
-        let [p50, p99, p999] = figures(histogram);
+    for (name, histogram) in histograms {
+        let [p50, p99, p999] = percentiles(histogram);
         println!(
             "  {name:<18} {:>10} {p50:>9} {p99:>9} {p999:>9} {:>9}",
             histogram.len(),

@@ -19,7 +19,7 @@ const CONNECTIONS: usize = 4;
 
 /// The system under test and the way to access it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
-pub(crate) enum Kind {
+pub(crate) enum TargetKind {
     /// Treering, through its Rust client
     Treering,
     /// Treering, with one unary gRPC call per operation, like clients in other languages
@@ -50,7 +50,7 @@ impl Target {
     /// Connects to `nodes`. Returns one target for the Treering client, which manages its own
     /// connections, and otherwise one target per connection.
     pub(crate) async fn connect(
-        kind: Kind,
+        kind: TargetKind,
         nodes: &[String],
         keyspace: &str,
         level: Level,
@@ -58,7 +58,7 @@ impl Target {
     ) -> Result<Vec<Target>, Failure> {
         let mut targets = Vec::new();
         match kind {
-            Kind::Treering => {
+            TargetKind::Treering => {
                 let keyspace = Client::connect(nodes.to_vec()).await?.keyspace(keyspace).at(level);
                 targets.push(Target::Treering(if is_synced {
                     keyspace
@@ -66,7 +66,7 @@ impl Target {
                     keyspace.unsynced()
                 }));
             }
-            Kind::Calls => {
+            TargetKind::Calls => {
                 for node in nodes {
                     // Use several connections to spread the load over the server's threads.
                     for _ in 0..CONNECTIONS {
@@ -77,14 +77,14 @@ impl Target {
                     }
                 }
             }
-            Kind::Etcd => {
+            TargetKind::Etcd => {
                 for node in nodes {
                     let endpoint =
                         Endpoint::from_shared(format!("http://{node}"))?.tcp_nodelay(true);
                     targets.push(Target::Etcd(KvClient::new(endpoint.connect().await?)));
                 }
             }
-            Kind::Redis => {
+            TargetKind::Redis => {
                 for node in nodes {
                     let client = redis::Client::open(format!("redis://{node}"))?;
                     targets.push(Target::Redis(client.get_multiplexed_async_connection().await?));
@@ -140,14 +140,14 @@ impl Target {
     /// `key` as the sort key. etcd orders all keys and ignores the partition.
     pub(crate) async fn insert_sorted(
         &self,
-        group: u64,
+        partition: u64,
         key: Bytes,
         value: Bytes,
     ) -> Result<(), Failure> {
         match self {
             Target::Treering(keyspace) => {
                 let entry = Mutation { sort: key, value: Some(value), ..Mutation::default() };
-                keyspace.write(format!("group{group}"), vec![entry]).await?;
+                keyspace.write(format!("group{partition}"), vec![entry]).await?;
                 Ok(())
             }
             Target::Etcd(_) => self.write(key, value).await,
@@ -162,10 +162,10 @@ impl Target {
 
     /// Reads up to `count` records in key order, starting at `key`. In Treering the scan is limited
     /// to `partition`.
-    pub(crate) async fn scan(&self, group: u64, key: Bytes, count: u64) -> Result<(), Failure> {
+    pub(crate) async fn scan(&self, partition: u64, key: Bytes, count: u64) -> Result<(), Failure> {
         match self {
             Target::Treering(keyspace) => {
-                keyspace.scan(format!("group{group}"), key, count).await?;
+                keyspace.scan(format!("group{partition}"), key, count).await?;
                 Ok(())
             }
             Target::Etcd(client) => {

@@ -1,6 +1,6 @@
 //! The YCSB core workloads (Cooper et al., "Benchmarking Cloud Serving Systems with YCSB", 2010).
 
-use crate::keys::{Zipf, share};
+use crate::keys::{Zipf, uniform};
 use clap::ValueEnum;
 use treering_random::Random;
 
@@ -38,7 +38,7 @@ pub(crate) enum Operation {
     /// Scans from a record. The second field is the maximum number of records to read.
     Scan(u64, u64),
     /// Reads a record and then overwrites it.
-    Modify(u64),
+    ReadModifyWrite(u64),
 }
 
 impl Operation {
@@ -49,7 +49,7 @@ impl Operation {
             Operation::Update(_) => "update",
             Operation::Insert => "insert",
             Operation::Scan(..) => "scan",
-            Operation::Modify(_) => "read-modify-write",
+            Operation::ReadModifyWrite(_) => "read-modify-write",
         }
     }
 }
@@ -57,24 +57,24 @@ impl Operation {
 impl Workload {
     /// Returns the next operation over `count` existing records. Records are selected uniformly if
     /// `zipf` is `None`.
-    pub(crate) fn next(self, zipf: Option<&Zipf>, count: u64, chance: &mut Random) -> Operation {
-        let roll = share(chance);
-        let popular = |chance: &mut Random| match zipf {
-            Some(zipf) => zipf.record(chance).min(count - 1),
-            None => chance.below(count),
+    pub(crate) fn next(self, zipf: Option<&Zipf>, count: u64, rng: &mut Random) -> Operation {
+        let roll = uniform(rng);
+        let pick_record = |rng: &mut Random| match zipf {
+            Some(zipf) => zipf.record(rng).min(count - 1),
+            None => rng.below(count),
         };
         match self {
-            Workload::Puts => Operation::Update(popular(chance)),
-            Workload::A if roll < 0.5 => Operation::Update(popular(chance)),
-            Workload::B if roll < 0.05 => Operation::Update(popular(chance)),
+            Workload::Puts => Operation::Update(pick_record(rng)),
+            Workload::A if roll < 0.5 => Operation::Update(pick_record(rng)),
+            Workload::B if roll < 0.05 => Operation::Update(pick_record(rng)),
             Workload::D | Workload::E if roll < 0.05 => Operation::Insert,
             Workload::D => Operation::Read(match zipf {
-                Some(zipf) => count - 1 - zipf.rank(chance).min(count - 1),
-                None => popular(chance),
+                Some(zipf) => count - 1 - zipf.rank(rng).min(count - 1),
+                None => pick_record(rng),
             }),
-            Workload::E => Operation::Scan(popular(chance), 1 + chance.next_u64() % SCAN_COUNT_MAX),
-            Workload::F if roll < 0.5 => Operation::Modify(popular(chance)),
-            _ => Operation::Read(popular(chance)),
+            Workload::E => Operation::Scan(pick_record(rng), 1 + rng.next_u64() % SCAN_COUNT_MAX),
+            Workload::F if roll < 0.5 => Operation::ReadModifyWrite(pick_record(rng)),
+            _ => Operation::Read(pick_record(rng)),
         }
     }
 }
@@ -84,14 +84,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_workload_has_its_mix() {
-        let (zipf, mut chance) = (Zipf::new(100), Random::new(3));
-        let mut named_share = |workload: Workload, name: &str| {
-            let named =
-                (0..20_000).filter(|_| workload.next(Some(&zipf), 100, &mut chance).name() == name);
-            named.count() as f64 / 20_000.0
+    fn workloads_have_expected_operation_mix() {
+        let (zipf, mut rng) = (Zipf::new(100), Random::new(3));
+        let mut fraction_of = |workload: Workload, name: &str| {
+            let matching =
+                (0..20_000).filter(|_| workload.next(Some(&zipf), 100, &mut rng).name() == name);
+            matching.count() as f64 / 20_000.0
         };
-        for (workload, name, wanted) in [
+        for (workload, name, expected) in [
             (Workload::A, "update", 0.5),
             (Workload::Puts, "update", 1.0),
             (Workload::B, "read", 0.95),
@@ -100,7 +100,7 @@ mod tests {
             (Workload::E, "scan", 0.95),
             (Workload::F, "read-modify-write", 0.5),
         ] {
-            assert!((named_share(workload, name) - wanted).abs() < 0.02, "{workload:?}");
+            assert!((fraction_of(workload, name) - expected).abs() < 0.02, "{workload:?}");
         }
     }
 }

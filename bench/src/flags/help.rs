@@ -1,8 +1,8 @@
 //! Builds the `--help` text, which lists the benchmarks and then the flags by group.
 
-use super::foreign::{AT_ONE_VALUE, WITHOUT_EFFECT};
+use super::unsupported::{FIXED_VALUE_FLAGS, IGNORED_FLAGS};
 use super::table::{Flags, Kind, TABLE};
-use crate::list::NAMES;
+use crate::benchmarks::NAMES;
 use std::fmt::Write;
 
 /// The column at which help text wraps.
@@ -19,7 +19,7 @@ pub(crate) fn help() -> String {
          Benchmarks\n",
     );
     for name in NAMES {
-        entry(&mut text, name.name, name.help);
+        write_entry(&mut text, name.name, name.help);
     }
     let defaults = Flags::default();
     let mut group = "";
@@ -36,18 +36,18 @@ pub(crate) fn help() -> String {
             _ if flag.name == "benchmarks" => "--benchmarks=".to_owned(),
             _ => format!("--{}={default}", flag.name),
         };
-        entry(&mut text, &title, flag.help);
+        write_entry(&mut text, &title, flag.help);
     }
     let names = |text: &mut String, title: &str, list: Vec<&str>| {
         let _ = write!(text, "\n{title}\n");
         wrap(text, 2, 2, &list.join(" "));
     };
     let fixed: Vec<String> =
-        AT_ONE_VALUE.iter().map(|(name, _, value)| format!("{name}={value}")).collect();
+        FIXED_VALUE_FLAGS.iter().map(|(name, _, value)| format!("{name}={value}")).collect();
     names(
         &mut text,
         "Flags of RocksDB that are accepted but ignored",
-        WITHOUT_EFFECT.iter().map(|(name, _)| *name).collect(),
+        IGNORED_FLAGS.iter().map(|(name, _)| *name).collect(),
     );
     names(
         &mut text,
@@ -60,7 +60,7 @@ pub(crate) fn help() -> String {
     text
 }
 
-fn entry(text: &mut String, title: &str, help: &str) {
+fn write_entry(text: &mut String, title: &str, help: &str) {
     const COLUMN: usize = 36;
     let _ = write!(text, "  {title}");
     let used = title.len() + 2;
@@ -75,13 +75,13 @@ fn entry(text: &mut String, title: &str, help: &str) {
 
 /// Appends `words`, wrapped at `WIDTH`. The first line is indented by `first_indent` spaces and the
 /// following lines by `indent`.
-fn wrap(text: &mut String, first: usize, rest: usize, words: &str) {
-    let _ = write!(text, "{:1$}", "", first);
-    let mut column = rest;
+fn wrap(text: &mut String, first_indent: usize, indent: usize, words: &str) {
+    let _ = write!(text, "{:1$}", "", first_indent);
+    let mut column = indent;
     for (i, word) in words.split(' ').enumerate() {
         if i > 0 && column + 1 + word.len() > WIDTH {
-            let _ = write!(text, "\n{:1$}", "", rest);
-            column = rest;
+            let _ = write!(text, "\n{:1$}", "", indent);
+            column = indent;
         } else if i > 0 {
             text.push(' ');
             column += 1;
@@ -95,7 +95,7 @@ fn wrap(text: &mut String, first: usize, rest: usize, words: &str) {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn help_names_every_flag_and_stays_readable() {
+    fn help_lists_every_flag_within_line_width() {
         let text = super::help();
         for flag in super::TABLE {
             assert!(text.contains(flag.name), "{}", flag.name);

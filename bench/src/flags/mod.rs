@@ -8,17 +8,17 @@
 //!
 //! A later flag overrides an earlier one. Each error is a single line that names the flag.
 
-mod foreign;
+mod unsupported;
 mod help;
 mod settings;
 mod table;
 
 pub(crate) use help::help;
-pub(crate) use settings::{Codec, Filter, Io, Settings, Tuning};
+pub(crate) use settings::{Codec, Filter, IoBackend, Settings, EngineSettings};
 pub(crate) use table::{Flags, TABLE};
 
-use crate::nearest::{hint, nearest};
-use foreign::{AT_ONE_VALUE, WITHOUT_EFFECT};
+use crate::suggest::{hint, nearest};
+use unsupported::{FIXED_VALUE_FLAGS, IGNORED_FLAGS};
 use std::collections::BTreeSet;
 use table::Kind;
 
@@ -30,9 +30,9 @@ const FLAGFILE_DEPTH_MAX: usize = 8;
 pub(crate) struct CommandLine {
     pub(crate) flags: Flags,
     /// Names of the implemented flags that were set explicitly.
-    pub(crate) given: BTreeSet<String>,
+    pub(crate) explicit: BTreeSet<String>,
     /// Names of the flags that were set but are ignored.
-    pub(crate) without_effect: BTreeSet<String>,
+    pub(crate) ignored: BTreeSet<String>,
     pub(crate) wants_help: bool,
     pub(crate) wants_version: bool,
 }
@@ -52,15 +52,15 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Comma
     let mut parser = Parser {
         line: CommandLine {
             flags: Flags::default(),
-            given: BTreeSet::new(),
-            without_effect: BTreeSet::new(),
+            explicit: BTreeSet::new(),
+            ignored: BTreeSet::new(),
             wants_help: false,
             wants_version: false,
         },
         undefok: BTreeSet::new(),
         unknown: Vec::new(),
     };
-    parser.arguments(arguments.into_iter().collect(), 0)?;
+    parser.parse_arguments(arguments.into_iter().collect(), 0)?;
     let undefok = std::mem::take(&mut parser.undefok);
     let is_allowed = |name: &str| {
         undefok.contains(name) || name.strip_prefix("no").is_some_and(|name| undefok.contains(name))
@@ -68,8 +68,8 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Comma
     match parser.unknown.iter().find(|name| !is_allowed(name)) {
         Some(name) => {
             let all = TABLE.iter().map(|flag| flag.name);
-            let all = all.chain(WITHOUT_EFFECT.iter().map(|(name, _)| *name));
-            let all = all.chain(AT_ONE_VALUE.iter().map(|(name, _, _)| *name));
+            let all = all.chain(IGNORED_FLAGS.iter().map(|(name, _)| *name));
+            let all = all.chain(FIXED_VALUE_FLAGS.iter().map(|(name, _, _)| *name));
             Err(format!("--{name}: unknown flag; {}", hint(nearest(name, all), "--")))
         }
         None => Ok(parser.line),
@@ -77,14 +77,14 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Comma
 }
 
 fn kind_of(name: &str) -> Option<Kind> {
-    let used = TABLE.iter().find(|flag| flag.name == name).map(|flag| flag.kind);
-    let free = || WITHOUT_EFFECT.iter().find(|flag| flag.0 == name).map(|flag| flag.1);
-    let fixed = || AT_ONE_VALUE.iter().find(|flag| flag.0 == name).map(|flag| flag.1);
-    used.or_else(free).or_else(fixed)
+    let implemented = TABLE.iter().find(|flag| flag.name == name).map(|flag| flag.kind);
+    let ignored = || IGNORED_FLAGS.iter().find(|flag| flag.0 == name).map(|flag| flag.1);
+    let fixed = || FIXED_VALUE_FLAGS.iter().find(|flag| flag.0 == name).map(|flag| flag.1);
+    implemented.or_else(ignored).or_else(fixed)
 }
 
 impl Parser {
-    fn arguments(&mut self, arguments: Vec<String>, depth: usize) -> Result<(), String> {
+    fn parse_arguments(&mut self, arguments: Vec<String>, depth: usize) -> Result<(), String> {
         let mut arguments = arguments.into_iter().peekable();
         while let Some(argument) = arguments.next() {
             let Some(body) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-'))
@@ -109,20 +109,20 @@ impl Parser {
             }
             // Consume the value of an unknown flag written as `--name value`, so that `--undefok`
             // covers both arguments.
-            if value.is_none() && kind.is_none() && !Parser::is_known_word(name) {
+            if value.is_none() && kind.is_none() && !Parser::is_known_switch(name) {
                 arguments.next_if(|next| !next.starts_with('-'));
             }
-            self.flag(name, kind, value, depth)?;
+            self.apply_flag(name, kind, value, depth)?;
         }
         Ok(())
     }
 
-    fn is_known_word(name: &str) -> bool {
+    fn is_known_switch(name: &str) -> bool {
         matches!(name, "help" | "helpfull" | "h" | "version")
             || name.strip_prefix("no").is_some_and(|name| kind_of(name) == Some(Kind::Bool))
     }
 
-    fn flag(
+    fn apply_flag(
         &mut self,
         name: &str,
         kind: Option<Kind>,
@@ -136,7 +136,7 @@ impl Parser {
                 let names = value.unwrap_or_default();
                 self.undefok.extend(names.split(',').map(|name| name.trim().to_owned()));
             }
-            ("flagfile", _) => self.flagfile(&value.unwrap_or_default(), depth)?,
+            ("flagfile", _) => self.read_flagfile(&value.unwrap_or_default(), depth)?,
             (_, Some(_)) => self.set(name, &value.unwrap_or_else(|| "true".to_owned()))?,
             (_, None) => match name.strip_prefix("no") {
                 Some(positive) if kind_of(positive) == Some(Kind::Bool) && value.is_none() => {
@@ -151,21 +151,21 @@ impl Parser {
     fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         if let Some(result) = self.line.flags.set(name, value) {
             result.map_err(|reason| format!("--{name}={value}: {reason}"))?;
-            self.line.given.insert(name.to_owned());
-        } else if let Some((_, kind, only)) = AT_ONE_VALUE.iter().find(|flag| flag.0 == name) {
-            if !is_same(*kind, value, only) {
+            self.line.explicit.insert(name.to_owned());
+        } else if let Some((_, kind, only)) = FIXED_VALUE_FLAGS.iter().find(|flag| flag.0 == name) {
+            if !values_equal(*kind, value, only) {
                 return Err(match *only {
                     "" => format!("--{name}={value}: not supported by Treering; remove the flag"),
                     only => format!("--{name}={value}: Treering supports only the value {only}"),
                 });
             }
         } else {
-            self.line.without_effect.insert(name.to_owned());
+            self.line.ignored.insert(name.to_owned());
         }
         Ok(())
     }
 
-    fn flagfile(&mut self, path: &str, depth: usize) -> Result<(), String> {
+    fn read_flagfile(&mut self, path: &str, depth: usize) -> Result<(), String> {
         if depth == FLAGFILE_DEPTH_MAX {
             return Err(format!("--flagfile={path}: flag files are nested more than {depth} deep"));
         }
@@ -173,18 +173,18 @@ impl Parser {
             .map_err(|error| format!("--flagfile={path}: cannot read the file: {error}"))?;
         let lines = text.lines().map(str::trim);
         let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-        self.arguments(lines.map(str::to_owned).collect(), depth + 1)
+        self.parse_arguments(lines.map(str::to_owned).collect(), depth + 1)
     }
 }
 
 /// Returns true if both strings parse to the same value of type `kind`. For example, `0` equals
 /// `false` as a boolean and `1` equals `1.0` as a number.
-fn is_same(kind: Kind, text: &str, other: &str) -> bool {
+fn values_equal(kind: Kind, text: &str, other: &str) -> bool {
     use table::FlagValue;
-    let truth = |text: &str| <bool as FlagValue>::parse(text).ok();
+    let boolean = |text: &str| <bool as FlagValue>::parse(text).ok();
     let number = |text: &str| <f64 as FlagValue>::parse(text).ok();
     match kind {
-        Kind::Bool => truth(text).is_some() && truth(text) == truth(other),
+        Kind::Bool => boolean(text).is_some() && boolean(text) == boolean(other),
         Kind::Integer | Kind::Float => number(text).is_some() && number(text) == number(other),
         Kind::Text => text == other,
     }
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_of_gflags_means_the_same() {
+    fn all_gflags_syntaxes_are_accepted() {
         for line in ["--num=5", "-num=5", "--num 5", "-num 5", "--num=7 --num=0x5"] {
             assert_eq!(parsed(line).unwrap().flags.num, 5, "{line}");
         }
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_flag_is_one_line_with_the_nearest_name() {
+    fn unknown_flag_error_suggests_nearest_name() {
         let error = parsed("--bloom_bit=10").unwrap_err();
         assert_eq!(error, "--bloom_bit: unknown flag; did you mean --bloom_bits?");
         let error = parsed("--zzzzqqq=10").unwrap_err();
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_would_change_the_measurement_are_refused_at_other_values() {
+    fn fixed_value_flags_reject_other_values() {
         assert!(
             parsed("--compaction_style=0 --noenable_blob_files --inplace_update_support=0").is_ok()
         );
@@ -239,19 +239,19 @@ mod tests {
         assert!(parsed("--use_uint64_comparator").is_err());
         let line =
             parsed("--cache_numshardbits=6 --memtablerep=skip_list --num_levels -1").unwrap();
-        let names: Vec<&str> = line.without_effect.iter().map(String::as_str).collect();
+        let names: Vec<&str> = line.ignored.iter().map(String::as_str).collect();
         assert_eq!(names, ["cache_numshardbits", "memtablerep", "num_levels"]);
     }
 
     #[test]
-    fn a_wrong_value_names_the_flag_and_the_reason() {
+    fn invalid_value_error_names_flag_and_reason() {
         assert_eq!(parsed("--num=many").unwrap_err(), "--num=many: not an integer");
         assert_eq!(parsed("--num").unwrap_err(), "--num: missing value");
         assert!(parsed("--sync=maybe").unwrap_err().contains("not a boolean"));
     }
 
     #[test]
-    fn a_flag_file_that_names_itself_is_an_error() {
+    fn recursive_flagfile_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("flags");
         std::fs::write(&path, format!("# loop\n--num=9\n--flagfile={}\n", path.display())).unwrap();

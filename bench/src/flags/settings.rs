@@ -6,7 +6,7 @@ use crate::generate::key::KeyFormat;
 use crate::generate::mixgraph::MixOptions;
 use crate::generate::shuffle::SHUFFLE_COUNT_MAX;
 use crate::generate::value::ValueSize;
-use crate::list::{self, Effect, Item};
+use crate::benchmarks::{self, Effect, ListEntry};
 use std::path::PathBuf;
 
 /// The part of the default memory limit that is reserved for background jobs, filters and indexes.
@@ -44,7 +44,7 @@ pub(crate) enum Filter {
 
 /// The I/O backend.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Io {
+pub(crate) enum IoBackend {
     Auto,
     Uring,
     Posix,
@@ -52,11 +52,11 @@ pub(crate) enum Io {
 
 /// Storage engine settings. The `engine` module converts them to `treering_lsm::Options`.
 #[derive(Clone, Debug)]
-pub(crate) struct Tuning {
+pub(crate) struct EngineSettings {
     pub(crate) memory_limit: u64,
     pub(crate) write_buffer_bytes: u64,
     pub(crate) jobs: usize,
-    pub(crate) io: Io,
+    pub(crate) io: IoBackend,
     pub(crate) direct_io: bool,
     pub(crate) open_files: Option<usize>,
     pub(crate) block_bytes: u32,
@@ -82,9 +82,9 @@ pub(crate) struct SineRate {
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) flags: Flags,
-    pub(crate) items: Vec<Item>,
+    pub(crate) items: Vec<ListEntry>,
     /// From `--verify_benchmarks`: the benchmark list of each earlier process that wrote the data.
-    pub(crate) earlier: Option<Vec<Vec<Item>>>,
+    pub(crate) previous_lists: Option<Vec<Vec<ListEntry>>>,
     pub(crate) directory: PathBuf,
     pub(crate) seed: u64,
     /// Whether to use an existing database instead of replacing it.
@@ -94,7 +94,7 @@ pub(crate) struct Settings {
     pub(crate) may_destroy: bool,
     pub(crate) create_if_missing: bool,
     pub(crate) value_size: ValueSize,
-    pub(crate) tuning: Tuning,
+    pub(crate) tuning: EngineSettings,
     pub(crate) sine: Option<SineRate>,
     /// Notices for stderr about flags that were ignored or adjusted.
     pub(crate) notes: Vec<String>,
@@ -108,28 +108,28 @@ impl Settings {
     pub(crate) fn new(line: CommandLine, clock_seed: u64) -> Result<Settings, String> {
         let flags = line.flags;
         let mut notes = Vec::new();
-        if !line.without_effect.is_empty() {
+        if !line.ignored.is_empty() {
             let names: Vec<String> =
-                line.without_effect.iter().map(|name| format!("--{name}")).collect();
+                line.ignored.iter().map(|name| format!("--{name}")).collect();
             notes.push(format!("ignored flags: {}", names.join(" ")));
         }
-        let items = list::parse(&flags.benchmarks)?;
-        let earlier = match flags.verify_benchmarks.as_str() {
+        let items = benchmarks::parse(&flags.benchmarks)?;
+        let previous_lists = match flags.verify_benchmarks.as_str() {
             "" => None,
-            lists => Some(list::parse_earlier(lists)?),
+            lists => Some(benchmarks::parse_previous_lists(lists)?),
         };
         check_ranges(&flags)?;
-        check_list(&flags, &items, earlier.as_deref().unwrap_or_default(), &line.given)?;
+        check_benchmarks(&flags, &items, previous_lists.as_deref().unwrap_or_default(), &line.explicit)?;
         let tuning = tuning(&flags, &mut notes)?;
         let keep = flags.use_existing_db || flags.readonly;
-        let is_compute = items.iter().all(|item| item.name.is_compute());
-        let fills = items.iter().any(|item| item.name.effect == Effect::Fills);
+        let is_compute = items.iter().all(|item| item.benchmark.is_compute());
+        let fills = items.iter().any(|item| item.benchmark.effect == Effect::Fills);
         Ok(Settings {
             keep_database: keep || is_compute,
-            may_destroy: !keep && (fills || line.given.contains("use_existing_db")),
+            may_destroy: !keep && (fills || line.explicit.contains("use_existing_db")),
             create_if_missing: !keep,
             items,
-            earlier,
+            previous_lists,
             directory: directory(&flags),
             seed: if flags.seed == 0 { clock_seed } else { flags.seed as u64 },
             value_size: value_size(&flags)?,
@@ -151,7 +151,7 @@ impl Settings {
     }
 
     /// Returns the parameters of the `mixgraph` benchmark.
-    pub(crate) fn mix(&self) -> MixOptions {
+    pub(crate) fn mix_options(&self) -> MixOptions {
         let flags = &self.flags;
         MixOptions {
             num: flags.num as u64,
@@ -174,7 +174,7 @@ impl Settings {
     }
 }
 
-fn within<T: PartialOrd + std::fmt::Display>(
+fn check_range<T: PartialOrd + std::fmt::Display>(
     name: &str,
     value: T,
     min: T,
@@ -188,26 +188,26 @@ fn within<T: PartialOrd + std::fmt::Display>(
 }
 
 fn check_ranges(flags: &Flags) -> Result<(), String> {
-    within("num", flags.num, 1, i64::MAX / 4096)?;
-    within("threads", flags.threads, 1, THREADS_MAX)?;
-    within("duration", flags.duration, 0, i32::MAX)?;
-    within("ops_between_duration_checks", flags.ops_between_duration_checks, 1, i32::MAX)?;
-    within("batch_size", flags.batch_size, 1, 10_000_000)?;
-    within("key_size", flags.key_size, 1, KEY_BYTES_MAX - 1)?;
-    within("prefix_size", flags.prefix_size, 0, flags.key_size - 1)?;
-    within("keys_per_prefix", flags.keys_per_prefix, 0, flags.num)?;
-    within("value_size", flags.value_size, 0, VALUE_BYTES_MAX)?;
-    within("value_size_max", flags.value_size_max, 0, VALUE_BYTES_MAX)?;
-    within("value_size_min", flags.value_size_min, 0, VALUE_BYTES_MAX)?;
-    within("compression_ratio", flags.compression_ratio, 0.0, 1.0)?;
-    within("read_random_exp_range", flags.read_random_exp_range, 0.0, 1e6)?;
-    within("multiread_stride", flags.multiread_stride, 0, flags.num)?;
-    within("readwritepercent", flags.readwritepercent, 0, 100)?;
-    within("seek_nexts", flags.seek_nexts, 0, i32::MAX)?;
-    within("max_scan_distance", flags.max_scan_distance, 0, i64::MAX)?;
-    within("stats_interval", flags.stats_interval, 0, i64::MAX)?;
-    within("stats_interval_seconds", flags.stats_interval_seconds, 0, 1 << 32)?;
-    within("report_interval_seconds", flags.report_interval_seconds, 0, 1 << 32)?;
+    check_range("num", flags.num, 1, i64::MAX / 4096)?;
+    check_range("threads", flags.threads, 1, THREADS_MAX)?;
+    check_range("duration", flags.duration, 0, i32::MAX)?;
+    check_range("ops_between_duration_checks", flags.ops_between_duration_checks, 1, i32::MAX)?;
+    check_range("batch_size", flags.batch_size, 1, 10_000_000)?;
+    check_range("key_size", flags.key_size, 1, KEY_BYTES_MAX - 1)?;
+    check_range("prefix_size", flags.prefix_size, 0, flags.key_size - 1)?;
+    check_range("keys_per_prefix", flags.keys_per_prefix, 0, flags.num)?;
+    check_range("value_size", flags.value_size, 0, VALUE_BYTES_MAX)?;
+    check_range("value_size_max", flags.value_size_max, 0, VALUE_BYTES_MAX)?;
+    check_range("value_size_min", flags.value_size_min, 0, VALUE_BYTES_MAX)?;
+    check_range("compression_ratio", flags.compression_ratio, 0.0, 1.0)?;
+    check_range("read_random_exp_range", flags.read_random_exp_range, 0.0, 1e6)?;
+    check_range("multiread_stride", flags.multiread_stride, 0, flags.num)?;
+    check_range("readwritepercent", flags.readwritepercent, 0, 100)?;
+    check_range("seek_nexts", flags.seek_nexts, 0, i32::MAX)?;
+    check_range("max_scan_distance", flags.max_scan_distance, 0, i64::MAX)?;
+    check_range("stats_interval", flags.stats_interval, 0, i64::MAX)?;
+    check_range("stats_interval_seconds", flags.stats_interval_seconds, 0, 1 << 32)?;
+    check_range("report_interval_seconds", flags.report_interval_seconds, 0, 1 << 32)?;
     if flags.multiread_stride > 0
         && flags.multiread_stride.saturating_mul(flags.batch_size) > flags.num
     {
@@ -228,31 +228,31 @@ fn check_ranges(flags: &Flags) -> Result<(), String> {
         ("mix_put_ratio", flags.mix_put_ratio),
         ("mix_seek_ratio", flags.mix_seek_ratio),
     ] {
-        within(name, ratio, 0.0, 1e9)?;
+        check_range(name, ratio, 0.0, 1e9)?;
     }
     if flags.mix_get_ratio + flags.mix_put_ratio + flags.mix_seek_ratio <= 0.0 {
         return Err("--mix_get_ratio=0: at least one of the get, put and seek ratios must be positive".to_owned());
     }
-    within("mix_max_value_size", flags.mix_max_value_size, 11, i64::from(VALUE_BYTES_MAX))?;
-    within("mix_max_scan_len", flags.mix_max_scan_len, 1, i64::MAX)?;
-    within("keyrange_num", flags.keyrange_num, 0, flags.num.min(1 << 24))?;
+    check_range("mix_max_value_size", flags.mix_max_value_size, 11, i64::from(VALUE_BYTES_MAX))?;
+    check_range("mix_max_scan_len", flags.mix_max_scan_len, 1, i64::MAX)?;
+    check_range("keyrange_num", flags.keyrange_num, 0, flags.num.min(1 << 24))?;
     Ok(())
 }
 
-fn check_list(
+fn check_benchmarks(
     flags: &Flags,
-    items: &[Item],
-    earlier: &[Vec<Item>],
-    given: &std::collections::BTreeSet<String>,
+    items: &[ListEntry],
+    previous_lists: &[Vec<ListEntry>],
+    explicit: &std::collections::BTreeSet<String>,
 ) -> Result<(), String> {
-    let has = |effect| items.iter().find(|item| item.name.effect == effect);
-    let earlier = earlier.iter().flatten();
+    let has = |effect| items.iter().find(|item| item.benchmark.effect == effect);
+    let previous_lists = previous_lists.iter().flatten();
     let has_name =
-        |name: &str| items.iter().chain(earlier.clone()).any(|item| item.name.name == name);
+        |name: &str| items.iter().chain(previous_lists.clone()).any(|item| item.benchmark.name == name);
     if flags.readonly
         && let Some(item) = has(Effect::Writes).or(has(Effect::Fills))
     {
-        let name = item.name.name;
+        let name = item.benchmark.name;
         return Err(format!("--readonly: benchmark {name} writes to the database; remove the flag or the benchmark"));
     }
     if has_name("filluniquerandom") && flags.num as u64 > SHUFFLE_COUNT_MAX {
@@ -267,7 +267,7 @@ fn check_list(
             flags.writes
         ));
     }
-    if !flags.verify_benchmarks.is_empty() && !given.contains("seed") {
+    if !flags.verify_benchmarks.is_empty() && !explicit.contains("seed") {
         return Err("--verify_benchmarks: requires the --seed that was used to write the data".to_owned());
     }
     Ok(())
@@ -301,7 +301,7 @@ fn value_size(flags: &Flags) -> Result<ValueSize, String> {
 }
 
 fn sine(flags: &Flags) -> Result<Option<SineRate>, String> {
-    within("sine_mix_rate_noise", flags.sine_mix_rate_noise, 0.0, 1.0)?;
+    check_range("sine_mix_rate_noise", flags.sine_mix_rate_noise, 0.0, 1.0)?;
     Ok(flags.sine_mix_rate.then_some(SineRate {
         curve: [flags.sine_a, flags.sine_b, flags.sine_c, flags.sine_d],
         noise: flags.sine_mix_rate_noise,
@@ -309,59 +309,59 @@ fn sine(flags: &Flags) -> Result<Option<SineRate>, String> {
     }))
 }
 
-fn tuning(flags: &Flags, notes: &mut Vec<String>) -> Result<Tuning, String> {
-    let cache_bytes = within("cache_size", flags.cache_size, 0, 1 << 50)? as u64;
+fn tuning(flags: &Flags, notes: &mut Vec<String>) -> Result<EngineSettings, String> {
+    let cache_bytes = check_range("cache_size", flags.cache_size, 0, 1 << 50)? as u64;
     let write_buffer_bytes =
-        within("write_buffer_size", flags.write_buffer_size, 16 << 10, 1 << 30)? as u64;
-    let buffers = within("max_write_buffer_number", flags.max_write_buffer_number, 1, 1 << 20)?;
+        check_range("write_buffer_size", flags.write_buffer_size, 16 << 10, 1 << 30)? as u64;
+    let buffers = check_range("max_write_buffer_number", flags.max_write_buffer_number, 1, 1 << 20)?;
     let derived = cache_bytes
         + write_buffer_bytes * u64::from(buffers.max(3) as u32)
         + METADATA_AND_JOBS_BYTES;
-    let trigger = within(
+    let trigger = check_range(
         "level0_file_num_compaction_trigger",
         flags.level0_file_num_compaction_trigger,
         1,
         i32::MAX,
     )? as u32;
-    let mut limited = |name: &str, value: u64, max: u64| {
+    let mut clamp_to_max = |name: &str, value: u64, max: u64| {
         if value > max {
             notes.push(format!("--{name}={value}: using Treering's maximum of {max}"));
         }
         value.min(max)
     };
-    let level0_tables = limited("level0_file_num_compaction_trigger", trigger.into(), 64) as u32;
-    let jobs = within("max_background_jobs", flags.max_background_jobs, 1, i32::MAX)?;
-    let jobs = limited("max_background_jobs", jobs as u64, 64) as usize;
+    let level0_tables = clamp_to_max("level0_file_num_compaction_trigger", trigger.into(), 64) as u32;
+    let jobs = check_range("max_background_jobs", flags.max_background_jobs, 1, i32::MAX)?;
+    let jobs = clamp_to_max("max_background_jobs", jobs as u64, 64) as usize;
     let codec = codec(&flags.compression_type, notes)?;
-    Ok(Tuning {
+    Ok(EngineSettings {
         memory_limit: if flags.memory_limit == 0 { derived } else { flags.memory_limit },
         write_buffer_bytes,
         jobs,
         io: match flags.io.as_str() {
-            "auto" => Io::Auto,
-            "uring" => Io::Uring,
-            "posix" => Io::Posix,
+            "auto" => IoBackend::Auto,
+            "uring" => IoBackend::Uring,
+            "posix" => IoBackend::Posix,
             other => return Err(format!("--io={other}: unknown backend; use auto, uring or posix")),
         },
         direct_io: flags.use_direct_reads || flags.use_direct_io_for_flush_and_compaction,
         open_files: usize::try_from(flags.open_files).ok().map(|count| count.max(1)),
-        block_bytes: within("block_size", flags.block_size, 1 << 10, 1 << 20)? as u32,
+        block_bytes: check_range("block_size", flags.block_size, 1 << 10, 1 << 20)? as u32,
         codec,
         first_compressed_level: flags.min_level_to_compress.max(0) as usize,
         filter: filter(flags)?,
-        table_bytes: within(
+        table_bytes: check_range(
             "target_file_size_base",
             flags.target_file_size_base,
             16 << 10,
             1 << 30,
         )? as u64,
-        level_base_bytes: within(
+        level_base_bytes: check_range(
             "max_bytes_for_level_base",
             flags.max_bytes_for_level_base,
             16 << 10,
             1 << 50,
         )?,
-        level_fanout: within(
+        level_fanout: check_range(
             "max_bytes_for_level_multiplier",
             flags.max_bytes_for_level_multiplier,
             2.0,
@@ -390,7 +390,7 @@ fn codec(name: &str, notes: &mut Vec<String>) -> Result<Codec, String> {
 fn filter(flags: &Flags) -> Result<Filter, String> {
     let bits = match flags.bloom_bits {
         ..0 => 10,
-        bits => within("bloom_bits", bits, 0, 40)? as u8,
+        bits => check_range("bloom_bits", bits, 0, 40)? as u8,
     };
     match (flags.filter_policy.as_str(), bits) {
         ("blocked" | "standard", 0) => Ok(Filter::None),
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_a_valid_run() {
+    fn default_flags_are_valid() {
         let settings = settings("").unwrap();
         assert_eq!(settings.seed, 77);
         assert_eq!(settings.tuning.memory_limit, (8 + 3 * 64 + 64) << 20);
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn every_wrong_value_is_one_line_that_names_the_flag() {
+    fn invalid_values_give_one_line_errors() {
         for (line, start) in [
             ("--num=0", "--num=0: must be between 1 and "),
             ("--threads=0", "--threads=0: must be between 1 and 1024"),
@@ -452,12 +452,12 @@ mod tests {
     }
 
     #[test]
-    fn open_files_reaches_the_engine() {
+    fn open_files_is_passed_to_engine() {
         assert_eq!(settings("--open_files=500").unwrap().tuning.open_files, Some(500));
     }
 
     #[test]
-    fn the_flags_of_benchmark_sh_are_understood() {
+    fn accepts_flags_from_rocksdb_benchmark_sh() {
         let settings = settings(
             "--benchmarks=fillseq,stats --use_existing_db=0 --sync=0 --level0_file_num_compaction_trigger=10485760 \
              --level0_slowdown_writes_trigger=20 --level0_stop_writes_trigger=30 --max_background_jobs=16 \

@@ -253,19 +253,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_are_read_as_gflags_reads_them_and_no_others() {
+    fn number_parsing_matches_gflags() {
         assert_eq!(<i64 as FlagValue>::parse("0x10"), Ok(16));
         assert_eq!(<i64 as FlagValue>::parse("-5"), Ok(-5));
         assert!(<u64 as FlagValue>::parse("-5").is_err());
         assert!(<i32 as FlagValue>::parse("2147483648").is_err());
-        for wrong in ["", "-", "1k", "1e6", " 1", "--1", "0x", "1.5"] {
-            assert!(<i64 as FlagValue>::parse(wrong).is_err(), "{wrong:?}");
+        for invalid in ["", "-", "1k", "1e6", " 1", "--1", "0x", "1.5"] {
+            assert!(<i64 as FlagValue>::parse(invalid).is_err(), "{invalid:?}");
         }
         assert!(<f64 as FlagValue>::parse("inf").is_err());
     }
 
     #[test]
-    fn every_default_passes_its_own_parser() {
+    fn defaults_round_trip_through_parser() {
         let defaults = Flags::default();
         let mut flags = Flags::default();
         for flag in TABLE {

@@ -55,7 +55,7 @@ impl KeyFormat {
 
     /// Changes `key` to have a prefix that no fill writes, by putting a `1` in the prefix padding.
     /// Used by `--seek_missing_prefix`, which requires a prefix longer than 8 bytes.
-    pub(crate) fn spoil_prefix(&self, key: &mut [u8]) {
+    pub(crate) fn set_missing_prefix(&self, key: &mut [u8]) {
         key[8] = b'1';
     }
 
@@ -67,7 +67,7 @@ impl KeyFormat {
 
     /// Decodes the number of `key`. Returns `None` unless it is a key in this format for a number
     /// below `num`.
-    pub(crate) fn number(&self, key: &[u8]) -> Option<u64> {
+    pub(crate) fn decode(&self, key: &[u8]) -> Option<u64> {
         if key.len() != self.key_size {
             return None;
         }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_reads_back_as_its_number_in_every_form() {
+    fn keys_round_trip_in_every_format() {
         for (key_size, prefix_size, keys_per_prefix) in
             [(16, 0, 0), (8, 0, 0), (4, 0, 0), (20, 4, 10), (32, 12, 100), (12, 8, 3)]
         {
@@ -97,11 +97,11 @@ mod tests {
             let mut key = format.buffer();
             for number in [0, 1, 255, 256, 999] {
                 format.write(number, &mut key);
-                assert_eq!(format.number(&key), Some(number), "{format:?}");
+                assert_eq!(format.decode(&key), Some(number), "{format:?}");
             }
             if key_size > prefix_size + 8 {
                 key[key_size - 1] ^= 0x80;
-                assert_eq!(format.number(&key), None, "{format:?}: wrong padding");
+                assert_eq!(format.decode(&key), None, "{format:?}: wrong padding");
             }
         }
         let plain = KeyFormat { key_size: 16, prefix_size: 0, keys_per_prefix: 0, num: 1000 };

@@ -23,9 +23,9 @@ impl Mersenne64 {
         let mut state = Box::new([0; LENGTH_64]);
         state[0] = seed;
         for i in 1..LENGTH_64 {
-            let before = state[i - 1];
+            let previous = state[i - 1];
             state[i] = 6_364_136_223_846_793_005u64
-                .wrapping_mul(before ^ (before >> 62))
+                .wrapping_mul(previous ^ (previous >> 62))
                 .wrapping_add(i as u64);
         }
         Mersenne64 { state, next: LENGTH_64 }
@@ -71,9 +71,9 @@ impl Mersenne32 {
         let mut state = Box::new([0; LENGTH_32]);
         state[0] = seed;
         for i in 1..LENGTH_32 {
-            let before = state[i - 1];
+            let previous = state[i - 1];
             state[i] =
-                1_812_433_253u32.wrapping_mul(before ^ (before >> 30)).wrapping_add(i as u32);
+                1_812_433_253u32.wrapping_mul(previous ^ (previous >> 30)).wrapping_add(i as u32);
         }
         Mersenne32 { state, next: LENGTH_32 }
     }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_64_bit_stream_never_departs_from_the_published_one() {
+    fn mt19937_64_matches_published_vectors() {
         let mut random = Mersenne64::new(5489);
         let first = [random.next(), random.next(), random.next()];
         assert_eq!(first, [14514284786278117030, 4620546740167642908, 13109570281517897720]);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_32_bit_stream_never_departs_from_the_published_one() {
+    fn mt19937_matches_published_vectors() {
         let mut random = Mersenne32::new(5489);
         assert_eq!(random.next(), 3499211612);
         let mut random = Mersenne32::new(5489);

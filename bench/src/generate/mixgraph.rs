@@ -6,8 +6,8 @@
 //! rounding match RocksDB.
 
 use crate::generate::mersenne::Mersenne64;
-use crate::generate::stream::ReadDraws;
-use crate::generate::value::{ValuePlace, ValueStream};
+use crate::generate::stream::ReadKeyStream;
+use crate::generate::value::{ValueSpan, ValueStream};
 
 /// RocksDB's cap on the value size, which applies regardless of the flags.
 const VALUE_BYTES_MAX: i64 = 1 << 20;
@@ -37,13 +37,13 @@ pub(crate) struct MixOptions {
 #[derive(Debug, PartialEq)]
 pub(crate) enum MixOperation {
     Get { number: u64 },
-    Put { number: u64, value: ValuePlace },
+    Put { number: u64, value: ValueSpan },
     Seek { number: u64, scan_length: u64 },
 }
 
 /// The operation sequence of one thread.
 pub(crate) struct MixStream {
-    draws: ReadDraws,
+    draws: ReadKeyStream,
     pub(crate) values: ValueStream,
     options: MixOptions,
     /// Cumulative shares of gets, puts and seeks.
@@ -53,7 +53,7 @@ pub(crate) struct MixStream {
 
 impl MixStream {
     /// Creates the stream for one thread.
-    pub(crate) fn new(draws: ReadDraws, values: ValueStream, options: MixOptions) -> MixStream {
+    pub(crate) fn new(draws: ReadKeyStream, values: ValueStream, options: MixOptions) -> MixStream {
         let ratios = [options.get_ratio, options.put_ratio, options.seek_ratio];
         let total: f64 = ratios.iter().sum();
         let mut bound = 0;
@@ -61,15 +61,15 @@ impl MixStream {
             bound += (SHARE_COUNT * (ratio / total)).ceil() as u64;
             bound
         });
-        let ranged = options.keyrange_dist.iter().any(|parameter| *parameter != 0.0);
-        let ranges = ranged.then(|| KeyRanges::new(&options));
+        let has_ranges = options.keyrange_dist.iter().any(|parameter| *parameter != 0.0);
+        let ranges = has_ranges.then(|| KeyRanges::new(&options));
         MixStream { draws, values, options, shares, ranges }
     }
 
     /// Returns the next operation.
     pub(crate) fn next(&mut self) -> MixOperation {
-        self.draws.choose_database();
-        let draw = self.draws.number();
+        self.draws.skip_database_selection();
+        let draw = self.draws.next_number();
         let unit = draw as f64 / self.options.num as f64;
         let number = self.key(draw, unit);
         let share = draw % self.shares[2];
@@ -202,7 +202,7 @@ mod tests {
 
     fn counts(options: MixOptions, operations: usize) -> [u64; 3] {
         let values = ValueStream::new(ValueBuffer::new(0.5, 1 << 20), ValueSize::Fixed(100), 0);
-        let draws = ReadDraws::new(Mersenne64::new(1235), options.num, 0.0);
+        let draws = ReadKeyStream::new(Mersenne64::new(1235), options.num, 0.0);
         let num = options.num;
         let mut stream = MixStream::new(draws, values, options);
         let mut counts = [0; 3];
@@ -225,12 +225,12 @@ mod tests {
     }
 
     #[test]
-    fn the_shares_of_the_operations_are_those_asked_for() {
+    fn operation_mix_matches_ratios() {
         let [gets, puts, seeks] = counts(options(), 20_000);
         assert!((16_300..16_900).contains(&gets), "{gets}");
         assert!((2600..3000).contains(&puts), "{puts}");
         assert!((500..700).contains(&seeks), "{seeks}");
-        let even = MixOptions { key_dist: [0.0, 0.0], ..options() };
-        assert_eq!(counts(even, 20_000), [gets, puts, seeks], "the key distribution must not affect the operation mix");
+        let uniform = MixOptions { key_dist: [0.0, 0.0], ..options() };
+        assert_eq!(counts(uniform, 20_000), [gets, puts, seeks], "the key distribution must not affect the operation mix");
     }
 }

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_key_is_lost_or_doubled() {
+    fn shuffle_is_a_permutation() {
         for count in [0, 1, 2, 3, 1000, 65_535, 65_536, 70_001] {
             let mut numbers = shuffled(count, 42);
             numbers.sort_unstable();

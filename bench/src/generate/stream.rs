@@ -6,7 +6,7 @@
 //! one number per key. Sequential writes use none.
 
 use crate::generate::mersenne::Mersenne64;
-use crate::generate::value::{ValuePlace, ValueStream};
+use crate::generate::value::{ValueSpan, ValueStream};
 use std::sync::Arc;
 
 /// The order in which a benchmark writes keys.
@@ -41,7 +41,7 @@ impl WriteStream {
 
     /// Returns the next key number and the location of its value in the value buffer.
     #[inline]
-    pub(crate) fn next(&mut self) -> (u64, ValuePlace) {
+    pub(crate) fn next(&mut self) -> (u64, ValueSpan) {
         let first_of_batch = self.written.is_multiple_of(self.entries_per_batch);
         let number = match &self.order {
             KeyOrder::Sequential => self.written,
@@ -118,7 +118,7 @@ impl ReadWriteStream {
 
     /// Returns the next key number, with a value for a write or `None` for a read.
     #[inline]
-    pub(crate) fn next(&mut self) -> (u64, Option<ValuePlace>) {
+    pub(crate) fn next(&mut self) -> (u64, Option<ValueSpan>) {
         self.random.next();
         let number = self.random.next() % self.bound;
         let is_read = self.done % 100 < self.read_percent;
@@ -128,34 +128,34 @@ impl ReadWriteStream {
 }
 
 /// Random key numbers for the read benchmarks.
-pub(crate) struct ReadDraws {
+pub(crate) struct ReadKeyStream {
     random: Mersenne64,
     num: u64,
     /// The value of `--read_random_exp_range`. 0 is uniform, and larger values are more skewed.
     exp_range: f64,
 }
 
-impl ReadDraws {
+impl ReadKeyStream {
     /// Creates the stream for one thread.
-    pub(crate) fn new(random: Mersenne64, num: u64, exp_range: f64) -> ReadDraws {
-        ReadDraws { random, num, exp_range }
+    pub(crate) fn new(random: Mersenne64, num: u64, exp_range: f64) -> ReadKeyStream {
+        ReadKeyStream { random, num, exp_range }
     }
 
     /// Discards the random number that RocksDB uses to select a database.
     #[inline]
-    pub(crate) fn choose_database(&mut self) {
+    pub(crate) fn skip_database_selection(&mut self) {
         self.random.next();
     }
 
     /// Returns a uniformly distributed key number.
     #[inline]
-    pub(crate) fn even(&mut self) -> u64 {
+    pub(crate) fn next_uniform(&mut self) -> u64 {
         self.random.next() % self.num
     }
 
     /// Returns a key number, skewed according to `exp_range`.
     #[inline]
-    pub(crate) fn number(&mut self) -> u64 {
+    pub(crate) fn next_number(&mut self) -> u64 {
         let draw = self.random.next();
         if self.exp_range == 0.0 { draw % self.num } else { self.skewed(draw) }
     }
@@ -185,15 +185,15 @@ mod tests {
     fn contents(mut stream: WriteStream, count: usize) -> BTreeMap<u64, [u8; 4]> {
         let mut entries = BTreeMap::new();
         for _ in 0..count {
-            let (number, place) = stream.next();
-            let value = stream.values.at(place);
+            let (number, span) = stream.next();
+            let value = stream.values.at(span);
             entries.insert(number, [value[0], value[1], value[2], value[3]]);
         }
         entries
     }
 
     #[test]
-    fn fillrandom_never_differs_from_rocksdb() {
+    fn fillrandom_matches_rocksdb() {
         // The data written by RocksDB 7.8.3 for `db_bench --benchmarks=fillrandom --num=100
         // --writes=5 --seed=7`, dumped with `ldb`.
         let written = BTreeMap::from([
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn filluniquerandom_never_differs_from_rocksdb() {
+    fn filluniquerandom_matches_rocksdb() {
         // The keys written by RocksDB 7.8.3 for `filluniquerandom --writes=6 --seed=7`. The sizes
         // cover both sides of the change of shuffle algorithm at 65,536 keys.
         for (num, numbers) in [
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_burns_one_draw_and_not_one_per_key() {
+    fn batch_discards_one_random_number() {
         let mut single = WriteStream::new(Mersenne64::new(8), KeyOrder::Random(1000), values(), 1);
         let mut batched = WriteStream::new(Mersenne64::new(8), KeyOrder::Random(1000), values(), 3);
         let mut random = Mersenne64::new(8);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_and_writes_come_in_rounds_of_a_hundred() {
+    fn reads_and_writes_repeat_in_cycles_of_100() {
         let mut stream = ReadWriteStream::new(Mersenne64::new(1), 1000, values(), 90);
         let writes: Vec<bool> = (0..200).map(|_| stream.next().1.is_some()).collect();
         assert!(writes.iter().enumerate().all(|(i, is_write)| *is_write == (i % 100 >= 90)));

@@ -61,8 +61,8 @@ impl ValueBuffer {
 
     /// Returns the bytes of the value at `span`.
     #[inline]
-    pub(crate) fn at(&self, place: ValuePlace) -> &[u8] {
-        &self.0[place.position..place.position + place.length]
+    pub(crate) fn at(&self, span: ValueSpan) -> &[u8] {
+        &self.0[span.position..span.position + span.length]
     }
 
     /// Returns the entire buffer.
@@ -73,7 +73,7 @@ impl ValueBuffer {
 
 /// The offset and length of a value in the `ValueBuffer`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct ValuePlace {
+pub(crate) struct ValueSpan {
     pub(crate) position: usize,
     pub(crate) length: usize,
 }
@@ -96,7 +96,7 @@ impl ValueStream {
 
     /// Returns the next value, with a size from the stream's distribution.
     #[inline]
-    pub(crate) fn next(&mut self) -> ValuePlace {
+    pub(crate) fn next(&mut self) -> ValueSpan {
         let length = match self.size {
             ValueSize::Fixed(size) => size,
             ValueSize::Uniform(min, max) => {
@@ -109,19 +109,19 @@ impl ValueStream {
 
     /// Returns the next value with the given `length`, which must not exceed the buffer size.
     #[inline]
-    pub(crate) fn take(&mut self, length: usize) -> ValuePlace {
+    pub(crate) fn take(&mut self, length: usize) -> ValueSpan {
         if self.position + length > self.buffer.0.len() {
             self.position = 0;
         }
         let position = self.position;
         self.position += length;
-        ValuePlace { position, length }
+        ValueSpan { position, length }
     }
 
     /// Returns the bytes of the value at `span`.
     #[inline]
-    pub(crate) fn at(&self, place: ValuePlace) -> &[u8] {
-        self.buffer.at(place)
+    pub(crate) fn at(&self, span: ValueSpan) -> &[u8] {
+        self.buffer.at(span)
     }
 
     fn normal(&mut self, min: usize, max: usize) -> usize {
@@ -139,20 +139,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_follow_each_other_and_start_again_at_the_end() {
+    fn values_are_consecutive_and_wrap_around() {
         let buffer = ValueBuffer::new(0.5, 100);
         assert_eq!(buffer.bytes().len(), 1_048_600);
         let mut values = ValueStream::new(Arc::clone(&buffer), ValueSize::Fixed(100), 1);
-        let places: Vec<ValuePlace> = (0..10_487).map(|_| values.next()).collect();
-        assert_eq!(places[1].position, 100);
-        assert_eq!(places[10_485].position, 1_048_500);
-        assert_eq!(places[10_486].position, 0);
-        let first = values.at(places[0]);
+        let spans: Vec<ValueSpan> = (0..10_487).map(|_| values.next()).collect();
+        assert_eq!(spans[1].position, 100);
+        assert_eq!(spans[10_485].position, 1_048_500);
+        assert_eq!(spans[10_486].position, 0);
+        let first = values.at(spans[0]);
         assert_eq!(first[..50], first[50..], "the second half of a piece must repeat the first");
     }
 
     #[test]
-    fn drawn_lengths_stay_in_their_bounds_and_repeat() {
+    fn random_sizes_are_bounded_and_reproducible() {
         let buffer = ValueBuffer::new(0.5, 500);
         for size in [ValueSize::Uniform(10, 500), ValueSize::Normal(10, 500)] {
             let lengths = |seed| {

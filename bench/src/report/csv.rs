@@ -28,14 +28,14 @@ pub(crate) fn report(
     stop: &Receiver<()>,
 ) {
     let start = Instant::now();
-    let mut before = 0;
+    let mut previous_total = 0;
     while stop.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
         let total: u64 = counts.iter().map(|count| count.0.load(Ordering::Relaxed)).sum();
         let seconds = start.elapsed().as_secs_f64().round();
-        if let Err(error) = writeln!(file, "{seconds},{}", total - before) {
+        if let Err(error) = writeln!(file, "{seconds},{}", total - previous_total) {
             eprintln!("cannot write the report file: {error}; continuing without it");
             break;
         }
-        before = total;
+        previous_total = total;
     }
 }

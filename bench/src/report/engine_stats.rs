@@ -1,7 +1,7 @@
 //! Formats engine statistics in the text layout that RocksDB's scripts parse.
 //!
 //! RocksDB's `tools/benchmark.sh` greps for `^Uptime(secs)`, `^Cumulative writes`,
-//! `^Cumulative stall`, `^Stalls(count)`, `^Cumulative compaction`, `^Flush(GB)`, `^ Sum` and
+//! `^Cumulative stall`, `^Stalls(count)`, `^Cumulative compaction`, `^Flush(GB)`, `^ Totals` and
 //! `^Blob file count`, and selects columns by position. The columns therefore match RocksDB up to
 //! 11.4. Columns for blob files and ingested files are always 0. Commit groups are not counted and
 //! are omitted.
@@ -15,7 +15,7 @@ const GB: f64 = MB * 1024.0;
 
 /// Compaction counters of one level, or their sum over several levels.
 #[derive(Clone, Copy, Default)]
-struct Work {
+struct CompactionCounters {
     read_upper: u64,
     read_lower: u64,
     write: u64,
@@ -29,38 +29,38 @@ struct Work {
 
 /// Formats the output of `stats`. It keeps the previous values to compute the interval statistics.
 #[derive(Default)]
-pub(crate) struct StatsText {
-    before: Stats,
-    writes_before: u64,
-    work_before: Work,
+pub(crate) struct StatsFormatter {
+    previous: Stats,
+    previous_writes: u64,
+    previous_counters: CompactionCounters,
 }
 
-impl StatsText {
+impl StatsFormatter {
     /// Clears the previous values. Must be called when the engine's counters are reset.
     pub(crate) fn reset(&mut self) {
-        *self = StatsText::default();
+        *self = StatsFormatter::default();
     }
 
     /// Formats `stats` and starts a new interval. `writes` is the number of write calls that
     /// `db_bench` has made, which the engine does not count.
-    pub(crate) fn text(&mut self, stats: &Stats, writes: u64) -> String {
+    pub(crate) fn format(&mut self, stats: &Stats, writes: u64) -> String {
         let mut text = String::new();
-        let total = self.levels(&mut text, stats);
-        self.summary(&mut text, stats, total);
-        self.database(&mut text, stats, writes);
-        self.before = stats.clone();
-        self.writes_before = writes;
-        self.work_before = total;
+        let total = self.write_levels(&mut text, stats);
+        self.write_summary(&mut text, stats, total);
+        self.write_db_stats(&mut text, stats, writes);
+        self.previous = stats.clone();
+        self.previous_writes = writes;
+        self.previous_counters = total;
         text
     }
 
-    fn levels(&self, text: &mut String, stats: &Stats) -> Work {
-        let mut total = Work::default();
+    fn write_levels(&self, text: &mut String, stats: &Stats) -> CompactionCounters {
+        let mut total = CompactionCounters::default();
         let (mut files, mut bytes) = (0, 0);
         for keyspace in &stats.keyspaces {
             level_header(text, &keyspace.name, "Level");
             for level in &keyspace.levels {
-                let work = Work {
+                let counters = CompactionCounters {
                     read_upper: level.read_bytes_upper,
                     read_lower: level.read_bytes_lower,
                     write: level.write_bytes,
@@ -71,13 +71,13 @@ impl StatsText {
                     keys_in: level.keys_in,
                     keys_dropped: level.keys_dropped,
                 };
-                let input = if level.level == 0 { stats.flush_bytes } else { work.read_upper };
-                total = total.plus(work);
+                let input = if level.level == 0 { stats.flush_bytes } else { counters.read_upper };
+                total = total.plus(counters);
                 files += level.files;
                 bytes += level.bytes;
-                if level.files > 0 || !work.time.is_zero() {
+                if level.files > 0 || !counters.time.is_zero() {
                     let name = format!("L{}", level.level);
-                    let amplification = ratio(work.write, input);
+                    let amplification = ratio(counters.write, input);
                     level_line(
                         text,
                         &name,
@@ -85,25 +85,25 @@ impl StatsText {
                         level.bytes,
                         level.score,
                         amplification,
-                        work,
+                        counters,
                     );
                 }
             }
         }
         level_line(text, "Sum", files, bytes, 0.0, ratio(total.write, stats.flush_bytes), total);
-        let flushed = stats.flush_bytes.saturating_sub(self.before.flush_bytes);
-        let interval = total.minus(self.work_before);
+        let flushed = stats.flush_bytes.saturating_sub(self.previous.flush_bytes);
+        let interval = total.minus(self.previous_counters);
         level_line(text, "Int", 0, 0, 0.0, ratio(interval.write, flushed), interval);
         total
     }
 
-    fn summary(&self, text: &mut String, stats: &Stats, total: Work) {
-        let before = &self.before;
+    fn write_summary(&self, text: &mut String, stats: &Stats, total: CompactionCounters) {
+        let previous = &self.previous;
         let seconds = stats.uptime.as_secs_f64();
-        let interval_seconds = seconds - before.uptime.as_secs_f64();
+        let interval_seconds = seconds - previous.uptime.as_secs_f64();
         let gb = |bytes: u64| bytes as f64 / GB;
         let rate = |bytes: u64, seconds: f64| bytes as f64 / MB / seconds.max(0.001);
-        let interval = total.minus(self.work_before);
+        let interval = total.minus(self.previous_counters);
         // Writing to a `String` cannot fail.
         let _ = write!(
             text,
@@ -115,20 +115,20 @@ impl StatsText {
              AddFile(L0 Files): cumulative 0, interval 0\n\
              AddFile(Keys): cumulative 0, interval 0\n",
             gb(stats.flush_bytes),
-            gb(stats.flush_bytes.saturating_sub(before.flush_bytes)),
+            gb(stats.flush_bytes.saturating_sub(previous.flush_bytes)),
         );
-        for (word, work, seconds) in
+        for (label, counters, seconds) in
             [("Cumulative", total, seconds), ("Interval", interval, interval_seconds)]
         {
-            let read = work.read_upper + work.read_lower;
+            let read = counters.read_upper + counters.read_lower;
             let _ = writeln!(
                 text,
-                "{word} compaction: {:.2} GB write, {:.2} MB/s write, {:.2} GB read, {:.2} MB/s read, {:.1} seconds",
-                gb(work.write),
-                rate(work.write, seconds),
+                "{label} compaction: {:.2} GB write, {:.2} MB/s write, {:.2} GB read, {:.2} MB/s read, {:.1} seconds",
+                gb(counters.write),
+                rate(counters.write, seconds),
                 gb(read),
                 rate(read, seconds),
-                work.time.as_secs_f64(),
+                counters.time.as_secs_f64(),
             );
         }
         // Treering has a single, gradual write throttle. The closest RocksDB counter is the
@@ -142,7 +142,7 @@ impl StatsText {
              Block cache: usage: {} hits: {} misses: {}\n\
              Compaction debt: {}\n",
             stats.stall_count,
-            stats.stall_count.saturating_sub(before.stall_count),
+            stats.stall_count.saturating_sub(previous.stall_count),
             human_bytes(stats.block_cache_bytes),
             stats.block_cache_hits,
             stats.block_cache_misses,
@@ -150,16 +150,16 @@ impl StatsText {
         );
     }
 
-    fn database(&self, text: &mut String, stats: &Stats, writes: u64) {
-        let before = &self.before;
+    fn write_db_stats(&self, text: &mut String, stats: &Stats, writes: u64) {
+        let previous = &self.previous;
         let seconds = stats.uptime.as_secs_f64();
-        let interval_seconds = seconds - before.uptime.as_secs_f64();
+        let interval_seconds = seconds - previous.uptime.as_secs_f64();
         let _ = write!(
             text,
             "\n** DB Stats **\nUptime(secs): {seconds:.1} total, {interval_seconds:.1} interval\n"
         );
-        let whole = Span {
-            word: "Cumulative",
+        let whole = WriteStats {
+            label: "Cumulative",
             seconds,
             writes,
             keys: stats.keys_written,
@@ -168,15 +168,15 @@ impl StatsText {
             syncs: stats.wal_syncs,
             stall: stats.stall,
         };
-        let interval = Span {
-            word: "Interval",
+        let interval = WriteStats {
+            label: "Interval",
             seconds: interval_seconds,
-            writes: writes.saturating_sub(self.writes_before),
-            keys: stats.keys_written.saturating_sub(before.keys_written),
-            user: stats.user_bytes_written.saturating_sub(before.user_bytes_written),
-            wal: stats.wal_bytes.saturating_sub(before.wal_bytes),
-            syncs: stats.wal_syncs.saturating_sub(before.wal_syncs),
-            stall: stats.stall.saturating_sub(before.stall),
+            writes: writes.saturating_sub(self.previous_writes),
+            keys: stats.keys_written.saturating_sub(previous.keys_written),
+            user: stats.user_bytes_written.saturating_sub(previous.user_bytes_written),
+            wal: stats.wal_bytes.saturating_sub(previous.wal_bytes),
+            syncs: stats.wal_syncs.saturating_sub(previous.wal_syncs),
+            stall: stats.stall.saturating_sub(previous.stall),
         };
         whole.write(text);
         interval.write(text);
@@ -184,8 +184,8 @@ impl StatsText {
 }
 
 /// Write statistics for one period: cumulative, or since the previous report.
-struct Span {
-    word: &'static str,
+struct WriteStats {
+    label: &'static str,
     seconds: f64,
     writes: u64,
     keys: u64,
@@ -195,20 +195,20 @@ struct Span {
     stall: Duration,
 }
 
-impl Span {
+impl WriteStats {
     fn write(&self, text: &mut String) {
-        let word = self.word;
+        let label = self.label;
         let seconds = self.seconds.max(0.001);
         // RocksDB reports the interval's ingest in MB and the cumulative ingest in GB.
-        let ingest = match word {
+        let ingest = match label {
             "Interval" => format!("{:.2} MB", self.user as f64 / MB),
             _ => format!("{:.2} GB", self.user as f64 / GB),
         };
         let _ = write!(
             text,
-            "{word} writes: {} writes, {} keys, ingest: {ingest}, {:.2} MB/s\n\
-             {word} WAL: {} writes, {} syncs, {:.2} writes per sync, written: {:.2} GB, {:.2} MB/s\n\
-             {word} stall: {}, {:.1} percent\n",
+            "{label} writes: {} writes, {} keys, ingest: {ingest}, {:.2} MB/s\n\
+             {label} WAL: {} writes, {} syncs, {:.2} writes per sync, written: {:.2} GB, {:.2} MB/s\n\
+             {label} stall: {}, {:.1} percent\n",
             human_number(self.writes),
             human_number(self.keys),
             self.user as f64 / MB / seconds,
@@ -223,14 +223,14 @@ impl Span {
     }
 }
 
-impl Work {
+impl CompactionCounters {
     fn combine(
         self,
-        other: Work,
+        other: CompactionCounters,
         bytes: fn(u64, u64) -> u64,
         time: fn(Duration, Duration) -> Duration,
-    ) -> Work {
-        Work {
+    ) -> CompactionCounters {
+        CompactionCounters {
             read_upper: bytes(self.read_upper, other.read_upper),
             read_lower: bytes(self.read_lower, other.read_lower),
             write: bytes(self.write, other.write),
@@ -243,11 +243,11 @@ impl Work {
         }
     }
 
-    fn plus(self, other: Work) -> Work {
+    fn plus(self, other: CompactionCounters) -> CompactionCounters {
         self.combine(other, u64::saturating_add, Duration::saturating_add)
     }
 
-    fn minus(self, other: Work) -> Work {
+    fn minus(self, other: CompactionCounters) -> CompactionCounters {
         self.combine(other, u64::saturating_sub, Duration::saturating_sub)
     }
 }
@@ -272,31 +272,31 @@ fn level_line(
     bytes: u64,
     score: f64,
     amplification: f64,
-    work: Work,
+    counters: CompactionCounters,
 ) {
     let gb = |bytes: u64| bytes as f64 / GB;
-    let read = work.read_upper + work.read_lower;
-    let seconds = work.time.as_secs_f64();
+    let read = counters.read_upper + counters.read_lower;
+    let seconds = counters.time.as_secs_f64();
     let rate = |bytes: u64| bytes as f64 / MB / (seconds + 1e-6);
-    let new = gb(work.write) - gb(work.read_lower);
-    let each = if work.compactions == 0 { 0.0 } else { seconds / work.compactions as f64 };
+    let new = gb(counters.write) - gb(counters.read_lower);
+    let average_seconds = if counters.compactions == 0 { 0.0 } else { seconds / counters.compactions as f64 };
     let _ = writeln!(
         text,
         "{name:>4} {files:6}/{:<3} {:>8} {score:5.1} {:8.1} {:7.1} {:8.1} {:9.1} {new:8.1} {:9.1} {amplification:5.1} \
-         {:8.1} {:8.1} {seconds:9.2} {:17.2} {:9} {each:8.3} {:>7} {:>6} {:9.1} {:9.1}",
+         {:8.1} {:8.1} {seconds:9.2} {:17.2} {:9} {average_seconds:8.3} {:>7} {:>6} {:9.1} {:9.1}",
         0,
         human_bytes(bytes),
         gb(read),
-        gb(work.read_upper),
-        gb(work.read_lower),
-        gb(work.write),
-        gb(work.moved),
+        gb(counters.read_upper),
+        gb(counters.read_lower),
+        gb(counters.write),
+        gb(counters.moved),
         rate(read),
-        rate(work.write),
-        work.cpu.as_secs_f64(),
-        work.compactions,
-        human_number(work.keys_in),
-        human_number(work.keys_dropped),
+        rate(counters.write),
+        counters.cpu.as_secs_f64(),
+        counters.compactions,
+        human_number(counters.keys_in),
+        human_number(counters.keys_dropped),
         0.0,
         0.0,
     );
@@ -387,9 +387,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_has_the_columns_of_rocksdb() {
+    fn level_table_matches_rocksdb_columns() {
         let mut text = String::new();
-        level_line(&mut text, "Sum", 0, 0, 0.0, 0.0, Work::default());
+        level_line(&mut text, "Sum", 0, 0, 0.0, 0.0, CompactionCounters::default());
         assert_eq!(
             text,
             " Sum      0/0    0.00 KB   0.0      0.0     0.0      0.0       0.0      0.0       0.0   0.0      0.0      0.0      0.00              0.00         0    0.000       0      0       0.0       0.0\n"
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn benchmark_sh_finds_every_line_it_looks_for() {
+    fn output_has_lines_parsed_by_benchmark_sh() {
         let stats = Stats {
             uptime: Duration::from_millis(2500),
             stall: Duration::from_millis(500),
@@ -410,8 +410,8 @@ mod tests {
             keys_written: 84_000,
             ..Stats::default()
         };
-        let mut texts = StatsText::default();
-        let text = texts.text(&stats, 42_000);
+        let mut formatter = StatsFormatter::default();
+        let text = formatter.format(&stats, 42_000);
         let line = |start: &str| text.lines().rfind(|line| line.starts_with(start)).unwrap();
         let field = |start: &str, i: usize| line(start).split_whitespace().nth(i - 1).unwrap();
         assert_eq!(field("Uptime(secs", 2), "2.5");
@@ -430,12 +430,12 @@ mod tests {
         assert_eq!(field(" Sum", 15), "0.00");
         assert!(line("Blob file count:").starts_with("Blob file count: 0"));
         assert_eq!(hours_minutes_seconds(Duration::from_millis(3_723_045)), "01:02:3.045 H:M:S");
-        let again = texts.text(&stats, 42_000);
+        let again = formatter.format(&stats, 42_000);
         assert!(again.contains("Interval writes: 0 writes, 0 keys, ingest: 0.00 MB, 0.00 MB/s"));
     }
 
     #[test]
-    fn numbers_and_bytes_are_shortened_as_rocksdb_shortens_them() {
+    fn human_readable_units_match_rocksdb() {
         assert_eq!([human_number(9999), human_number(10_000)], ["9999", "10K"]);
         assert_eq!(human_number(12_345_678), "12M");
         assert_eq!([human_bytes(0), human_bytes(3 << 20)], ["0.00 KB", "3.00 MB"]);

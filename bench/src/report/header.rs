@@ -43,16 +43,16 @@ pub(crate) fn environment() -> String {
 pub(crate) fn text(settings: &Settings, io_backend: &str) -> String {
     let flags = &settings.flags;
     let ratio = flags.compression_ratio;
-    let after = |size: i32| (f64::from(size) * ratio + 0.5) as i32;
+    let compressed_size = |size: i32| (f64::from(size) * ratio + 0.5) as i32;
     let mut text =
         format!("Keys:       {} bytes each (+ 0 bytes user-defined timestamp)\n", flags.key_size);
     // Writing to a `String` cannot fail.
     let size = match settings.value_size {
         ValueSize::Fixed(_) => {
             let size = flags.value_size;
-            let small = after(size);
+            let compressed = compressed_size(size);
             let _ =
-                writeln!(text, "Values:     {size} bytes each ({small} bytes after compression)");
+                writeln!(text, "Values:     {size} bytes each ({compressed} bytes after compression)");
             size
         }
         ValueSize::Uniform(..) | ValueSize::Normal(..) => {
@@ -62,7 +62,7 @@ pub(crate) fn text(settings: &Settings, io_backend: &str) -> String {
                 text,
                 "Values:     {size} avg bytes each ({} bytes after compression)\n\
                  Values Distribution: {} (min: {min}, max: {max})\n",
-                after(size),
+                compressed_size(size),
                 flags.value_size_distribution_type
             );
             size
@@ -104,7 +104,7 @@ pub(crate) fn text(settings: &Settings, io_backend: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_header_is_that_of_rocksdb() {
+    fn header_matches_rocksdb() {
         let line = crate::flags::parse(["--num=20000".to_owned()]).unwrap();
         let settings = super::Settings::new(line, 1).unwrap();
         let text = super::text(&settings, "posix");

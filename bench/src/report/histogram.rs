@@ -12,7 +12,7 @@ const TABLE_LENGTH: usize = 1024;
 
 struct Buckets {
     bounds: Vec<u64>,
-    small: [u8; TABLE_LENGTH],
+    lookup: [u8; TABLE_LENGTH],
 }
 
 static BUCKETS: LazyLock<Buckets> = LazyLock::new(|| {
@@ -31,17 +31,17 @@ static BUCKETS: LazyLock<Buckets> = LazyLock::new(|| {
         }
         bounds.push(digits * power);
     }
-    let mut small = [0; TABLE_LENGTH];
-    for (value, bucket) in small.iter_mut().enumerate() {
+    let mut lookup = [0; TABLE_LENGTH];
+    for (value, bucket) in lookup.iter_mut().enumerate() {
         *bucket = bounds.partition_point(|bound| *bound < value as u64) as u8;
     }
-    Buckets { bounds, small }
+    Buckets { bounds, lookup }
 });
 
 impl Buckets {
     #[inline]
     fn index(&self, value: u64) -> usize {
-        match self.small.get(value as usize) {
+        match self.lookup.get(value as usize) {
             Some(bucket) => usize::from(*bucket),
             None => {
                 let index = self.bounds.partition_point(|bound| *bound < value);
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bounds_are_those_of_rocksdb() {
+    fn bucket_bounds_match_rocksdb() {
         assert_eq!(BUCKETS.bounds.len(), 109);
         assert_eq!(
             BUCKETS.bounds[..18],
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_is_that_of_rocksdb() {
+    fn output_matches_rocksdb() {
         // Buckets and percentiles from a `readrandom` run of RocksDB 7.8.3, plus one extra value.
         // The expected average and standard deviation were computed separately.
         let mut histogram = Histogram::new();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_histogram_has_no_buckets_and_no_nonsense() {
+    fn empty_histogram_prints_zeros_and_no_buckets() {
         let text = Histogram::new().text();
         assert!(text.starts_with(
             "Count: 0 Average: 0.0000  StdDev: 0.00\nMin: 0  Median: 0.0000  Max: 0\n"

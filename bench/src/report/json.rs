@@ -4,18 +4,18 @@ use crate::engine::Stats;
 use crate::flags::{Settings, TABLE};
 use crate::report::header::Cpu;
 use crate::report::memory;
-use crate::report::result::Outcome;
+use crate::report::result::BenchmarkResult;
 use serde_json::{Map, Value, json};
 
 /// Accumulates benchmark results for the JSON report.
-pub(crate) struct Document {
+pub(crate) struct JsonReport {
     benchmarks: Vec<Value>,
 }
 
-impl Document {
+impl JsonReport {
     /// Creates an empty report.
-    pub(crate) fn new() -> Document {
-        Document { benchmarks: Vec::new() }
+    pub(crate) fn new() -> JsonReport {
+        JsonReport { benchmarks: Vec::new() }
     }
 
     /// Adds the result of one run of a benchmark.
@@ -25,14 +25,14 @@ impl Document {
         run: u32,
         warmup: bool,
         threads: usize,
-        outcome: &Outcome,
+        outcome: &BenchmarkResult,
     ) {
         let mut latencies = Map::new();
         for (kind, recorded) in &outcome.latencies {
             if let Some(all) = &recorded.percentiles {
                 let at = |percent| all.value_at_percentile(percent);
                 latencies.insert(
-                    kind.word().to_owned(),
+                    kind.name().to_owned(),
                     json!({
                         "count": all.len(), "min": all.min(), "mean": all.mean(), "stddev": all.stdev(),
                         "p50": at(50.0), "p75": at(75.0), "p90": at(90.0), "p95": at(95.0), "p99": at(99.0),

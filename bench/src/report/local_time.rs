@@ -35,7 +35,7 @@ pub(crate) fn date() -> String {
 }
 
 /// Returns the timestamp for a status line, such as `2026/11/20-12:23:12 `. It ends with a space.
-pub(crate) fn stamp() -> String {
+pub(crate) fn timestamp() -> String {
     let time = now();
     format!(
         "{:04}/{:02}/{:02}-{:02}:{:02}:{:02} ",

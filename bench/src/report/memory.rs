@@ -30,7 +30,7 @@ pub(crate) fn line(memory_limit: u64) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_peak_is_at_least_what_a_test_needs() {
+    fn reports_peak_memory_and_limit() {
         assert!(super::peak_resident_bytes().is_some_and(|bytes| bytes > 1 << 20));
         assert!(super::line(1 << 30).contains("memory limit 1024.0 MB"));
     }

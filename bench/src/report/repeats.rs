@@ -19,18 +19,18 @@ impl Repeats {
     }
 
     /// Returns the running average line, or `None` before the second run.
-    pub(crate) fn running(&self, name: &str) -> Option<String> {
+    pub(crate) fn running_average_line(&self, name: &str) -> Option<String> {
         self.average_line(name, "AVG ")
     }
 
-    fn average_line(&self, name: &str, word: &str) -> Option<String> {
+    fn average_line(&self, name: &str, label: &str) -> Option<String> {
         let runs = self.operations.len();
         if runs < 2 {
             return None;
         }
         let (average, interval) = average_and_confidence(&self.operations);
         let (average, interval) = (average as i64, interval as i64);
-        let mut line = format!("{name} [{word}{runs} runs] : {average} (± {interval}) ops/sec");
+        let mut line = format!("{name} [{label}{runs} runs] : {average} (± {interval}) ops/sec");
         if self.has_bytes() {
             let (average, interval) = average_and_confidence(&self.megabytes);
             line += &format!("; {average:6.1} (± {interval:.1}) MB/sec");
@@ -39,7 +39,7 @@ impl Repeats {
     }
 
     /// Returns the line for `--confidence_interval_only`, or `None` before the second run.
-    pub(crate) fn confidence(&self, name: &str) -> Option<String> {
+    pub(crate) fn confidence_line(&self, name: &str) -> Option<String> {
         let runs = self.operations.len();
         if runs < 2 {
             return None;
@@ -56,7 +56,7 @@ impl Repeats {
     }
 
     /// Returns the final average and median lines, or `None` if there were fewer than 2 runs.
-    pub(crate) fn last(&self, name: &str) -> Option<String> {
+    pub(crate) fn summary(&self, name: &str) -> Option<String> {
         let average = self.average_line(name, "AVG    ")?;
         let runs = self.operations.len();
         let mut line = format!(
@@ -92,29 +92,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lines_are_those_of_rocksdb() {
+    fn lines_match_rocksdb() {
         // Results of 3 `fillseq` runs of RocksDB 7.8.3.
         let mut repeats = Repeats::default();
         repeats.add(199_084.3, Some(22.0));
-        assert_eq!(repeats.running("fillseq"), None);
+        assert_eq!(repeats.running_average_line("fillseq"), None);
         repeats.add(222_123.4, Some(24.6));
         assert_eq!(
-            repeats.running("fillseq").unwrap(),
+            repeats.running_average_line("fillseq").unwrap(),
             "fillseq [AVG 2 runs] : 210603 (± 22577) ops/sec;   23.3 (± 2.5) MB/sec"
         );
         repeats.add(218_842.0, Some(24.2));
         assert_eq!(
-            repeats.last("fillseq").unwrap(),
+            repeats.summary("fillseq").unwrap(),
             "fillseq [AVG    3 runs] : 213349 (± 14102) ops/sec;   23.6 (± 1.6) MB/sec\n\
              fillseq [MEDIAN 3 runs] : 218842 ops/sec;   24.2 MB/sec"
         );
         assert_eq!(
-            repeats.confidence("fillseq").unwrap(),
+            repeats.confidence_line("fillseq").unwrap(),
             "fillseq [CI95 3 runs] : (199247, 227451) ops/sec; (22.0, 25.2) MB/sec"
         );
-        let mut bare = Repeats::default();
-        bare.add(10.0, None);
-        bare.add(20.0, None);
-        assert_eq!(bare.running("x").unwrap(), "x [AVG 2 runs] : 15 (± 9) ops/sec");
+        let mut without_bytes = Repeats::default();
+        without_bytes.add(10.0, None);
+        without_bytes.add(20.0, None);
+        assert_eq!(without_bytes.running_average_line("x").unwrap(), "x [AVG 2 runs] : 15 (± 9) ops/sec");
     }
 }

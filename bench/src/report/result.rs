@@ -6,7 +6,7 @@ use std::time::Instant;
 
 /// The merged statistics of one benchmark run. Threads marked as excluded contribute only to
 /// `writes`.
-pub(crate) struct Outcome {
+pub(crate) struct BenchmarkResult {
     /// Wall-clock time from the first thread's start to the last thread's finish.
     pub(crate) elapsed_seconds: f64,
     /// The sum of the threads' run times.
@@ -19,9 +19,9 @@ pub(crate) struct Outcome {
     pub(crate) writes: u64,
 }
 
-impl Outcome {
+impl BenchmarkResult {
     /// Merges the statistics of the threads of one run.
-    pub(crate) fn merge(threads: &[ThreadStats<'_>]) -> Outcome {
+    pub(crate) fn merge(threads: &[ThreadStats<'_>]) -> BenchmarkResult {
         let counted = || threads.iter().filter(|thread| !thread.excluded);
         let start = counted().map(|thread| thread.start).min();
         let finish = counted().map(|thread| thread.finish).max();
@@ -35,7 +35,7 @@ impl Outcome {
                 latencies.push((kind, merged));
             }
         }
-        Outcome {
+        BenchmarkResult {
             elapsed_seconds: start.zip(finish).map_or(0.0, |(from, to)| seconds(from, to)),
             thread_seconds: counted().map(|thread| seconds(thread.start, thread.finish)).sum(),
             operations: counted().map(|thread| thread.done).sum(),
@@ -90,7 +90,7 @@ impl Outcome {
         }
         if histogram {
             for (kind, latencies) in &self.latencies {
-                let word = kind.word();
+                let word = kind.name();
                 let _ = write!(text, "\nMicroseconds per {word}:\n{}", latencies.histogram.text());
             }
         }
@@ -102,8 +102,8 @@ impl Outcome {
 mod tests {
     use super::*;
 
-    fn outcome() -> Outcome {
-        Outcome {
+    fn outcome() -> BenchmarkResult {
+        BenchmarkResult {
             elapsed_seconds: 0.030,
             thread_seconds: 0.060,
             operations: 20_000,
@@ -115,12 +115,12 @@ mod tests {
     }
 
     #[test]
-    fn the_line_is_that_of_rocksdb() {
+    fn result_line_matches_rocksdb() {
         assert_eq!(
             outcome().text("readrandom", false),
             "readrandom   :       3.000 micros/op 666666 ops/sec 0.030 seconds 20000 operations;   73.8 MB/s (12545 of 20000 found)\n"
         );
-        let bare = Outcome { bytes: 0, message: String::new(), operations: 0, ..outcome() };
+        let bare = BenchmarkResult { bytes: 0, message: String::new(), operations: 0, ..outcome() };
         assert_eq!(
             bare.text("seekrandomwhilewriting", false),
             "seekrandomwhilewriting :   60000.000 micros/op 33 ops/sec 0.030 seconds 1 operations;"
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn awk_of_benchmark_sh_finds_its_columns() {
+    fn result_line_has_columns_parsed_by_benchmark_sh() {
         // The awk script checks `NF >= 10 && $8 == "seconds"`, then reads ops/sec from `$5` and
         // MB/s from `$11`.
         let line = outcome().text("readrandom", false);

@@ -40,7 +40,7 @@ impl Operation {
     ];
 
     /// Returns the name used in `Microseconds per ...` headings and in the JSON report.
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Operation::Read => "read",
             Operation::Write => "write",
@@ -88,7 +88,7 @@ impl Latencies {
 
 /// Controls what threads record and print during a benchmark. All threads use the same options.
 #[derive(Clone, Copy)]
-pub(crate) struct Watch<'a> {
+pub(crate) struct ReportOptions<'a> {
     pub(crate) latencies: bool,
     pub(crate) precise: bool,
     pub(crate) slow_micros: u64,
@@ -123,10 +123,10 @@ pub(crate) struct ThreadStats<'a> {
     /// Whether to exclude this thread from the result, as for the background writer.
     pub(crate) excluded: bool,
     pub(crate) latencies: [Option<Box<Latencies>>; Operation::ALL.len()],
-    watch: Watch<'a>,
+    report_options: ReportOptions<'a>,
     count: Option<&'a SharedCount>,
     /// True if latencies are recorded or the count is published to the CSV reporter.
-    is_watched: bool,
+    needs_recording: bool,
     next_report: u64,
     last_operation: Instant,
     last_report: Instant,
@@ -137,7 +137,7 @@ impl<'a> ThreadStats<'a> {
     /// Creates empty statistics and starts the timer.
     pub(crate) fn start(
         id: usize,
-        watch: Watch<'a>,
+        report_options: ReportOptions<'a>,
         count: Option<&'a SharedCount>,
     ) -> ThreadStats<'a> {
         let now = Instant::now();
@@ -152,12 +152,12 @@ impl<'a> ThreadStats<'a> {
             message: String::new(),
             excluded: false,
             latencies: Default::default(),
-            watch,
+            report_options,
             count,
-            is_watched: watch.latencies || count.is_some(),
-            next_report: match watch.interval {
+            needs_recording: report_options.latencies || count.is_some(),
+            next_report: match report_options.interval {
                 Some(operations) => operations,
-                None if watch.progress => 100,
+                None if report_options.progress => 100,
                 None => u64::MAX,
             },
             last_operation: now,
@@ -173,9 +173,9 @@ impl<'a> ThreadStats<'a> {
 
     /// Records the completion of `operations` operations as one latency sample.
     #[inline]
-    pub(crate) fn finished(&mut self, operations: u64, kind: Operation) {
+    pub(crate) fn finish_operations(&mut self, operations: u64, kind: Operation) {
         self.done += operations;
-        if self.is_watched {
+        if self.needs_recording {
             self.record(kind);
         }
         if self.done >= self.next_report {
@@ -185,15 +185,15 @@ impl<'a> ThreadStats<'a> {
 
     /// Records one write call that put or deleted `keys` keys.
     #[inline]
-    pub(crate) fn wrote(&mut self, keys: u64) {
+    pub(crate) fn count_write(&mut self, keys: u64) {
         self.writes += 1;
         self.keys_written += keys;
     }
 
     /// Excludes the time since the last operation, such as a rate limiter delay, from the next
     /// latency sample.
-    pub(crate) fn skip_pause(&mut self) {
-        if self.watch.latencies {
+    pub(crate) fn reset_latency_timer(&mut self) {
+        if self.report_options.latencies {
             self.last_operation = Instant::now();
         }
     }
@@ -217,13 +217,13 @@ impl<'a> ThreadStats<'a> {
             // Only this thread writes the counter, so a plain store is sufficient.
             count.0.store(self.done, Ordering::Relaxed);
         }
-        if !self.watch.latencies {
+        if !self.report_options.latencies {
             return;
         }
         let now = Instant::now();
         let nanos = now.duration_since(self.last_operation).as_nanos() as u64;
         self.last_operation = now;
-        let precise = self.watch.precise;
+        let precise = self.report_options.precise;
         let latencies =
             self.latencies[kind.index()].get_or_insert_with(|| Box::new(Latencies::new(precise)));
         latencies.histogram.add(nanos / 1000);
@@ -231,14 +231,14 @@ impl<'a> ThreadStats<'a> {
             // This fails only for out-of-range values, and the histogram resizes automatically.
             let _ = percentiles.record(nanos);
         }
-        if nanos / 1000 >= self.watch.slow_micros && self.watch.interval.is_none() {
+        if nanos / 1000 >= self.report_options.slow_micros && self.report_options.interval.is_none() {
             eprint!("long op: {} micros{:30}\r", nanos / 1000, "");
         }
     }
 
     #[cold]
     fn report(&mut self) {
-        match self.watch.interval {
+        match self.report_options.interval {
             None => {
                 eprint!("... finished {} ops{:30}\r", self.done, "");
                 let _ = std::io::stderr().flush();
@@ -251,7 +251,7 @@ impl<'a> ThreadStats<'a> {
                     self.next_report += operations;
                 }
                 let seconds = self.last_report.elapsed().as_secs_f64();
-                if seconds >= self.watch.interval_seconds as f64 {
+                if seconds >= self.report_options.interval_seconds as f64 {
                     self.interval_line();
                 }
             }
@@ -265,14 +265,14 @@ impl<'a> ThreadStats<'a> {
         let done = self.done - self.last_report_done;
         eprintln!(
             "{} ... thread {}: ({done},{}) ops and ({:.1},{:.1}) ops/second in ({interval:.6},{total:.6}) seconds",
-            local_time::stamp(),
+            local_time::timestamp(),
             self.id,
             self.done,
             done as f64 / interval,
             self.done as f64 / total,
         );
         if self.id == 0
-            && let Some(print) = self.watch.per_interval
+            && let Some(print) = self.report_options.per_interval
         {
             print();
         }
@@ -295,7 +295,7 @@ fn progress_step(at: u64) -> u64 {
 }
 
 #[cfg(test)]
-pub(crate) const QUIET: Watch<'static> = Watch {
+pub(crate) const QUIET: ReportOptions<'static> = ReportOptions {
     latencies: false,
     precise: false,
     slow_micros: u64::MAX,
@@ -310,17 +310,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latencies_are_kept_by_kind_and_only_when_asked_for() {
+    fn latencies_are_recorded_per_type_only_when_enabled() {
         let count = SharedCount::default();
         let mut stats = ThreadStats::start(0, QUIET, Some(&count));
-        stats.finished(5, Operation::Read);
+        stats.finish_operations(5, Operation::Read);
         assert!(stats.latencies.iter().all(Option::is_none));
         assert_eq!(count.0.load(Ordering::Relaxed), 5);
-        let watch = Watch { latencies: true, precise: true, ..QUIET };
-        let mut stats = ThreadStats::start(0, watch, None);
-        stats.finished(1, Operation::Read);
-        stats.finished(1, Operation::Write);
-        stats.finished(1, Operation::Write);
+        let report_options = ReportOptions { latencies: true, precise: true, ..QUIET };
+        let mut stats = ThreadStats::start(0, report_options, None);
+        stats.finish_operations(1, Operation::Read);
+        stats.finish_operations(1, Operation::Write);
+        stats.finish_operations(1, Operation::Write);
         let counted: Vec<u64> = stats
             .latencies
             .iter()
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_latency_is_never_cut_to_what_was_seen_before() {
+    fn large_latencies_are_not_clamped() {
         let mut latencies = Latencies::new(true);
         let percentiles = latencies.percentiles.as_mut().unwrap();
         for nanos in [100, 5_000_000_000, 90_000_000_000] {
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_has_its_own_place() {
+    fn operation_index_matches_order_of_all() {
         for (i, kind) in Operation::ALL.into_iter().enumerate() {
             assert_eq!(kind.index(), i);
         }

@@ -17,13 +17,13 @@
 mod replay;
 mod slices;
 
-use crate::engine::{Engine, Failure, ReadOptions, say};
+use crate::engine::{Engine, Failure, ReadOptions, to_failure};
 use crate::flags::Settings;
 use crate::generate::value::{ValueBuffer, ValueSize};
-use crate::list::FILL_100K_BYTES;
+use crate::benchmarks::FILL_100K_BYTES;
 use replay::{Expected, Replay};
 use serde_json::{Value, json};
-use slices::Slices;
+use slices::SliceIndex;
 
 pub(crate) use replay::{Run, plan};
 
@@ -45,7 +45,7 @@ pub(crate) struct Report {
 
 impl Report {
     /// Returns the fields for the JSON report.
-    pub(crate) fn figures(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         json!({ "keys": self.keys, "bytes": self.bytes, "gets": self.gets, "checked": self.checked })
     }
 }
@@ -57,12 +57,12 @@ fn hash(value: &[u8]) -> u32 {
 
 /// The number of mismatches found, with descriptions of the first few.
 #[derive(Default)]
-struct Differences {
+struct Mismatches {
     count: u64,
     described: Vec<String>,
 }
 
-impl Differences {
+impl Mismatches {
     fn add(&mut self, describe: impl FnOnce() -> String) {
         self.count += 1;
         if self.described.len() < DESCRIBED_MAX {
@@ -91,12 +91,12 @@ pub(crate) fn verify(
 ) -> Result<Report, Failure> {
     engine.verify_tables()?;
     let Some(runs) = runs else {
-        return verify_form(settings, engine);
+        return verify_format(settings, engine);
     };
     let replay = Replay::new(settings, runs)?;
-    match replay.open_run() {
-        None => verify_exactly(settings, engine, &replay.expected()),
-        Some(run) => verify_some_prefix(settings, engine, &replay, run),
+    match replay.unknown_length_run() {
+        None => verify_exact_state(settings, engine, &replay.expected()),
+        Some(run) => verify_write_prefix(settings, engine, &replay, run),
     }
 }
 
@@ -104,8 +104,8 @@ pub(crate) fn verify(
 /// 16th key returns the scanned value.
 fn scan(
     engine: &Engine,
-    differences: &mut Differences,
-    mut each: impl FnMut(&[u8], &[u8], &mut Differences),
+    mismatches: &mut Mismatches,
+    mut visit: impl FnMut(&[u8], &[u8], &mut Mismatches),
 ) -> Result<Report, Failure> {
     // A full scan must not evict the working set from the block cache.
     let options = ReadOptions {
@@ -114,82 +114,82 @@ fn scan(
         ..ReadOptions::default()
     };
     let mut cursor = engine.cursor(&options)?;
-    let mut is_valid = cursor.seek_to_first().map_err(say)?;
+    let mut is_valid = cursor.seek_to_first().map_err(to_failure)?;
     let mut report = Report { keys: 0, bytes: 0, checked: String::new(), gets: 0 };
-    let mut before: Option<Vec<u8>> = None;
+    let mut previous_key: Option<Vec<u8>> = None;
     while is_valid {
         let (key, value) = (cursor.key(), cursor.value());
-        match &mut before {
-            Some(before) => {
-                if before.as_slice() >= key {
-                    differences.add(|| format!("key {} is out of order", hexadecimal(key)));
+        match &mut previous_key {
+            Some(previous_key) => {
+                if previous_key.as_slice() >= key {
+                    mismatches.add(|| format!("key {} is out of order", hexadecimal(key)));
                 }
-                before.clear();
-                before.extend_from_slice(key);
+                previous_key.clear();
+                previous_key.extend_from_slice(key);
             }
-            None => before = Some(key.to_vec()),
+            None => previous_key = Some(key.to_vec()),
         }
-        each(key, value, differences);
+        visit(key, value, mismatches);
         if report.keys.is_multiple_of(GET_EVERY) {
             report.gets += 1;
             if engine.get(key)?.as_deref() != Some(value) {
                 let key = hexadecimal(key);
-                differences.add(|| format!("key {key}: get and scan returned different values"));
+                mismatches.add(|| format!("key {key}: get and scan returned different values"));
             }
         }
         report.keys += 1;
         report.bytes += (key.len() + value.len()) as u64;
-        is_valid = cursor.next().map_err(say)?;
+        is_valid = cursor.next().map_err(to_failure)?;
     }
     Ok(report)
 }
 
-fn verify_form(settings: &Settings, engine: &Engine) -> Result<Report, Failure> {
+fn verify_format(settings: &Settings, engine: &Engine) -> Result<Report, Failure> {
     let flags = &settings.flags;
     let format = settings.key_format(flags.key_size as usize);
     let longest = settings.value_size.max().max(FILL_100K_BYTES);
     let buffer = ValueBuffer::new(flags.compression_ratio, longest);
-    let mut slices = Slices::new(&buffer);
+    let mut slices = SliceIndex::new(&buffer);
     let has_length = |length: usize| match settings.value_size {
         // `fill100K` has its own value size, and `mixgraph` writes values of many sizes.
         _ if length == FILL_100K_BYTES || flags.mix_put_ratio > 0.0 => true,
         ValueSize::Fixed(size) => length == size,
         ValueSize::Uniform(min, max) | ValueSize::Normal(min, max) => (min..=max).contains(&length),
     };
-    let mut differences = Differences::default();
-    let mut report = scan(engine, &mut differences, |key, value, differences| {
-        if format.number(key).is_none() {
-            differences.add(|| format!("key {} does not match the flags", hexadecimal(key)));
+    let mut mismatches = Mismatches::default();
+    let mut report = scan(engine, &mut mismatches, |key, value, mismatches| {
+        if format.decode(key).is_none() {
+            mismatches.add(|| format!("key {} does not match the flags", hexadecimal(key)));
         } else if !has_length(value.len()) || !slices.contains(value) {
             let (key, length) = (hexadecimal(key), value.len());
-            differences
+            mismatches
                 .add(|| format!("key {key}: its {length}-byte value does not match the flags"));
         }
     })?;
-    differences.into_result()?;
+    mismatches.into_result()?;
     report.checked = "the format of keys and values matches the flags; \
                       pass --seed and --verify_benchmarks to check each value"
         .to_owned();
     Ok(report)
 }
 
-fn verify_exactly(
+fn verify_exact_state(
     settings: &Settings,
     engine: &Engine,
     expected: &Expected,
 ) -> Result<Report, Failure> {
     let flags = &settings.flags;
     let format = settings.key_format(flags.key_size as usize);
-    let mut differences = Differences::default();
+    let mut mismatches = Mismatches::default();
     let mut seen = vec![0u64; (format.num as usize).div_ceil(64)];
-    let mut report = scan(engine, &mut differences, |key, value, differences| {
-        let Some(number) = format.number(key) else {
-            return differences.add(|| format!("key {} was never written", hexadecimal(key)));
+    let mut report = scan(engine, &mut mismatches, |key, value, mismatches| {
+        let Some(number) = format.decode(key) else {
+            return mismatches.add(|| format!("key {} was never written", hexadecimal(key)));
         };
         seen[number as usize / 64] |= 1 << (number % 64);
         if !expected.allows(number, hash(value)) {
             let key = hexadecimal(key);
-            differences.add(|| match expected.allows(number, ABSENT) {
+            mismatches.add(|| match expected.allows(number, ABSENT) {
                 true => format!("key {key} (number {number}) should not exist"),
                 false => format!("key {key} (number {number}) does not have its last written value"),
             });
@@ -200,15 +200,15 @@ fn verify_exactly(
         let is_seen = seen[number as usize / 64] >> (number % 64) & 1 == 1;
         if !is_seen && !expected.allows(number, ABSENT) {
             format.write(number, &mut key);
-            differences.add(|| format!("key {} (number {number}) is missing", hexadecimal(&key)));
+            mismatches.add(|| format!("key {} (number {number}) is missing", hexadecimal(&key)));
         }
     }
-    differences.into_result()?;
+    mismatches.into_result()?;
     report.checked = "every key has its last written value and none is missing".to_owned();
     Ok(report)
 }
 
-fn verify_some_prefix(
+fn verify_write_prefix(
     settings: &Settings,
     engine: &Engine,
     replay: &Replay<'_>,
@@ -216,19 +216,19 @@ fn verify_some_prefix(
 ) -> Result<Report, Failure> {
     let flags = &settings.flags;
     let format = settings.key_format(flags.key_size as usize);
-    let mut differences = Differences::default();
+    let mut mismatches = Mismatches::default();
     let mut actual = vec![ABSENT; format.num as usize];
     let mut report =
-        scan(engine, &mut differences, |key, value, differences| match format.number(key) {
+        scan(engine, &mut mismatches, |key, value, mismatches| match format.decode(key) {
             Some(number) => actual[number as usize] = hash(value),
-            None => differences.add(|| format!("key {} was never written", hexadecimal(key))),
+            None => mismatches.add(|| format!("key {} was never written", hexadecimal(key))),
         })?;
-    differences.into_result()?;
-    let name = run.name.name;
-    let (writes, wrong) = replay.nearest_prefix(run, &actual);
-    if wrong > 0 {
+    mismatches.into_result()?;
+    let name = run.benchmark.name;
+    let (writes, mismatch_count) = replay.nearest_prefix(run, &actual);
+    if mismatch_count > 0 {
         return Err(format!(
-            "{wrong} keys differ from the closest expected state, which is after {writes} writes of {name}"
+            "{mismatch_count} keys differ from the closest expected state, which is after {writes} writes of {name}"
         ));
     }
     report.checked = format!(
@@ -254,7 +254,7 @@ fn hexadecimal(key: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::Writes;
+    use crate::engine::WriteOptions;
 
     fn settings(directory: &std::path::Path, line: &str) -> Settings {
         let line = format!("--db={} --num=3000 --seed=5 {line}", directory.display());
@@ -267,28 +267,28 @@ mod tests {
     fn run_and_verify(
         list: &str,
         flags: &str,
-        told: &str,
-        spoil: impl FnOnce(&Engine),
+        history: &str,
+        tamper: impl FnOnce(&Engine),
     ) -> Result<Report, Failure> {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("db");
         crate::run::run(&settings(&path, &format!("--benchmarks={list} {flags}")))?;
-        let told =
-            if told.is_empty() { String::new() } else { format!("--verify_benchmarks={told}") };
-        let flags = format!("--benchmarks=verify --use_existing_db=1 {told} {flags}");
+        let history =
+            if history.is_empty() { String::new() } else { format!("--verify_benchmarks={history}") };
+        let flags = format!("--benchmarks=verify --use_existing_db=1 {history} {flags}");
         let settings = settings(&path, &flags);
         let engine = Engine::open(&settings)?;
-        spoil(&engine);
+        tamper(&engine);
         let runs: Vec<Run> =
-            settings.earlier.iter().flatten().flat_map(|items| plan(&settings, items)).collect();
-        let is_told = settings.earlier.is_some();
-        let report = verify(&settings, &engine, is_told.then_some(&runs[..]));
+            settings.previous_lists.iter().flatten().flat_map(|items| plan(&settings, items)).collect();
+        let has_history = settings.previous_lists.is_some();
+        let report = verify(&settings, &engine, has_history.then_some(&runs[..]));
         engine.close()?;
         report
     }
 
     #[test]
-    fn a_later_process_finds_every_key_with_its_value() {
+    fn verify_succeeds_after_reopen() {
         for (list, flags) in [
             ("fillrandom,overwrite", ""),
             ("fillrandom,readrandom,overwrite[X2],compact,deleterandom", "--deletes=500"),
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_changed_or_strange_entry_is_never_overlooked() {
+    fn detects_missing_changed_and_unexpected_entries() {
         let list = "fillrandom,overwrite";
         let format = crate::generate::key::KeyFormat {
             key_size: 16,
@@ -313,40 +313,40 @@ mod tests {
             keys_per_prefix: 0,
             num: 3000,
         };
-        let error = |spoil: &dyn Fn(&Engine, &Writes, &[u8])| {
-            let spoil = |engine: &Engine| {
+        let error = |tamper: &dyn Fn(&Engine, &WriteOptions, &[u8])| {
+            let tamper = |engine: &Engine| {
                 let options = ReadOptions::default();
                 let mut cursor = engine.cursor(&options).unwrap();
                 assert!(cursor.seek_to_first().unwrap());
-                spoil(engine, &Writes::new(false, false), cursor.key());
+                tamper(engine, &WriteOptions::new(false, false), cursor.key());
             };
-            run_and_verify(list, "", list, spoil).map(|_| ()).unwrap_err()
+            run_and_verify(list, "", list, tamper).map(|_| ()).unwrap_err()
         };
         let lost = error(&|engine, writes, key| engine.delete(key, writes).unwrap());
         assert!(lost.starts_with("1 mismatches: ") && lost.ends_with("is missing"), "{lost}");
         let changed = error(&|engine, writes, key| engine.put(key, b"other", writes).unwrap());
         assert!(changed.contains("does not have its last written value"), "{changed}");
-        let strange = error(&|engine, writes, _| {
+        let unexpected = error(&|engine, writes, _| {
             let mut key = format.buffer();
             format.write(3001, &mut key);
             engine.put(&key, b"other", writes).unwrap();
         });
-        assert!(strange.contains("was never written"), "{strange}");
-        let told_wrong = run_and_verify(list, "", "fillrandom", |_| {});
-        assert!(told_wrong.is_err());
+        assert!(unexpected.contains("was never written"), "{unexpected}");
+        let wrong_history = run_and_verify(list, "", "fillrandom", |_| {});
+        assert!(wrong_history.is_err());
     }
 
     #[test]
-    fn the_length_of_a_background_writers_run_is_found() {
+    fn infers_background_writer_write_count() {
         let list = "fillrandom,readwhilewriting";
         let report = run_and_verify(list, "--reads=20000", list, |_| {}).unwrap();
         assert!(report.checked.contains("writes of readwhilewriting"), "{}", report.checked);
-        let spoil = |engine: &Engine| {
+        let tamper = |engine: &Engine| {
             let mut cursor = engine.cursor(&ReadOptions::default()).unwrap();
             cursor.seek_to_first().unwrap();
-            engine.put(cursor.key(), b"other", &Writes::new(false, false)).unwrap();
+            engine.put(cursor.key(), b"other", &WriteOptions::new(false, false)).unwrap();
         };
-        let error = run_and_verify(list, "--reads=2000", list, spoil).map(|_| ()).unwrap_err();
+        let error = run_and_verify(list, "--reads=2000", list, tamper).map(|_| ()).unwrap_err();
         assert!(error.starts_with("1 keys differ from the closest expected state"), "{error}");
         let unknown =
             run_and_verify(list, "--reads=100", "fillrandom,readwhilewriting,overwrite", |_| {});
@@ -354,27 +354,27 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_was_cut_off_is_checked_up_to_its_last_write() {
+    fn interrupted_run_is_verified_up_to_last_write() {
         // Stopping after 2500 of 3000 writes simulates a killed process.
         for list in ["fillrandom", "fillseq", "fillrandom,overwrite"] {
-            let told = format!("{list}[N?]");
-            let report = run_and_verify(list, "--writes=2500", &told, |_| {}).unwrap();
+            let history = format!("{list}[N?]");
+            let report = run_and_verify(list, "--writes=2500", &history, |_| {}).unwrap();
             assert!(report.checked.contains("after 2500 writes"), "{list}: {}", report.checked);
         }
     }
 
     #[test]
-    fn a_search_past_the_end_of_an_ordered_run_ends_with_an_error() {
-        let spoil = |engine: &Engine| {
+    fn prefix_search_fails_at_end_of_run() {
+        let tamper = |engine: &Engine| {
             let key = engine.cursor(&ReadOptions::default()).and_then(|mut cursor| {
-                cursor.seek_to_first().map_err(say)?;
+                cursor.seek_to_first().map_err(to_failure)?;
                 Ok(cursor.key().to_vec())
             });
-            engine.put(&key.unwrap(), b"other", &Writes::new(false, false)).unwrap();
+            engine.put(&key.unwrap(), b"other", &WriteOptions::new(false, false)).unwrap();
         };
         for list in ["fillseq", "filluniquerandom", "fillrandom"] {
             let error =
-                run_and_verify(list, "", &format!("{list}[N?]"), spoil).map(|_| ()).unwrap_err();
+                run_and_verify(list, "", &format!("{list}[N?]"), tamper).map(|_| ()).unwrap_err();
             assert!(error.starts_with("1 keys differ"), "{list}: {error}");
         }
         let beyond = run_and_verify("fillseq", "--writes=4000", "fillseq", |_| {});
@@ -382,14 +382,14 @@ mod tests {
     }
 
     #[test]
-    fn without_knowledge_the_form_is_still_checked() {
+    fn format_is_checked_without_history() {
         let report = run_and_verify("fillrandom", "", "", |_| {}).unwrap();
         assert!(report.checked.contains("matches the flags"));
-        let spoil = |engine: &Engine| {
-            let writes = Writes::new(false, false);
+        let tamper = |engine: &Engine| {
+            let writes = WriteOptions::new(false, false);
             engine.put(b"a strange key", b"", &writes).unwrap();
         };
-        let error = run_and_verify("fillrandom", "", "", spoil).map(|_| ()).unwrap_err();
+        let error = run_and_verify("fillrandom", "", "", tamper).map(|_| ()).unwrap_err();
         assert!(error.contains("does not match the flags"), "{error}");
     }
 }

@@ -5,9 +5,9 @@ use crate::engine::Failure;
 use crate::flags::Settings;
 use crate::generate::mersenne::Mersenne64;
 use crate::generate::mixgraph::{MixOperation, MixStream};
-use crate::generate::stream::{DeleteStream, KeyOrder, ReadDraws, ReadWriteStream, WriteStream};
-use crate::generate::value::{ValueBuffer, ValuePlace, ValueStream};
-use crate::list::{Effect, Form, Item, Name, Sizes};
+use crate::generate::stream::{DeleteStream, KeyOrder, ReadKeyStream, ReadWriteStream, WriteStream};
+use crate::generate::value::{ValueBuffer, ValueSpan, ValueStream};
+use crate::benchmarks::{Effect, Form, ListEntry, Benchmark, BenchmarkParams};
 use crate::workload;
 use std::sync::Arc;
 
@@ -15,15 +15,15 @@ use std::sync::Arc;
 const WRITING_RUNS_MAX: usize = u16::MAX as usize - 1;
 /// The prefix search stops after this many writes without a closer match. The limit is large
 /// because a writer may overwrite a small database many times, and only its last pass matches.
-const SEARCH_WRITES: u64 = 1 << 28;
+const SEARCH_WRITES_MAX: u64 = 1 << 28;
 /// The prefix search also stops when the mismatch count exceeds the best so far by more than this.
-const SEARCH_DIFFERENCES: u64 = 10_000;
+const SEARCH_EXTRA_MISMATCHES_MAX: u64 = 10_000;
 
 /// One run of a benchmark, with the information needed to replay it.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
-    pub(crate) name: &'static Name,
-    pub(crate) sizes: Sizes,
+    pub(crate) benchmark: &'static Benchmark,
+    pub(crate) params: BenchmarkParams,
     /// Number of threads that the process started before this run. It determines the threads'
     /// seeds.
     pub(crate) first_thread: u64,
@@ -32,58 +32,58 @@ pub(crate) struct Run {
     /// Number of keys that each thread wrote. Empty if the flags determine it or it is unknown.
     pub(crate) written: Vec<u64>,
     /// Whether the process ended during this run, at an unknown point.
-    pub(crate) is_cut: bool,
+    pub(crate) is_interrupted: bool,
 }
 
 /// Returns the runs of a process that executed the benchmark list `entries`.
-pub(crate) fn plan(settings: &Settings, items: &[Item]) -> Vec<Run> {
+pub(crate) fn plan(settings: &Settings, entries: &[ListEntry]) -> Vec<Run> {
     let mut runs = Vec::new();
     let mut first_thread = 0;
-    for item in items.iter().filter(|item| item.name.form != Form::Command) {
-        let sizes = Sizes::of(&settings.flags, item.name);
-        for i in 0..item.warmups + item.repeats {
+    for entry in entries.iter().filter(|entry| entry.benchmark.form != Form::Command) {
+        let params = BenchmarkParams::new(&settings.flags, entry.benchmark);
+        for i in 0..entry.warmups + entry.repeats {
             runs.push(Run {
-                name: item.name,
-                sizes,
+                benchmark: entry.benchmark,
+                params,
                 first_thread,
-                is_fresh: i == 0 && item.name.effect == Effect::Fills,
-                written: item.written.clone(),
-                is_cut: item.is_cut,
+                is_fresh: i == 0 && entry.benchmark.effect == Effect::Fills,
+                written: entry.written.clone(),
+                is_interrupted: entry.is_interrupted,
             });
-            first_thread += sizes.threads as u64;
+            first_thread += params.threads as u64;
         }
     }
     runs
 }
 
 /// The write sequence of one thread of a run.
-enum Writes {
+enum WriteSource {
     Fill(WriteStream),
     Delete(DeleteStream),
     ReadWrite(ReadWriteStream),
     Mix(MixStream),
 }
 
-impl Writes {
+impl WriteSource {
     /// Advances to the next write. Returns its key number, its value (`None` for a delete), and the
     /// number of operations consumed, including skipped reads.
-    fn next(&mut self) -> (u64, Option<ValuePlace>, u64) {
+    fn next(&mut self) -> (u64, Option<ValueSpan>, u64) {
         match self {
-            Writes::Fill(stream) => {
-                let (number, place) = stream.next();
-                (number, Some(place), 1)
+            WriteSource::Fill(stream) => {
+                let (number, span) = stream.next();
+                (number, Some(span), 1)
             }
-            Writes::Delete(stream) => (stream.next(), None, 1),
-            Writes::ReadWrite(stream) => {
+            WriteSource::Delete(stream) => (stream.next(), None, 1),
+            WriteSource::ReadWrite(stream) => {
                 let mut steps = 0;
                 loop {
                     steps += 1;
-                    if let (number, Some(place)) = stream.next() {
-                        return (number, Some(place), steps);
+                    if let (number, Some(span)) = stream.next() {
+                        return (number, Some(span), steps);
                     }
                 }
             }
-            Writes::Mix(stream) => {
+            WriteSource::Mix(stream) => {
                 let mut steps = 0;
                 loop {
                     steps += 1;
@@ -98,91 +98,91 @@ impl Writes {
 
 /// The length of one thread's run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Amount {
+enum RunLength {
     /// A number of writes.
-    Writes(u64),
+    WriteSource(u64),
     /// A number of operations, some of which are writes.
     Operations(u64),
     /// The length is unknown.
-    Open,
+    Unknown,
 }
 
 impl Run {
     /// Returns true if the number of writes was not recorded and cannot be derived from the flags.
-    pub(crate) fn is_open(&self, settings: &Settings) -> bool {
-        let open = |thread| self.amount(settings, thread) == Amount::Open;
-        self.writes_anything() && (0..self.writers()).any(open)
+    pub(crate) fn has_unknown_write_count(&self, settings: &Settings) -> bool {
+        let is_unknown = |thread| self.length(settings, thread) == RunLength::Unknown;
+        self.writes_anything() && (0..self.writers()).any(is_unknown)
     }
 
     fn writes_anything(&self) -> bool {
-        matches!(self.name.effect, Effect::Fills | Effect::Writes)
+        matches!(self.benchmark.effect, Effect::Fills | Effect::Writes)
     }
 
     /// Returns the number of writer threads.
     pub(crate) fn writers(&self) -> usize {
-        if self.name.form == Form::ThreadsAndOne { 1 } else { self.sizes.threads }
+        if self.benchmark.form == Form::ThreadsAndOne { 1 } else { self.params.threads }
     }
 
-    fn amount(&self, settings: &Settings, thread: usize) -> Amount {
-        if self.is_cut { Amount::Open } else { self.amount_to_end(settings, thread) }
+    fn length(&self, settings: &Settings, thread: usize) -> RunLength {
+        if self.is_interrupted { RunLength::Unknown } else { self.full_length(settings, thread) }
     }
 
     /// Returns the length of a thread's run, assuming that it was not interrupted.
-    fn amount_to_end(&self, settings: &Settings, thread: usize) -> Amount {
+    fn full_length(&self, settings: &Settings, thread: usize) -> RunLength {
         if let Some(written) = self.written.get(thread) {
-            return Amount::Writes(*written);
+            return RunLength::WriteSource(*written);
         }
         let flags = &settings.flags;
-        let sizes = &self.sizes;
-        let whole_batches = |count: u64| count / sizes.entries_per_batch * sizes.entries_per_batch;
+        let params = &self.params;
+        let whole_batches = |count: u64| count / params.entries_per_batch * params.entries_per_batch;
         let is_timed = flags.duration > 0;
-        match self.name.name {
-            _ if sizes.num == 0 => Amount::Writes(0),
+        match self.benchmark.name {
+            _ if params.num == 0 => RunLength::WriteSource(0),
             "fillseq" | "fillbatch" | "filluniquerandom" => {
-                Amount::Writes(whole_batches(sizes.writes))
+                RunLength::WriteSource(whole_batches(params.writes))
             }
-            "deleteseq" => Amount::Writes(whole_batches(sizes.deletes)),
-            _ if is_timed => Amount::Open,
-            "deleterandom" => Amount::Writes(whole_batches(sizes.deletes)),
-            "readwhilewriting" | "seekrandomwhilewriting" => Amount::Open,
-            "updaterandom" => Amount::Writes(sizes.read_writes),
-            "readrandomwriterandom" => Amount::Operations(sizes.read_writes),
-            "mixgraph" => Amount::Operations(sizes.reads),
-            _ => Amount::Writes(whole_batches(sizes.writes)),
+            "deleteseq" => RunLength::WriteSource(whole_batches(params.deletes)),
+            _ if is_timed => RunLength::Unknown,
+            "deleterandom" => RunLength::WriteSource(whole_batches(params.deletes)),
+            "readwhilewriting" | "seekrandomwhilewriting" => RunLength::Unknown,
+            "updaterandom" => RunLength::WriteSource(params.read_writes),
+            "readrandomwriterandom" => RunLength::Operations(params.read_writes),
+            "mixgraph" => RunLength::Operations(params.reads),
+            _ => RunLength::WriteSource(whole_batches(params.writes)),
         }
     }
 
-    fn stream(&self, settings: &Settings, buffer: &Arc<ValueBuffer>, thread: usize) -> Writes {
+    fn stream(&self, settings: &Settings, buffer: &Arc<ValueBuffer>, thread: usize) -> WriteSource {
         let flags = &settings.flags;
         let seed = settings.seed.wrapping_add(self.first_thread + 1 + thread as u64);
         let random = Mersenne64::new(seed);
-        let size = workload::value_size(settings, &self.sizes);
+        let size = workload::value_size(settings, &self.params);
         let values = ValueStream::new(Arc::clone(buffer), size, seed);
         let num = flags.num as u64;
-        let entries = self.sizes.entries_per_batch;
-        match self.name.name {
-            "deleteseq" => Writes::Delete(DeleteStream::new(random, None, entries)),
-            "deleterandom" => Writes::Delete(DeleteStream::new(random, Some(num), entries)),
+        let entries = self.params.entries_per_batch;
+        match self.benchmark.name {
+            "deleteseq" => WriteSource::Delete(DeleteStream::new(random, None, entries)),
+            "deleterandom" => WriteSource::Delete(DeleteStream::new(random, Some(num), entries)),
             "readrandomwriterandom" => {
                 let percent = flags.readwritepercent as u64;
-                Writes::ReadWrite(ReadWriteStream::new(random, num, values, percent))
+                WriteSource::ReadWrite(ReadWriteStream::new(random, num, values, percent))
             }
             "mixgraph" => {
-                let draws = ReadDraws::new(random, num, flags.read_random_exp_range);
-                Writes::Mix(MixStream::new(draws, values, settings.mix()))
+                let draws = ReadKeyStream::new(random, num, flags.read_random_exp_range);
+                WriteSource::Mix(MixStream::new(draws, values, settings.mix_options()))
             }
             "updaterandom" | "readwhilewriting" | "seekrandomwhilewriting" => {
-                Writes::Fill(WriteStream::new(random, KeyOrder::Random(num), values, 1))
+                WriteSource::Fill(WriteStream::new(random, KeyOrder::Random(num), values, 1))
             }
             name => {
-                let order = workload::order(name, self.sizes.num, settings.seed);
-                Writes::Fill(WriteStream::new(random, order, values, entries))
+                let order = workload::order(name, self.params.num, settings.seed);
+                WriteSource::Fill(WriteStream::new(random, order, values, entries))
             }
         }
     }
 
     fn buffer(&self, settings: &Settings) -> Arc<ValueBuffer> {
-        let size = workload::value_size(settings, &self.sizes);
+        let size = workload::value_size(settings, &self.params);
         ValueBuffer::new(settings.flags.compression_ratio, size.max())
     }
 }
@@ -205,8 +205,8 @@ impl Expected {
     fn set(&mut self, number: u64, thread: usize, run: u16, hash: u32) {
         let i = thread * self.num + number as usize;
         self.hashes[i] = hash;
-        if let Some(of_run) = self.runs.get_mut(i) {
-            *of_run = run;
+        if let Some(last_run) = self.runs.get_mut(i) {
+            *last_run = run;
         }
     }
 
@@ -246,39 +246,39 @@ impl<'a> Replay<'a> {
         if runs.len() > WRITING_RUNS_MAX {
             return Err(format!("cannot replay more than {WRITING_RUNS_MAX} writing runs since the last fill"));
         }
-        let mix = settings.mix();
-        let is_unbound = mix.key_dist.iter().all(|parameter| *parameter != 0.0)
+        let mix = settings.mix_options();
+        let has_unbounded_keys = mix.key_dist.iter().all(|parameter| *parameter != 0.0)
             && mix.keyrange_dist.iter().all(|parameter| *parameter == 0.0);
-        if is_unbound && mix.put_ratio > 0.0 && runs.iter().any(|run| run.name.name == "mixgraph") {
+        if has_unbounded_keys && mix.put_ratio > 0.0 && runs.iter().any(|run| run.benchmark.name == "mixgraph") {
             return Err(
                 "cannot replay mixgraph with --key_dist_a and no key ranges, because it writes keys outside the range of --num"
                     .to_owned(),
             );
         }
         for run in &runs {
-            let count = match run.name.name {
-                "fillseq" | "fillbatch" | "filluniquerandom" => run.sizes.writes,
-                "deleteseq" => run.sizes.deletes,
+            let count = match run.benchmark.name {
+                "fillseq" | "fillbatch" | "filluniquerandom" => run.params.writes,
+                "deleteseq" => run.params.deletes,
                 _ => 0,
             };
             // This also keeps `filluniquerandom` within its permutation of `--num` keys.
             if count > settings.flags.num as u64 {
-                return Err(format!("cannot replay {}, because its operation count exceeded --num", run.name.name));
+                return Err(format!("cannot replay {}, because its operation count exceeded --num", run.benchmark.name));
             }
         }
         let replay = Replay { settings, runs };
-        replay.check_open_runs()?;
+        replay.check_unknown_lengths()?;
         Ok(replay)
     }
 
     /// Checks that only the last run has an unknown write count, and only if it has a single
     /// writer.
-    fn check_open_runs(&self) -> Result<(), Failure> {
+    fn check_unknown_lengths(&self) -> Result<(), Failure> {
         let last = self.runs.len().saturating_sub(1);
         for (i, run) in self.runs.iter().enumerate() {
-            let is_open = self.is_open(run);
-            if is_open && (i < last || run.writers() > 1) {
-                let name = run.name.name;
+            let has_unknown_write_count = self.has_unknown_write_count(run);
+            if has_unknown_write_count && (i < last || run.writers() > 1) {
+                let name = run.benchmark.name;
                 return Err(format!(
                     "the write count of {name} is unknown; specify it in --verify_benchmarks as {name}[N123], using the count that the run printed"
                 ));
@@ -287,43 +287,43 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    fn is_open(&self, run: &Run) -> bool {
-        run.is_open(self.settings)
+    fn has_unknown_write_count(&self, run: &Run) -> bool {
+        run.has_unknown_write_count(self.settings)
     }
 
     /// Returns the last run if its write count is unknown.
-    pub(super) fn open_run(&self) -> Option<&'a Run> {
-        self.runs.last().copied().filter(|run| self.is_open(run))
+    pub(super) fn unknown_length_run(&self) -> Option<&'a Run> {
+        self.runs.last().copied().filter(|run| self.has_unknown_write_count(run))
     }
 
     /// Returns the expected state after all runs with a known write count.
     pub(super) fn expected(&self) -> Expected {
         let threads = self.runs.iter().map(|run| run.writers()).max().unwrap_or(1);
         let mut expected = Expected::new(self.settings.flags.num as usize, threads);
-        for (i, run) in self.runs.iter().enumerate().filter(|(_, run)| !self.is_open(run)) {
+        for (i, run) in self.runs.iter().enumerate().filter(|(_, run)| !self.has_unknown_write_count(run)) {
             let buffer = run.buffer(self.settings);
             for thread in 0..run.writers() {
-                let amount = run.amount(self.settings, thread);
+                let length = run.length(self.settings, thread);
                 let mut stream = run.stream(self.settings, &buffer, thread);
                 let (mut writes, mut operations) = (0, 0);
                 loop {
-                    let is_over = match amount {
-                        Amount::Writes(count) => writes == count,
-                        Amount::Operations(count) => {
+                    let is_done = match length {
+                        RunLength::WriteSource(count) => writes == count,
+                        RunLength::Operations(count) => {
                             operations == count || !can_write(self.settings, run)
                         }
-                        Amount::Open => true,
+                        RunLength::Unknown => true,
                     };
-                    if is_over {
+                    if is_done {
                         break;
                     }
-                    let (number, place, steps) = stream.next();
+                    let (number, span, steps) = stream.next();
                     writes += 1;
                     operations += steps;
-                    if matches!(amount, Amount::Operations(count) if operations > count) {
+                    if matches!(length, RunLength::Operations(count) if operations > count) {
                         break;
                     }
-                    let hash = place.map_or(ABSENT, |place| hash(buffer.at(place)));
+                    let hash = span.map_or(ABSENT, |span| hash(buffer.at(span)));
                     expected.set(number, thread, i as u16 + 1, hash);
                 }
             }
@@ -337,33 +337,33 @@ impl<'a> Replay<'a> {
     /// Each write changes one key, so the mismatch count is updated incrementally.
     pub(super) fn nearest_prefix(&self, run: &Run, actual: &[u32]) -> (u64, u64) {
         let mut expected = self.expected();
-        let agrees =
+        let key_matches =
             |expected: &Expected, number: u64| expected.allows(number, actual[number as usize]);
-        let mut wrong = (0..actual.len() as u64).filter(|n| !agrees(&expected, *n)).count() as u64;
-        let (mut best, mut writes) = ((0, wrong), 0u64);
+        let mut mismatch_count = (0..actual.len() as u64).filter(|n| !key_matches(&expected, *n)).count() as u64;
+        let (mut best, mut writes) = ((0, mismatch_count), 0u64);
         let buffer = run.buffer(self.settings);
         let mut stream = run.stream(self.settings, &buffer, 0);
         let run_number = self.runs.len() as u16;
         // After the true end of the run, almost every write adds a mismatch, so the search stops
         // soon after that point.
-        let writes_max = match run.amount_to_end(self.settings, 0) {
-            Amount::Writes(count) => count,
-            Amount::Operations(_) if !can_write(self.settings, run) => 0,
-            Amount::Operations(_) | Amount::Open => u64::MAX,
+        let writes_max = match run.full_length(self.settings, 0) {
+            RunLength::WriteSource(count) => count,
+            RunLength::Operations(_) if !can_write(self.settings, run) => 0,
+            RunLength::Operations(_) | RunLength::Unknown => u64::MAX,
         };
         while best.1 > 0
             && writes < writes_max
-            && writes - best.0 < SEARCH_WRITES
-            && wrong <= best.1 + SEARCH_DIFFERENCES
+            && writes - best.0 < SEARCH_WRITES_MAX
+            && mismatch_count <= best.1 + SEARCH_EXTRA_MISMATCHES_MAX
         {
-            let (number, place, _) = stream.next();
-            wrong -= u64::from(!agrees(&expected, number));
-            let hash = place.map_or(ABSENT, |place| hash(buffer.at(place)));
+            let (number, span, _) = stream.next();
+            mismatch_count -= u64::from(!key_matches(&expected, number));
+            let hash = span.map_or(ABSENT, |span| hash(buffer.at(span)));
             expected.set(number, 0, run_number, hash);
-            wrong += u64::from(!agrees(&expected, number));
+            mismatch_count += u64::from(!key_matches(&expected, number));
             writes += 1;
-            if wrong < best.1 {
-                best = (writes, wrong);
+            if mismatch_count < best.1 {
+                best = (writes, mismatch_count);
             }
         }
         best
@@ -373,7 +373,7 @@ impl<'a> Replay<'a> {
 /// Returns false for a mixed run that never writes, for which `WriteSource::next` would loop
 /// forever.
 fn can_write(settings: &Settings, run: &Run) -> bool {
-    match run.name.name {
+    match run.benchmark.name {
         "readrandomwriterandom" => settings.flags.readwritepercent < 100,
         "mixgraph" => settings.flags.mix_put_ratio > 0.0,
         _ => true,

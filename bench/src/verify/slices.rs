@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 const HEAD_BYTES: usize = 8;
 
 /// A substring index over a `ValueBuffer`.
-pub(super) struct Slices<'a> {
+pub(super) struct SliceIndex<'a> {
     text: &'a [u8],
     /// The 8 bytes at each offset, paired with that offset and sorted.
     heads: Vec<(u64, u32)>,
@@ -15,15 +15,15 @@ pub(super) struct Slices<'a> {
     short: HashMap<usize, HashSet<&'a [u8]>>,
 }
 
-impl<'a> Slices<'a> {
+impl<'a> SliceIndex<'a> {
     /// Builds the index for `buffer`.
-    pub(super) fn new(buffer: &'a ValueBuffer) -> Slices<'a> {
+    pub(super) fn new(buffer: &'a ValueBuffer) -> SliceIndex<'a> {
         let text = buffer.bytes();
         let heads = text.windows(HEAD_BYTES).enumerate();
         let mut heads: Vec<(u64, u32)> =
             heads.map(|(position, bytes)| (head(bytes), position as u32)).collect();
         heads.sort_unstable();
-        Slices { text, heads, short: HashMap::new() }
+        SliceIndex { text, heads, short: HashMap::new() }
     }
 
     /// Returns true if `value` occurs in the buffer.
@@ -33,11 +33,11 @@ impl<'a> Slices<'a> {
             return value.is_empty()
                 || self.short.entry(value.len()).or_insert_with(all).contains(value);
         }
-        let wanted = head(value);
-        let first = self.heads.partition_point(|(bytes, _)| *bytes < wanted);
+        let value_head = head(value);
+        let first = self.heads.partition_point(|(bytes, _)| *bytes < value_head);
         self.heads[first..]
             .iter()
-            .take_while(|(bytes, _)| *bytes == wanted)
+            .take_while(|(bytes, _)| *bytes == value_head)
             .any(|(_, position)| self.text[*position as usize..].starts_with(value))
     }
 }
@@ -51,14 +51,14 @@ fn head(bytes: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::generate::value::ValuePlace;
+    use crate::generate::value::ValueSpan;
 
     #[test]
-    fn a_value_with_one_wrong_byte_is_no_slice() {
+    fn value_with_one_changed_byte_is_not_found() {
         let buffer = ValueBuffer::new(0.5, 100);
-        let mut slices = Slices::new(&buffer);
+        let mut slices = SliceIndex::new(&buffer);
         for (position, length) in [(0, 100), (777, 3), (1_048_500, 100), (1234, 100_000), (5, 0)] {
-            let mut value = buffer.at(ValuePlace { position, length }).to_vec();
+            let mut value = buffer.at(ValueSpan { position, length }).to_vec();
             assert!(slices.contains(&value));
             if length >= 8 {
                 value[length - 1] ^= 0x80;

@@ -1,6 +1,6 @@
 //! Workloads in which each thread both reads and writes.
 
-use crate::engine::{Failure, ReadOptions, say};
+use crate::engine::{Failure, ReadOptions, to_failure};
 use crate::generate::mersenne::Mersenne64;
 use crate::generate::mixgraph::{MixOperation, MixStream};
 use crate::generate::stream::{KeyOrder, ReadWriteStream, WriteStream};
@@ -14,32 +14,32 @@ const RATE_CHUNK: u64 = 100;
 
 /// Runs `readrandomwriterandom`, which gets and puts random keys in cycles of 100 operations.
 pub(super) fn read_write(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
-    let (sizes, flags) = (&context.sizes, &context.settings.flags);
+    let (params, flags) = (&context.params, &context.settings.flags);
     let percent = flags.readwritepercent as u64;
     let values = worker.values(context);
     let mut stream = ReadWriteStream::new(worker.random(), flags.num as u64, values, percent);
-    let format = context.settings.key_format(sizes.key_size);
+    let format = context.settings.key_format(params.key_size);
     let mut key = format.buffer();
     let (mut reads, mut writes, mut found) = (0u64, 0u64, 0u64);
-    let mut limit = context.limit(sizes.read_writes);
-    while !limit.is_over(1) {
-        let (number, place) = stream.next();
+    let mut limit = context.limit(params.read_writes);
+    while !limit.should_stop(1) {
+        let (number, span) = stream.next();
         format.write(number, &mut key);
-        match place {
+        match span {
             None => {
                 found += u64::from(context.engine.get(&key)?.is_some());
                 reads += 1;
-                worker.stats.finished(1, Operation::Read);
+                worker.stats.finish_operations(1, Operation::Read);
             }
-            Some(place) => {
-                context.engine.put(&key, stream.values.at(place), &context.writes)?;
+            Some(span) => {
+                context.engine.put(&key, stream.values.at(span), &context.write_options)?;
                 writes += 1;
-                worker.stats.wrote(1);
-                worker.stats.finished(1, Operation::Write);
+                worker.stats.count_write(1);
+                worker.stats.finish_operations(1, Operation::Write);
             }
         }
     }
-    let total = sizes.read_writes;
+    let total = params.read_writes;
     worker
         .stats
         .add_message(&format!("( reads:{reads} writes:{writes} total:{total} found:{found})"));
@@ -48,16 +48,16 @@ pub(super) fn read_write(context: &Context<'_>, worker: &mut Worker<'_>) -> Resu
 
 /// Runs `updaterandom`, which reads a random key and then overwrites it.
 pub(super) fn update(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
-    let (sizes, flags) = (&context.sizes, &context.settings.flags);
+    let (params, flags) = (&context.params, &context.settings.flags);
     let order = KeyOrder::Random(flags.num as u64);
     let values = worker.values(context);
     let mut stream = WriteStream::new(worker.random(), order, values, 1);
-    let format = context.settings.key_format(sizes.key_size);
+    let format = context.settings.key_format(params.key_size);
     let mut key = format.buffer();
     let mut found = 0u64;
-    let mut limit = context.limit(sizes.read_writes);
-    while !limit.is_over(1) {
-        let (number, place) = stream.next();
+    let mut limit = context.limit(params.read_writes);
+    while !limit.should_stop(1) {
+        let (number, span) = stream.next();
         format.write(number, &mut key);
         let mut read_bytes = 0;
         if let Some(value) = context.engine.get(&key)? {
@@ -65,30 +65,30 @@ pub(super) fn update(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(
             read_bytes = (key.len() + value.len()) as u64;
         }
         if let Some(rate) = &context.shared.write_rate {
-            rate.take((key.len() + place.length) as u64);
+            rate.acquire((key.len() + span.length) as u64);
         }
-        context.engine.put(&key, stream.values.at(place), &context.writes)?;
-        worker.stats.bytes += read_bytes + (key.len() + place.length) as u64;
-        worker.stats.wrote(1);
-        worker.stats.finished(1, Operation::Update);
+        context.engine.put(&key, stream.values.at(span), &context.write_options)?;
+        worker.stats.bytes += read_bytes + (key.len() + span.length) as u64;
+        worker.stats.count_write(1);
+        worker.stats.finish_operations(1, Operation::Update);
     }
-    let total = sizes.read_writes;
+    let total = params.read_writes;
     worker.stats.add_message(&format!("( updates:{total} found:{found})"));
     Ok(())
 }
 
 /// Runs `mixgraph`, the social graph mix of gets, puts and scans.
-pub(super) fn graph(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
+pub(super) fn mixgraph(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let values = worker.values(context);
-    let mut stream = MixStream::new(worker.draws(context), values, context.settings.mix());
-    let format = context.settings.key_format(context.sizes.key_size);
+    let mut stream = MixStream::new(worker.read_keys(context), values, context.settings.mix_options());
+    let format = context.settings.key_format(context.params.key_size);
     let mut key = format.buffer();
-    let mut counts = GraphCounts::default();
-    let mut pace = Pace::new(context, worker);
-    let mut limit = context.limit(context.sizes.reads);
-    while !limit.is_over(1) {
+    let mut counts = MixgraphCounts::default();
+    let mut rate_updater = SineRateUpdater::new(context, worker);
+    let mut limit = context.limit(context.params.reads);
+    while !limit.should_stop(1) {
         let operation = stream.next();
-        pace.adjust(context, worker);
+        rate_updater.adjust(context, worker);
         match operation {
             MixOperation::Get { number } => {
                 format.write(number, &mut key);
@@ -100,28 +100,28 @@ pub(super) fn graph(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<()
                 if let Some(rate) = &context.shared.read_rate
                     && (counts.gets + counts.seeks).is_multiple_of(RATE_CHUNK)
                 {
-                    rate.take(RATE_CHUNK);
+                    rate.acquire(RATE_CHUNK);
                 }
-                worker.stats.finished(1, Operation::Read);
+                worker.stats.finish_operations(1, Operation::Read);
             }
             MixOperation::Put { number, value } => {
                 format.write(number, &mut key);
                 counts.puts += 1;
                 counts.value_bytes += value.length as u64;
-                context.engine.put(&key, stream.values.at(value), &context.writes)?;
+                context.engine.put(&key, stream.values.at(value), &context.write_options)?;
                 if let Some(rate) = &context.shared.write_rate
                     && counts.puts.is_multiple_of(RATE_CHUNK)
                 {
-                    rate.take(RATE_CHUNK);
+                    rate.acquire(RATE_CHUNK);
                 }
-                worker.stats.wrote(1);
-                worker.stats.finished(1, Operation::Write);
+                worker.stats.count_write(1);
+                worker.stats.finish_operations(1, Operation::Write);
             }
             MixOperation::Seek { number, scan_length } => {
                 format.write(number, &mut key);
                 counts.seeks += 1;
                 worker.stats.bytes += scan(context, &key, scan_length, &mut counts)?;
-                worker.stats.finished(1, Operation::Seek);
+                worker.stats.finish_operations(1, Operation::Seek);
             }
         }
     }
@@ -130,7 +130,7 @@ pub(super) fn graph(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<()
 }
 
 #[derive(Default)]
-struct GraphCounts {
+struct MixgraphCounts {
     gets: u64,
     puts: u64,
     seeks: u64,
@@ -139,7 +139,7 @@ struct GraphCounts {
     scanned: u64,
 }
 
-impl GraphCounts {
+impl MixgraphCounts {
     fn message(&self) -> String {
         let mean = |sum: u64, count: u64| if count == 0 { 0.0 } else { sum as f64 / count as f64 };
         format!(
@@ -159,17 +159,17 @@ fn scan(
     context: &Context<'_>,
     key: &[u8],
     length: u64,
-    counts: &mut GraphCounts,
+    counts: &mut MixgraphCounts,
 ) -> Result<u64, Failure> {
     let mut cursor = context.engine.cursor(&ReadOptions::default())?;
-    let mut is_valid = cursor.seek(key).map_err(say)?;
+    let mut is_valid = cursor.seek(key).map_err(to_failure)?;
     if is_valid && cursor.key() == key {
         counts.found += 1;
     }
     let (mut bytes, mut steps) = (0, 0);
     while is_valid && steps < length {
         bytes += (cursor.key().len() + black_box(cursor.value()).len()) as u64;
-        is_valid = cursor.next().map_err(say)?;
+        is_valid = cursor.next().map_err(to_failure)?;
         steps += 1;
     }
     counts.scanned += steps;
@@ -177,15 +177,15 @@ fn scan(
 }
 
 /// Periodically updates the rate limits of `mixgraph` to follow a sine wave.
-struct Pace {
+struct SineRateUpdater {
     last: Instant,
     random: Mersenne64,
 }
 
-impl Pace {
-    fn new(context: &Context<'_>, worker: &Worker<'_>) -> Pace {
+impl SineRateUpdater {
+    fn new(context: &Context<'_>, worker: &Worker<'_>) -> SineRateUpdater {
         let _ = context;
-        Pace { last: Instant::now(), random: Mersenne64::new(!worker.seed) }
+        SineRateUpdater { last: Instant::now(), random: Mersenne64::new(!worker.seed) }
     }
 
     fn adjust(&mut self, context: &Context<'_>, worker: &Worker<'_>) {
@@ -198,14 +198,14 @@ impl Pace {
         let rate = a * (b * worker.stats.elapsed_seconds() + c).sin() + d;
         let unit = (self.random.next() >> 11) as f64 / (1u64 << 53) as f64;
         let rate = rate * (1.0 + sine.noise * (2.0 * unit - 1.0));
-        let mix = context.settings.mix();
+        let mix = context.settings.mix_options();
         let total = mix.get_ratio + mix.put_ratio + mix.seek_ratio;
         let shared = context.shared;
         if let Some(limit) = &shared.read_rate {
-            limit.set(rate * (mix.get_ratio + mix.seek_ratio) / total);
+            limit.set_rate(rate * (mix.get_ratio + mix.seek_ratio) / total);
         }
         if let Some(limit) = &shared.write_rate {
-            limit.set(rate * mix.put_ratio / total);
+            limit.set_rate(rate * mix.put_ratio / total);
         }
     }
 }

@@ -11,13 +11,13 @@ mod write;
 
 pub(crate) use write::order;
 
-use crate::engine::{Engine, Failure, Writes};
+use crate::engine::{Engine, Failure, WriteOptions};
 use crate::flags::Settings;
 use crate::generate::mersenne::Mersenne64;
-use crate::generate::stream::ReadDraws;
+use crate::generate::stream::ReadKeyStream;
 use crate::generate::value::{ValueBuffer, ValueSize, ValueStream};
-use crate::list::Sizes;
-use crate::rate::{Limit, RateLimit};
+use crate::benchmarks::BenchmarkParams;
+use crate::rate::{RunLimit, RateLimiter};
 use crate::report::thread_stats::ThreadStats;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -28,16 +28,16 @@ pub(crate) struct Shared {
     pub(crate) foreground: AtomicUsize,
     /// Set when a thread fails, to stop the other threads.
     pub(crate) stop: AtomicBool,
-    pub(crate) read_rate: Option<RateLimit>,
-    pub(crate) write_rate: Option<RateLimit>,
+    pub(crate) read_rate: Option<RateLimiter>,
+    pub(crate) write_rate: Option<RateLimiter>,
 }
 
 /// The inputs of a workload that are the same for all threads.
 pub(crate) struct Context<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) engine: &'a Engine,
-    pub(crate) sizes: Sizes,
-    pub(crate) writes: Writes,
+    pub(crate) params: BenchmarkParams,
+    pub(crate) write_options: WriteOptions,
     pub(crate) buffer: Arc<ValueBuffer>,
     pub(crate) shared: &'a Shared,
 }
@@ -45,23 +45,23 @@ pub(crate) struct Context<'a> {
 impl Context<'_> {
     /// Returns the value size distribution of this benchmark.
     pub(crate) fn value_size(&self) -> ValueSize {
-        value_size(self.settings, &self.sizes)
+        value_size(self.settings, &self.params)
     }
 
-    fn limit(&self, operations: u64) -> Limit<'_> {
+    fn limit(&self, operations: u64) -> RunLimit<'_> {
         self.limit_for(self.settings.flags.duration as u64, operations)
     }
 
-    fn limit_for(&self, seconds: u64, operations: u64) -> Limit<'_> {
+    fn limit_for(&self, seconds: u64, operations: u64) -> RunLimit<'_> {
         let every = self.settings.flags.ops_between_duration_checks as u64;
-        Limit::new(seconds, operations, every, &self.shared.stop)
+        RunLimit::new(seconds, operations, every, &self.shared.stop)
     }
 }
 
 /// Returns the value size distribution of a benchmark. A benchmark's own size overrides only a
 /// fixed `--value_size`.
-pub(crate) fn value_size(settings: &Settings, sizes: &Sizes) -> ValueSize {
-    match (settings.value_size, sizes.value_size) {
+pub(crate) fn value_size(settings: &Settings, params: &BenchmarkParams) -> ValueSize {
+    match (settings.value_size, params.value_size) {
         (ValueSize::Fixed(_), Some(size)) => ValueSize::Fixed(size),
         (size, _) => size,
     }
@@ -86,9 +86,9 @@ impl Worker<'_> {
         ValueStream::new(Arc::clone(&context.buffer), context.value_size(), self.seed)
     }
 
-    fn draws(&self, context: &Context<'_>) -> ReadDraws {
+    fn read_keys(&self, context: &Context<'_>) -> ReadKeyStream {
         let flags = &context.settings.flags;
-        ReadDraws::new(self.random(), flags.num as u64, flags.read_random_exp_range)
+        ReadKeyStream::new(self.random(), flags.num as u64, flags.read_random_exp_range)
     }
 }
 
@@ -110,17 +110,17 @@ pub(crate) fn run(
         "readseq" | "readtocache" => read::scan(context, worker, true),
         "readreverse" => read::scan(context, worker, false),
         "readrandom" | "readmissing" => read::random(context, worker),
-        "multireadrandom" => read::multi(context, worker),
+        "multireadrandom" => read::multi_get(context, worker),
         "readwhilewriting" | "seekrandomwhilewriting" if in_background => {
             write::background(context, worker)
         }
         "readwhilescanning" if in_background => read::background_scan(context, worker),
         "readwhilewriting" | "readwhilescanning" => read::random(context, worker),
         "seekrandom" | "seekrandomwhilewriting" => seek::random(context, worker),
-        "newiterator" => seek::create(context, worker),
+        "newiterator" => seek::new_iterator(context, worker),
         "readrandomwriterandom" => mixed::read_write(context, worker),
         "updaterandom" => mixed::update(context, worker),
-        "mixgraph" => mixed::graph(context, worker),
+        "mixgraph" => mixed::mixgraph(context, worker),
         "compact" => context.engine.compact(),
         "crc32c" => compute::checksum(context, worker),
         "compress" => compute::compress(context, worker),

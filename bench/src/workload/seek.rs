@@ -1,6 +1,6 @@
 //! Iterator workloads: random seeks and iterator creation.
 
-use crate::engine::{Failure, ReadOptions, say};
+use crate::engine::{Failure, ReadOptions, to_failure};
 use crate::report::thread_stats::Operation;
 use crate::workload::read::RATE_CHUNK;
 use crate::workload::{Context, Worker};
@@ -12,19 +12,19 @@ const COPIED_BYTES: usize = 256;
 /// Runs `seekrandom`. Each operation creates an iterator, seeks to a random key and takes up to
 /// `--seek_nexts` steps.
 pub(super) fn random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
-    let (sizes, flags) = (&context.sizes, &context.settings.flags);
-    let mut draws = worker.draws(context);
-    let format = context.settings.key_format(sizes.key_size);
+    let (params, flags) = (&context.params, &context.settings.flags);
+    let mut read_keys = worker.read_keys(context);
+    let format = context.settings.key_format(params.key_size);
     let mut key = format.buffer();
     let mut options = ReadOptions::default();
     let mut copy = [0; COPIED_BYTES];
     let (mut read, mut found) = (0, 0u64);
-    let mut limit = context.limit(sizes.reads);
-    while !limit.is_over(1) {
-        let number = draws.even();
+    let mut limit = context.limit(params.reads);
+    while !limit.should_stop(1) {
+        let number = read_keys.next_uniform();
         format.write(number, &mut key);
         if flags.seek_missing_prefix {
-            format.spoil_prefix(&mut key);
+            format.set_missing_prefix(&mut key);
         }
         if flags.max_scan_distance > 0 {
             let distance = flags.max_scan_distance as u64;
@@ -38,7 +38,7 @@ pub(super) fn random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(
             }
         }
         let mut cursor = context.engine.cursor(&options)?;
-        let mut is_valid = cursor.seek(&key).map_err(say)?;
+        let mut is_valid = cursor.seek(&key).map_err(to_failure)?;
         read += 1;
         if is_valid && cursor.key() == key {
             found += 1;
@@ -53,26 +53,26 @@ pub(super) fn random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(
             black_box(&copy);
             worker.stats.bytes += (cursor.key().len() + value.len()) as u64;
             is_valid =
-                if flags.reverse_iterator { cursor.prev() } else { cursor.next() }.map_err(say)?;
+                if flags.reverse_iterator { cursor.prev() } else { cursor.next() }.map_err(to_failure)?;
         }
         if let Some(rate) = &context.shared.read_rate
             && read % RATE_CHUNK == RATE_CHUNK - 1
         {
-            rate.take(RATE_CHUNK);
+            rate.acquire(RATE_CHUNK);
         }
-        worker.stats.finished(1, Operation::Seek);
+        worker.stats.finish_operations(1, Operation::Seek);
     }
     worker.stats.add_message(&format!("({found} of {read} found)\n"));
     Ok(())
 }
 
 /// Runs `newiterator`, which creates and drops iterators.
-pub(super) fn create(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
+pub(super) fn new_iterator(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let options = ReadOptions::default();
-    let mut limit = context.limit(context.sizes.reads);
-    while !limit.is_over(1) {
+    let mut limit = context.limit(context.params.reads);
+    while !limit.should_stop(1) {
         black_box(context.engine.cursor(&options)?);
-        worker.stats.finished(1, Operation::Other);
+        worker.stats.finish_operations(1, Operation::Other);
     }
     Ok(())
 }

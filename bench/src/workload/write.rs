@@ -23,56 +23,56 @@ pub(super) fn fill(
     context: &Context<'_>,
     worker: &mut Worker<'_>,
 ) -> Result<(), Failure> {
-    let (sizes, flags) = (&context.sizes, &context.settings.flags);
-    let order = order(name, sizes.num, context.settings.seed);
+    let (params, flags) = (&context.params, &context.settings.flags);
+    let order = order(name, params.num, context.settings.seed);
     let seconds = match order {
         KeyOrder::Random(_) => flags.duration as u64,
         KeyOrder::Sequential | KeyOrder::Unique(_) => 0,
     };
-    if sizes.num != flags.num as u64 {
-        worker.stats.add_message(&format!("({} ops)", sizes.num));
+    if params.num != flags.num as u64 {
+        worker.stats.add_message(&format!("({} ops)", params.num));
     }
-    if sizes.num == 0 {
+    if params.num == 0 {
         return Ok(());
     }
-    let entries = sizes.entries_per_batch;
+    let entries = params.entries_per_batch;
     let values = worker.values(context);
     let mut stream = WriteStream::new(worker.random(), order, values, entries);
-    let format = context.settings.key_format(sizes.key_size);
+    let format = context.settings.key_format(params.key_size);
     let mut key = format.buffer();
     let mut batch = WriteBatch::new();
-    let mut limit = context.limit_for(seconds, sizes.writes);
-    while !limit.is_over(entries) {
+    let mut limit = context.limit_for(seconds, params.writes);
+    while !limit.should_stop(entries) {
         let mut bytes = 0;
         if entries == 1 {
-            let (number, place) = stream.next();
+            let (number, span) = stream.next();
             format.write(number, &mut key);
-            bytes += (key.len() + place.length) as u64;
-            pause(context, worker, bytes);
-            context.engine.put(&key, stream.values.at(place), &context.writes)?;
+            bytes += (key.len() + span.length) as u64;
+            throttle(context, worker, bytes);
+            context.engine.put(&key, stream.values.at(span), &context.write_options)?;
         } else {
             batch.clear();
             for _ in 0..entries {
-                let (number, place) = stream.next();
+                let (number, span) = stream.next();
                 format.write(number, &mut key);
-                bytes += (key.len() + place.length) as u64;
-                context.engine.batch_put(&mut batch, &key, stream.values.at(place))?;
+                bytes += (key.len() + span.length) as u64;
+                context.engine.batch_put(&mut batch, &key, stream.values.at(span))?;
             }
-            pause(context, worker, bytes);
-            context.engine.write(&batch, &context.writes)?;
+            throttle(context, worker, bytes);
+            context.engine.write(&batch, &context.write_options)?;
         }
         worker.stats.bytes += bytes;
-        worker.stats.wrote(entries);
-        worker.stats.finished(entries, Operation::Write);
+        worker.stats.count_write(entries);
+        worker.stats.finish_operations(entries, Operation::Write);
     }
     Ok(())
 }
 
 #[inline]
-fn pause(context: &Context<'_>, worker: &mut Worker<'_>, bytes: u64) {
+fn throttle(context: &Context<'_>, worker: &mut Worker<'_>, bytes: u64) {
     if let Some(rate) = &context.shared.write_rate {
-        rate.take(bytes);
-        worker.stats.skip_pause();
+        rate.acquire(bytes);
+        worker.stats.reset_latency_timer();
     }
 }
 
@@ -82,28 +82,28 @@ pub(super) fn delete(
     worker: &mut Worker<'_>,
     bound: Option<u64>,
 ) -> Result<(), Failure> {
-    let sizes = &context.sizes;
-    let entries = sizes.entries_per_batch;
+    let params = &context.params;
+    let entries = params.entries_per_batch;
     let mut stream = DeleteStream::new(worker.random(), bound, entries);
-    let format = context.settings.key_format(sizes.key_size);
+    let format = context.settings.key_format(params.key_size);
     let mut key = format.buffer();
     let mut batch = WriteBatch::new();
     let seconds = if bound.is_some() { context.settings.flags.duration as u64 } else { 0 };
-    let mut limit = context.limit_for(seconds, sizes.deletes);
-    while !limit.is_over(entries) {
+    let mut limit = context.limit_for(seconds, params.deletes);
+    while !limit.should_stop(entries) {
         if entries == 1 {
             format.write(stream.next(), &mut key);
-            context.engine.delete(&key, &context.writes)?;
+            context.engine.delete(&key, &context.write_options)?;
         } else {
             batch.clear();
             for _ in 0..entries {
                 format.write(stream.next(), &mut key);
                 context.engine.batch_delete(&mut batch, &key)?;
             }
-            context.engine.write(&batch, &context.writes)?;
+            context.engine.write(&batch, &context.write_options)?;
         }
-        worker.stats.wrote(entries);
-        worker.stats.finished(entries, Operation::Delete);
+        worker.stats.count_write(entries);
+        worker.stats.finish_operations(entries, Operation::Delete);
     }
     Ok(())
 }
@@ -116,28 +116,28 @@ pub(super) fn background(context: &Context<'_>, worker: &mut Worker<'_>) -> Resu
     let order = KeyOrder::Random(flags.num as u64);
     let values = worker.values(context);
     let mut stream = WriteStream::new(worker.random(), order, values, 1);
-    let format = context.settings.key_format(context.sizes.key_size);
+    let format = context.settings.key_format(context.params.key_size);
     let mut key = format.buffer();
     let mut written = 0;
     loop {
-        let is_over = if flags.finish_after_writes {
-            written == context.sizes.writes
+        let is_done = if flags.finish_after_writes {
+            written == context.params.writes
         } else {
             !context.shared.has_foreground()
         };
-        if is_over || context.shared.stop.load(std::sync::atomic::Ordering::Relaxed) {
+        if is_done || context.shared.stop.load(std::sync::atomic::Ordering::Relaxed) {
             break;
         }
-        let (number, place) = stream.next();
+        let (number, span) = stream.next();
         format.write(number, &mut key);
-        context.engine.put(&key, stream.values.at(place), &context.writes)?;
+        context.engine.put(&key, stream.values.at(span), &context.write_options)?;
         written += 1;
-        let bytes = (key.len() + place.length) as u64;
+        let bytes = (key.len() + span.length) as u64;
         worker.stats.bytes += bytes;
-        worker.stats.wrote(1);
-        worker.stats.finished(1, Operation::Write);
+        worker.stats.count_write(1);
+        worker.stats.finish_operations(1, Operation::Write);
         if let Some(rate) = &context.shared.write_rate {
-            rate.take(bytes);
+            rate.acquire(bytes);
         }
     }
     Ok(())

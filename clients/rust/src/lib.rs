@@ -58,7 +58,7 @@ mod call;
 mod clock;
 mod dial;
 mod nodes;
-mod once;
+mod single_flight;
 mod pipe;
 mod route;
 #[doc(hidden)]
@@ -267,7 +267,7 @@ impl Keyspace {
         let get = GetRequest { keyspace, key: key.clone(), sort: sort.into(), options };
         match self.client.0.call(&self.name, &key, Operation::Get(get)).await? {
             Outcome::Found(found) => Ok(Entry(found)),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -321,8 +321,8 @@ impl Keyspace {
         mutations: Vec<Mutation>,
     ) -> Result<Receipt, Error> {
         let (key, keyspace) = (key.into(), self.name.to_string());
-        let write = WriteRequest { keyspace, key: key.clone(), mutations, options: self.options() };
-        self.written(&key, Operation::Write(write)).await
+        let write = WriteRequest { keyspace, key: key.clone(), mutations, options: self.write_options() };
+        self.send_write(&key, Operation::Write(write)).await
     }
 
     /// Returns the entries of the partition `key` in sort key order, starting at `sort_from`
@@ -352,7 +352,7 @@ impl Keyspace {
         value: Option<Bytes>,
         context: Option<Bytes>,
     ) -> Result<Receipt, Error> {
-        let (keyspace, sort, options) = (self.name.to_string(), Bytes::new(), self.options());
+        let (keyspace, sort, options) = (self.name.to_string(), Bytes::new(), self.write_options());
         let operation = match value {
             Some(value) => {
                 let (key, ttl_ms) = (key.clone(), 0);
@@ -364,23 +364,23 @@ impl Keyspace {
                 Operation::Delete(DeleteRequest { keyspace, key, sort, context, options })
             }
         };
-        self.written(&key, operation).await
+        self.send_write(&key, operation).await
     }
 
-    async fn written(&self, key: &Bytes, operation: Operation) -> Result<Receipt, Error> {
+    async fn send_write(&self, key: &Bytes, operation: Operation) -> Result<Receipt, Error> {
         match self.client.0.call(&self.name, key, operation).await? {
             Outcome::Written(written) => Ok(written),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
-    fn options(&self) -> Option<WriteOptions> {
+    fn write_options(&self) -> Option<WriteOptions> {
         let (level, unsynced) = (self.level as i32, !self.is_synced);
         Some(WriteOptions { level, unsynced, ..WriteOptions::default() })
     }
 }
 
-fn unexpected(outcome: &Outcome) -> Error {
+fn unexpected_response(outcome: &Outcome) -> Error {
     let reason = ErrorReason::Unspecified;
     Error::Refused { reason, message: format!("the response does not match the type of the request: {outcome:?}") }
 }

@@ -19,13 +19,13 @@ use std::time::Duration;
 
 /// The number of in-flight operations at which a node counts as busy. Further operations prefer the
 /// next node.
-const WORKING_COUNT: usize = 128;
+const BUSY_IN_FLIGHT_COUNT: usize = 128;
 /// The initial backoff period.
-const PAUSE: Duration = Duration::from_secs(1);
+const BACKOFF: Duration = Duration::from_secs(1);
 /// The maximum number of times that the backoff doubles.
 const DOUBLING_COUNT_MAX: u32 = 5;
 /// A node whose response takes longer than this is avoided briefly, because others may be faster.
-const LATE: Duration = Duration::from_millis(300);
+const SLOW_RESPONSE: Duration = Duration::from_millis(300);
 
 /// The load and health of a node, as observed by this client.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(super) struct Node {
     /// The node's position in this client's order of preference; lower is better.
     rank: u64,
     /// The number of this client's operations that are in flight on the node.
-    working: AtomicUsize,
+    in_flight_count: AtomicUsize,
     /// The client clock time in microseconds until which other nodes are preferred, or 0 if the
     /// node is healthy.
     avoided_until_us: AtomicU64,
@@ -42,63 +42,63 @@ pub(super) struct Node {
     failure_count: AtomicU32,
     /// Whether one of those failures was a write. If so, only a response to a write restores the
     /// node's health, because a node that is cut off from its peers can still read its own replica.
-    has_failed_writing: AtomicBool,
+    has_failed_write: AtomicBool,
 }
 
 /// A guard for an operation that is in flight on a node. Dropping it without recording a response
 /// counts as a failure of the node, once `failure_threshold` has elapsed.
-pub(super) struct Working<'a> {
+pub(super) struct InFlight<'a> {
     node: &'a Node,
     clock: Clock,
     since: Duration,
     /// An operation that is cancelled sooner than this does not count against the node.
-    patience: Duration,
+    failure_threshold: Duration,
     is_write: bool,
-    is_answered: bool,
+    has_response: bool,
 }
 
-impl Working<'_> {
+impl InFlight<'_> {
     /// Records that the node executed the operation, or rejected it permanently.
-    pub(super) fn praise(mut self) {
-        self.is_answered = true;
+    pub(super) fn succeed(mut self) {
+        self.has_response = true;
         // Skip the stores in the common case, to avoid invalidating other cores' cache lines.
         if self.node.avoided_until_us.load(Ordering::Relaxed) != 0 {
-            self.node.answered(self.is_write, 0);
+            self.node.record_response(self.is_write, 0);
         }
     }
 
     /// Records the success of a single-key operation. If it was slow, the node is avoided briefly.
-    pub(super) fn praise_if_quick(self) {
-        match self.clock.elapsed().saturating_sub(self.since) <= LATE {
-            true => self.praise(),
-            false => self.put_off(PAUSE),
+    pub(super) fn succeed_unless_slow(self) {
+        match self.clock.elapsed().saturating_sub(self.since) <= SLOW_RESPONSE {
+            true => self.succeed(),
+            false => self.back_off(BACKOFF),
         }
     }
 
     /// Records a response, but avoids the node for `backoff`.
-    pub(super) fn put_off(mut self, pause: Duration) {
-        self.is_answered = true;
-        let until_us = (self.clock.elapsed() + pause).as_micros() as u64;
-        self.node.answered(self.is_write, until_us);
+    pub(super) fn back_off(mut self, backoff: Duration) {
+        self.has_response = true;
+        let until_us = (self.clock.elapsed() + backoff).as_micros() as u64;
+        self.node.record_response(self.is_write, until_us);
     }
 
     /// Records a failure, however little time has elapsed.
     pub(super) fn fail(mut self) {
-        self.patience = Duration::ZERO;
+        self.failure_threshold = Duration::ZERO;
     }
 }
 
-impl Drop for Working<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.node.working.fetch_sub(1, Ordering::Relaxed);
-        if self.is_answered {
+        self.node.in_flight_count.fetch_sub(1, Ordering::Relaxed);
+        if self.has_response {
             return;
         }
         let now = self.clock.elapsed();
-        if now.saturating_sub(self.since) >= self.patience {
-            self.node.has_failed_writing.fetch_or(self.is_write, Ordering::Relaxed);
+        if now.saturating_sub(self.since) >= self.failure_threshold {
+            self.node.has_failed_write.fetch_or(self.is_write, Ordering::Relaxed);
             let failure_count = self.node.failure_count.fetch_max(1, Ordering::Relaxed).max(1);
-            let until_us = pause_until_us(now, failure_count);
+            let until_us = backoff_end_us(now, failure_count);
             self.node.avoided_until_us.fetch_max(until_us, Ordering::Relaxed);
         }
     }
@@ -110,16 +110,16 @@ impl Node {
         &self,
         clock: Clock,
         since: Duration,
-        patience: Duration,
+        failure_threshold: Duration,
         is_write: bool,
-    ) -> Working<'_> {
-        self.working.fetch_add(1, Ordering::Relaxed);
-        Working { node: self, clock, since, patience, is_write, is_answered: false }
+    ) -> InFlight<'_> {
+        self.in_flight_count.fetch_add(1, Ordering::Relaxed);
+        InFlight { node: self, clock, since, failure_threshold, is_write, has_response: false }
     }
 
-    fn answered(&self, is_write: bool, avoided_until_us: u64) {
-        if is_write || !self.has_failed_writing.load(Ordering::Relaxed) {
-            self.has_failed_writing.store(false, Ordering::Relaxed);
+    fn record_response(&self, is_write: bool, avoided_until_us: u64) {
+        if is_write || !self.has_failed_write.load(Ordering::Relaxed) {
+            self.has_failed_write.store(false, Ordering::Relaxed);
             self.failure_count.store(0, Ordering::Relaxed);
             self.avoided_until_us.store(avoided_until_us, Ordering::Relaxed);
         }
@@ -127,24 +127,24 @@ impl Node {
 
     /// Returns the node's sort key (health, load, rank); lower is better. Among avoided nodes, one
     /// that is only overloaded sorts before one that does not respond.
-    fn burden(&self, now_us: u64) -> (u32, usize, u64) {
+    fn sort_key(&self, now_us: u64) -> (u32, usize, u64) {
         let failure_count = match self.avoided_until_us.load(Ordering::Relaxed) > now_us {
             true => 1 + self.failure_count.load(Ordering::Relaxed),
             false => 0,
         };
-        (failure_count, self.working.load(Ordering::Relaxed) / WORKING_COUNT, self.rank)
+        (failure_count, self.in_flight_count.load(Ordering::Relaxed) / BUSY_IN_FLIGHT_COUNT, self.rank)
     }
 
     /// Returns true if the node is healthy, or if the caller has claimed the probe after its
     /// backoff expired. Only one operation probes, because the others would all stall along with
     /// it.
-    fn may_be_first(&self, now: Duration) -> bool {
+    fn try_claim_first(&self, now: Duration) -> bool {
         let until_us = self.avoided_until_us.load(Ordering::Relaxed);
         if until_us == 0 {
             return true;
         }
         let failure_count = self.failure_count.load(Ordering::Relaxed) + 1;
-        let (next_us, order) = (pause_until_us(now, failure_count), Ordering::Relaxed);
+        let (next_us, order) = (backoff_end_us(now, failure_count), Ordering::Relaxed);
         let is_probe =
             self.avoided_until_us.compare_exchange(until_us, next_us, order, order).is_ok();
         if is_probe {
@@ -155,9 +155,9 @@ impl Node {
 }
 
 /// Returns the end of the backoff period after `failure_count` consecutive failures.
-fn pause_until_us(now: Duration, failure_count: u32) -> u64 {
-    let pause = PAUSE * (1 << (failure_count - 1).min(DOUBLING_COUNT_MAX));
-    (now + pause).as_micros() as u64
+fn backoff_end_us(now: Duration, failure_count: u32) -> u64 {
+    let backoff = BACKOFF * (1 << (failure_count - 1).min(DOUBLING_COUNT_MAX));
+    (now + backoff).as_micros() as u64
 }
 
 /// Sorts nodes in order of preference. This may claim the probe of the first node, so the caller
@@ -165,10 +165,10 @@ fn pause_until_us(now: Duration, failure_count: u32) -> u64 {
 pub(super) fn sort(nodes: &mut [&Arc<Node>], now: Duration) {
     let now_us = now.as_micros() as u64;
     // Compute each key only once, because concurrent operations change it.
-    nodes.sort_by_cached_key(|node| node.burden(now_us));
+    nodes.sort_by_cached_key(|node| node.sort_key(now_us));
     if let [first, _, ..] = nodes
-        && first.burden(now_us).0 == 0
-        && !first.may_be_first(now)
+        && first.sort_key(now_us).0 == 0
+        && !first.try_claim_first(now)
     {
         nodes.rotate_left(1);
     }
@@ -188,7 +188,7 @@ impl Nodes {
     }
 
     /// Returns the node at `address`, adding it if it is new.
-    pub(super) fn at(&self, address: &str) -> Arc<Node> {
+    pub(super) fn get_or_insert(&self, address: &str) -> Arc<Node> {
         let mut known = self.known.lock();
         if let Some(node) = known.get(address) {
             return Arc::clone(node);
@@ -198,10 +198,10 @@ impl Nodes {
         let node = Arc::new(Node {
             address: address.to_owned(),
             rank: hasher.finish(),
-            working: AtomicUsize::new(0),
+            in_flight_count: AtomicUsize::new(0),
             avoided_until_us: AtomicU64::new(0),
             failure_count: AtomicU32::new(0),
-            has_failed_writing: AtomicBool::new(false),
+            has_failed_write: AtomicBool::new(false),
         });
         known.insert(address.to_owned(), Arc::clone(&node));
         node
@@ -212,15 +212,15 @@ impl Nodes {
 mod tests {
     use super::*;
 
-    const NO_PATIENCE: Duration = Duration::ZERO;
-    const PATIENCE: Duration = Duration::MAX;
+    const NO_THRESHOLD: Duration = Duration::ZERO;
+    const INFINITE_THRESHOLD: Duration = Duration::MAX;
     /// The time at which the test's clock starts.
-    const BEGIN: Duration = Duration::ZERO;
+    const START: Duration = Duration::ZERO;
 
     /// Returns 3 nodes in order of preference.
-    fn three(seed: u64) -> [Arc<Node>; 3] {
+    fn three_nodes(seed: u64) -> [Arc<Node>; 3] {
         let nodes = Nodes::new(seed);
-        let mut all = ["a", "b", "c"].map(|address| nodes.at(address));
+        let mut all = ["a", "b", "c"].map(|address| nodes.get_or_insert(address));
         all.sort_by_key(|node| node.rank);
         all
     }
@@ -233,55 +233,55 @@ mod tests {
     }
 
     #[test]
-    fn one_node_is_asked_until_it_has_enough_to_do() {
-        let (all, clock) = (three(7), Clock::start());
-        let mut working: Vec<Working<'_>> = Vec::new();
-        for _ in 0..WORKING_COUNT {
-            assert_eq!(first(&all, BEGIN), 0);
-            working.push(all[0].begin(clock, clock.elapsed(), PATIENCE, true));
+    fn same_node_is_preferred_until_it_is_busy() {
+        let (all, clock) = (three_nodes(7), Clock::start());
+        let mut in_flight: Vec<InFlight<'_>> = Vec::new();
+        for _ in 0..BUSY_IN_FLIGHT_COUNT {
+            assert_eq!(first(&all, START), 0);
+            in_flight.push(all[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true));
         }
-        assert_eq!(first(&all, BEGIN), 1);
-        working.pop();
-        assert_eq!(first(&all, BEGIN), 0);
+        assert_eq!(first(&all, START), 1);
+        in_flight.pop();
+        assert_eq!(first(&all, START), 0);
     }
 
     #[test]
-    fn a_node_without_answers_is_tried_by_one_operation_at_ever_longer_intervals() {
-        let (all, clock) = (three(7), Clock::start());
+    fn unresponsive_node_gets_single_probes_with_exponential_backoff() {
+        let (all, clock) = (three_nodes(7), Clock::start());
         // Operations that fail together count as one failure.
-        let together = [(); 9].map(|()| all[0].begin(clock, clock.elapsed(), NO_PATIENCE, true));
+        let together = [(); 9].map(|()| all[0].begin(clock, clock.elapsed(), NO_THRESHOLD, true));
         drop(together);
-        assert_eq!(first(&all, BEGIN), 1);
-        let mut now = clock.elapsed() + PAUSE;
+        assert_eq!(first(&all, START), 1);
+        let mut now = clock.elapsed() + BACKOFF;
         for doubling in 1..10 {
             assert_eq!(first(&all, now), 0, "{doubling}");
             assert_eq!(first(&all, now), 1, "only one operation may probe the node");
-            let pause = PAUSE * (1 << doubling.min(DOUBLING_COUNT_MAX));
-            assert_eq!(first(&all, now + pause / 2), 1, "{doubling}");
-            now += pause;
+            let backoff = BACKOFF * (1 << doubling.min(DOUBLING_COUNT_MAX));
+            assert_eq!(first(&all, now + backoff / 2), 1, "{doubling}");
+            now += backoff;
         }
-        all[0].begin(clock, clock.elapsed(), PATIENCE, false).praise();
-        assert_eq!(first(&all, now - PAUSE), 1, "a successful read must not clear a write failure");
-        all[0].begin(clock, clock.elapsed(), PATIENCE, true).praise();
+        all[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, false).succeed();
+        assert_eq!(first(&all, now - BACKOFF), 1, "a successful read must not clear a write failure");
+        all[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).succeed();
         assert_eq!([first(&all, now), first(&all, now)], [0, 0]);
     }
 
     #[test]
-    fn who_is_busy_is_better_than_who_gives_no_answer() {
-        let (all, clock) = (three(7), Clock::start());
-        all[0].begin(clock, clock.elapsed(), PATIENCE, true).fail();
-        all[1].begin(clock, clock.elapsed(), PATIENCE, true).put_off(PAUSE);
-        assert_eq!(first(&all, BEGIN), 2);
-        all[2].begin(clock, clock.elapsed(), PATIENCE, true).put_off(PAUSE);
-        assert_eq!(first(&all, BEGIN), 1);
+    fn overloaded_node_is_preferred_to_an_unresponsive_one() {
+        let (all, clock) = (three_nodes(7), Clock::start());
+        all[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).fail();
+        all[1].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).back_off(BACKOFF);
+        assert_eq!(first(&all, START), 2);
+        all[2].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).back_off(BACKOFF);
+        assert_eq!(first(&all, START), 1);
         // An operation that is cancelled early does not count against the node.
-        drop(all[1].begin(clock, clock.elapsed(), PATIENCE, true));
-        assert_eq!(first(&all, BEGIN), 1);
+        drop(all[1].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true));
+        assert_eq!(first(&all, START), 1);
     }
 
     #[test]
-    fn clients_differ_in_whom_they_ask_first() {
-        let firsts = (0..300).map(|seed| three(seed)[0].address.clone());
+    fn clients_prefer_different_nodes() {
+        let firsts = (0..300).map(|seed| three_nodes(seed)[0].address.clone());
         let firsts: Vec<String> = firsts.collect();
         for address in ["a", "b", "c"] {
             assert!(firsts.iter().filter(|first| *first == address).count() > 60, "{address}");

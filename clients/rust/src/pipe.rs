@@ -23,29 +23,29 @@ use foldhash::HashMap;
 const QUEUE_COUNT_MAX: usize = 4096;
 /// The total weight of pending operations at which a stream counts as busy. Further operations
 /// prefer the next stream.
-const BUSY_COUNT: usize = 256;
+const BUSY_WEIGHT: usize = 256;
 /// An operation weighs 1, plus 1 for each multiple of this size. The weight keeps small operations
 /// from waiting behind large ones while another stream is idle.
-const BURDEN_BYTES: usize = 4 << 10;
+const BYTES_PER_WEIGHT: usize = 4 << 10;
 
-type Waiting = Mutex<Option<Unanswered>>;
+type SharedPending = Mutex<Option<Pending>>;
 
 /// The operations that await a response, with the weight of each and the total.
 #[derive(Default)]
-struct Unanswered {
+struct Pending {
     by_id: HashMap<u64, (oneshot::Sender<Outcome>, usize)>,
-    burden: usize,
+    weight: usize,
 }
 
-impl Unanswered {
-    fn insert(&mut self, id: u64, sender: oneshot::Sender<Outcome>, burden: usize) {
-        self.by_id.insert(id, (sender, burden));
-        self.burden += burden;
+impl Pending {
+    fn insert(&mut self, id: u64, sender: oneshot::Sender<Outcome>, weight: usize) {
+        self.by_id.insert(id, (sender, weight));
+        self.weight += weight;
     }
 
     fn remove(&mut self, id: u64) -> Option<oneshot::Sender<Outcome>> {
-        let (sender, burden) = self.by_id.remove(&id)?;
-        self.burden -= burden;
+        let (sender, weight) = self.by_id.remove(&id)?;
+        self.weight -= weight;
         Some(sender)
     }
 }
@@ -54,8 +54,8 @@ impl Unanswered {
 pub(super) struct Pipe {
     requests: mpsc::Sender<PipeRequest>,
     /// The pending operations, or `None` once the stream has broken.
-    waiting: Arc<Waiting>,
-    last_id: AtomicU64,
+    pending: Arc<SharedPending>,
+    next_id: AtomicU64,
 }
 
 /// The error when the stream has broken. The outcome of its pending operations is unknown.
@@ -72,34 +72,34 @@ impl Pipe {
         let mut client = KvClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let request = with_headers(Requests { queue, taken: Vec::new() }, options, cluster)
+        let request = with_headers(Requests { queue, batch: Vec::new() }, options, cluster)
             .map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
-        let answers = client.pipe(request).await?.into_inner();
-        let waiting: Arc<Waiting> = Arc::new(Mutex::new(Some(Unanswered::default())));
-        tokio::spawn(deliver(answers, Arc::clone(&waiting)));
-        Ok(Pipe { requests, waiting, last_id: AtomicU64::new(0) })
+        let responses = client.pipe(request).await?.into_inner();
+        let pending: Arc<SharedPending> = Arc::new(Mutex::new(Some(Pending::default())));
+        tokio::spawn(deliver_responses(responses, Arc::clone(&pending)));
+        Ok(Pipe { requests, pending, next_id: AtomicU64::new(0) })
     }
 
     /// Returns the pending weight in multiples of [`BUSY_WEIGHT`], rounded down, or `None` if the
     /// stream has broken.
     pub(super) fn load(&self) -> Option<usize> {
-        self.waiting.lock().as_ref().map(|waiting| waiting.burden / BUSY_COUNT)
+        self.pending.lock().as_ref().map(|pending| pending.weight / BUSY_WEIGHT)
     }
 
     /// Sends an operation and waits for its response. Cancel safe: the response is then discarded.
     pub(super) async fn call(&self, operation: Operation) -> Result<Outcome, Broken> {
         // Reserve the queue slot first. If the caller were cancelled between registering the
         // operation and sending it, no response would ever remove it from the pending set.
-        let place = match self.requests.try_reserve() {
-            Ok(place) => place,
+        let permit = match self.requests.try_reserve() {
+            Ok(permit) => permit,
             Err(_) => Box::pin(self.requests.reserve()).await.map_err(|_| Broken)?,
         };
-        let id = self.last_id.fetch_add(1, Ordering::Relaxed);
-        let (sender, answer) = oneshot::channel();
-        let burden = 1 + operation.encoded_len() / BURDEN_BYTES;
-        self.waiting.lock().as_mut().ok_or(Broken)?.insert(id, sender, burden);
-        place.send(PipeRequest { id, operation: Some(operation) });
-        answer.await.map_err(|_| Broken)
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, response) = oneshot::channel();
+        let weight = 1 + operation.encoded_len() / BYTES_PER_WEIGHT;
+        self.pending.lock().as_mut().ok_or(Broken)?.insert(id, sender, weight);
+        permit.send(PipeRequest { id, operation: Some(operation) });
+        response.await.map_err(|_| Broken)
     }
 }
 
@@ -108,32 +108,32 @@ impl Pipe {
 struct Requests {
     queue: mpsc::Receiver<PipeRequest>,
     /// The current batch, in reverse order.
-    taken: Vec<PipeRequest>,
+    batch: Vec<PipeRequest>,
 }
 
 impl Stream for Requests {
     type Item = PipeRequest;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PipeRequest>> {
-        let Requests { queue, taken } = self.get_mut();
-        if taken.is_empty() {
-            ready!(queue.poll_recv_many(context, taken, BUSY_COUNT));
-            taken.reverse();
+        let Requests { queue, batch } = self.get_mut();
+        if batch.is_empty() {
+            ready!(queue.poll_recv_many(context, batch, BUSY_WEIGHT));
+            batch.reverse();
         }
-        Poll::Ready(taken.pop())
+        Poll::Ready(batch.pop())
     }
 }
 
-async fn deliver(mut answers: Streaming<PipeResponse>, waiting: Arc<Waiting>) {
-    while let Ok(Some(PipeResponse { id, outcome })) = answers.message().await {
-        let waits = waiting.lock().as_mut().and_then(|waiting| waiting.remove(id));
-        if let (Some(waits), Some(outcome)) = (waits, outcome) {
+async fn deliver_responses(mut responses: Streaming<PipeResponse>, pending: Arc<SharedPending>) {
+    while let Ok(Some(PipeResponse { id, outcome })) = responses.message().await {
+        let sender = pending.lock().as_mut().and_then(|pending| pending.remove(id));
+        if let (Some(sender), Some(outcome)) = (sender, outcome) {
             // The send fails only if the caller was cancelled.
-            let _ = waits.send(outcome);
+            let _ = sender.send(outcome);
         }
     }
     // Dropping the senders fails all pending operations with `Broken`.
-    waiting.lock().take();
+    pending.lock().take();
 }
 
 /// Wraps `message` in a request with the access token and the cluster ID, which makes nodes of

@@ -12,35 +12,35 @@ use xxhash_rust::xxh3::xxh3_64;
 #[derive(Debug, Default)]
 pub(super) struct Routes {
     /// The replicas of each tablet.
-    members: Vec<Vec<Arc<Node>>>,
+    replicas: Vec<Vec<Arc<Node>>>,
     /// All nodes of the cluster.
     pub(super) nodes: Vec<Arc<Node>>,
     /// The cluster ID, or 0 if the node did not report one.
     pub(super) cluster: u64,
     /// The largest timestamp that the client has received from this keyspace, for
     /// `WriteOptions::after`. It is shared with the tables that replace this one.
-    pub(super) told: Arc<AtomicU64>,
+    pub(super) latest_timestamp: Arc<AtomicU64>,
 }
 
 impl Routes {
     pub(super) fn new(response: RouteResponse, known: &Nodes) -> Routes {
-        let node = |id: &u64| Some(known.at(response.addresses.get(id)?));
-        let members =
+        let node = |id: &u64| Some(known.get_or_insert(response.addresses.get(id)?));
+        let replicas =
             response.tablets.iter().map(|tablet| tablet.members.iter().filter_map(node).collect());
-        let members = members.collect();
-        let nodes = response.addresses.values().map(|address| known.at(address)).collect();
-        Routes { members, nodes, cluster: response.cluster, told: Arc::default() }
+        let replicas = replicas.collect();
+        let nodes = response.addresses.values().map(|address| known.get_or_insert(address)).collect();
+        Routes { replicas, nodes, cluster: response.cluster, latest_timestamp: Arc::default() }
     }
 
     /// Returns the nodes to try for `key`: its replicas in order of preference, then all other
     /// nodes.
-    pub(super) fn of(&self, key: &[u8], now: Duration) -> Vec<&Arc<Node>> {
-        let members = self.members.get(tablet_of(key, self.members.len()));
-        let mut nodes: Vec<&Arc<Node>> = members.into_iter().flatten().collect();
+    pub(super) fn nodes_for(&self, key: &[u8], now: Duration) -> Vec<&Arc<Node>> {
+        let replicas = self.replicas.get(tablet_of(key, self.replicas.len()));
+        let mut nodes: Vec<&Arc<Node>> = replicas.into_iter().flatten().collect();
         nodes::sort(&mut nodes, now);
-        let member_count = nodes.len();
+        let replica_count = nodes.len();
         for node in &self.nodes {
-            if !nodes[..member_count].iter().any(|member| Arc::ptr_eq(member, node)) {
+            if !nodes[..replica_count].iter().any(|replica| Arc::ptr_eq(replica, node)) {
                 nodes.push(node);
             }
         }
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_is_asked_before_one_gives_up() {
+    fn candidates_are_the_replicas_followed_by_all_other_nodes() {
         let addresses = (1..=4).map(|id| (id, format!("n{id}"))).collect::<HashMap<_, _>>();
         let tablets = [[1, 2], [3, 4]].map(|members| Tablet { members: members.to_vec() });
         let tablets = tablets.to_vec();
@@ -80,15 +80,15 @@ mod tests {
         let now = Duration::ZERO;
         for seed in 0..3 {
             let routes = Routes::new(response.clone(), &Nodes::new(seed));
-            let asked = routes.of(b"oak", now);
+            let candidates = routes.nodes_for(b"oak", now);
             let tablet = Tablets::new(2).unwrap().of(Token::of(b"oak")).0 as usize;
-            let is_member =
-                |node: &Arc<Node>| routes.members[tablet].iter().any(|it| Arc::ptr_eq(it, node));
-            assert!(is_member(asked[0]) && is_member(asked[1]));
-            let mut asked: Vec<&str> = asked.iter().map(|node| &node.address[..]).collect();
-            asked.sort_unstable();
-            assert_eq!(asked, ["n1", "n2", "n3", "n4"]);
+            let is_replica =
+                |node: &Arc<Node>| routes.replicas[tablet].iter().any(|it| Arc::ptr_eq(it, node));
+            assert!(is_replica(candidates[0]) && is_replica(candidates[1]));
+            let mut candidates: Vec<&str> = candidates.iter().map(|node| &node.address[..]).collect();
+            candidates.sort_unstable();
+            assert_eq!(candidates, ["n1", "n2", "n3", "n4"]);
         }
-        assert!(Routes::default().of(b"oak", now).is_empty());
+        assert!(Routes::default().nodes_for(b"oak", now).is_empty());
     }
 }

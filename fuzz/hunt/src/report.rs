@@ -6,7 +6,7 @@
 )]
 
 use crate::results::{Fields, fields, lines};
-use crate::rows::ROWS;
+use crate::suites::SUITES;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
@@ -105,12 +105,12 @@ fn push_suites(text: &mut String, records: &[Fields]) {
     for record in records.iter().filter(|record| !record.contains_key("planted")) {
         // Fuzz targets have a suite number but no definition.
         let number = suite_number(record);
-        let Some(suite) = ROWS.iter().find(|suite| suite.number == number) else { continue };
+        let Some(suite) = SUITES.iter().find(|suite| suite.number == number) else { continue };
         let get = |key: &str| field(record, key).to_owned();
         let exhaustive = if get("complete") == "yes" { " (exhaustive)" } else { "" };
         let cells = [
             suite_label(number),
-            suite.promise.to_owned(),
+            suite.guarantee.to_owned(),
             format!("{} {}{exhaustive}", grouped(&get("n")), get("unit")),
             grouped(&get("fired")),
             get("bad"),
@@ -184,7 +184,7 @@ fn suite_number(record: &Fields) -> u8 {
 
 /// Returns a suite's number, followed by its name if the suite is defined.
 fn suite_label(number: u8) -> String {
-    match ROWS.iter().find(|suite| suite.number == number) {
+    match SUITES.iter().find(|suite| suite.number == number) {
         Some(suite) => format!("{number} {}", suite.name),
         None => number.to_string(),
     }

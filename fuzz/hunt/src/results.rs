@@ -76,11 +76,11 @@ fn commit() -> String {
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let Some(commit) = git(&["rev-parse", "--short", "HEAD"]) else { return "unknown".to_owned() };
-    let recorded =
+    let sources =
         [":/", ":!/fuzz/results.txt", ":!/docs/internals/test-results.md", ":!/fuzz/hunt/seeds"];
-    let changes = git(&[&["status", "--porcelain", "--"], &recorded[..]].concat());
-    let same = changes.is_some_and(|changes| changes.is_empty());
-    if same { commit } else { commit + "+" }
+    let changes = git(&[&["status", "--porcelain", "--"], &sources[..]].concat());
+    let is_clean = changes.is_some_and(|changes| changes.is_empty());
+    if is_clean { commit } else { commit + "+" }
 }
 
 /// Describes the CPU, core count, memory and kernel, with underscores instead of spaces.

@@ -29,15 +29,15 @@ const FILES_MAX: usize = 24;
 const ZEROS_MIN: usize = 16;
 const KINDS: u8 = 8;
 
-fn name_of(kind: u8, number: u8) -> String {
-    let place = Path::new("");
+fn file_name(kind: u8, number: u8) -> String {
+    let directory = Path::new("");
     let path = match kind % KINDS {
         0 => return name::CURRENT.into(),
         1 => return name::RING.into(),
         2 => return name::BALLAST.into(),
-        3 => name::manifest(place, FileNumber(number.into())),
-        4 => name::table(place, FileNumber(number.into())),
-        5 => name::wal(place, number.into()),
+        3 => name::manifest(directory, FileNumber(number.into())),
+        4 => name::table(directory, FileNumber(number.into())),
+        5 => name::wal(directory, number.into()),
         6 => return format!("{number:06}.sst.tmp"),
         _ => return format!("note-{number}"),
     };
@@ -47,9 +47,9 @@ fn name_of(kind: u8, number: u8) -> String {
 /// Decodes the files in `input`.
 pub(crate) fn unpack(input: &mut Input<'_>) -> Files {
     let mut files = Files::new();
-    let mut left = BYTES_MAX;
+    let mut remaining = BYTES_MAX;
     while !input.is_empty() && files.len() < FILES_MAX {
-        let name = name_of(input.u8(), input.u8());
+        let name = file_name(input.u8(), input.u8());
         let mut bytes = Vec::new();
         while !input.is_empty() {
             let length = usize::from(input.u16());
@@ -58,9 +58,9 @@ pub(crate) fn unpack(input: &mut Input<'_>) -> Files {
             if length == 0 && zeros == 0 {
                 break;
             }
-            let run = &run[..run.len().min(left)];
-            let zeros = zeros.min(left - run.len());
-            left -= run.len() + zeros;
+            let run = &run[..run.len().min(remaining)];
+            let zeros = zeros.min(remaining - run.len());
+            remaining -= run.len() + zeros;
             bytes.extend_from_slice(run);
             bytes.resize(bytes.len() + zeros, 0);
         }
@@ -75,13 +75,13 @@ pub(crate) fn pack(files: &Files) -> Vec<u8> {
     for (name, bytes) in files {
         let of_kind = |kind| (0..=u8::MAX).map(move |number| (kind, number));
         let known =
-            (0..KINDS).flat_map(of_kind).find(|&(kind, number)| name_of(kind, number) == *name);
+            (0..KINDS).flat_map(of_kind).find(|&(kind, number)| file_name(kind, number) == *name);
         let Some((kind, number)) = known else { continue };
         out.extend_from_slice(&[kind, number]);
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let is_gap = |window: &[u8]| window.iter().all(|&byte| byte == 0);
-            let literal = rest.windows(ZEROS_MIN).position(is_gap).unwrap_or(rest.len());
+            let is_zero_run = |window: &[u8]| window.iter().all(|&byte| byte == 0);
+            let literal = rest.windows(ZEROS_MIN).position(is_zero_run).unwrap_or(rest.len());
             let literal = literal.min(usize::from(u16::MAX));
             let zeros = rest[literal..].iter().take_while(|&&byte| byte == 0).count();
             out.extend_from_slice(&(literal as u16).to_le_bytes());
@@ -95,7 +95,7 @@ pub(crate) fn pack(files: &Files) -> Vec<u8> {
 }
 
 /// Creates a simulated disk that contains `files`, all synced.
-pub(crate) fn disk_of(files: &Files) -> SimDisk {
+pub(crate) fn create_disk(files: &Files) -> SimDisk {
     let disk = SimDisk::new(1);
     disk.create_directory(Path::new(DIRECTORY)).expect("no faults are injected");
     for (name, bytes) in files {
@@ -109,7 +109,7 @@ pub(crate) fn disk_of(files: &Files) -> SimDisk {
 }
 
 /// Reads all files in the database directory of `disk`.
-pub(crate) fn files_of(disk: &SimDisk) -> Files {
+pub(crate) fn read_files(disk: &SimDisk) -> Files {
     let names = disk.list(Path::new(DIRECTORY)).expect("the directory exists");
     let read = |name: String| {
         let bytes = read_whole(disk, &Path::new(DIRECTORY).join(&name), u64::MAX);
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_come_back_from_an_archive() {
+    fn files_round_trip_through_archive_and_disk() {
         let mut ring = vec![0; 5000];
         ring[100] = 7;
         let noise: Vec<u8> = (0..70_000u32).map(|i| (i % 251) as u8 + 1).collect();
@@ -134,6 +134,6 @@ mod tests {
             ("000001.wal".into(), Vec::new()),
         ]);
         assert_eq!(unpack(&mut Input::new(&pack(&files))), files);
-        assert_eq!(files_of(&disk_of(&files)), files);
+        assert_eq!(read_files(&create_disk(&files)), files);
     }
 }

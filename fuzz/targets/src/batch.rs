@@ -15,7 +15,7 @@ use treering_lsm::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
 pub(crate) const TARGET: Target = Target {
     name: "batch",
-    promise: "a batch is rejected or its operations round-trip through the builder",
+    invariant: "a batch is rejected or its operations round-trip through the builder",
     run,
     seeds,
 };
@@ -30,8 +30,8 @@ fn run(data: &[u8]) {
     for item in BatchReader::new(bytes, count) {
         match item {
             Ok(operation) => operations.push(operation),
-            Err(damage) => {
-                assert!(damage.offset <= bytes.len() && !damage.detail.is_empty());
+            Err(error) => {
+                assert!(error.offset <= bytes.len() && !error.detail.is_empty());
                 return;
             }
         }

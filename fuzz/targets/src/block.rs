@@ -12,7 +12,7 @@ use treering_lsm::format::block::{Block, BlockBuilder, BlockCursor};
 
 pub(crate) const TARGET: Target = Target {
     name: "block",
-    promise: "a block is rejected or has the same entries forward, backward and by search",
+    invariant: "a block is rejected or has the same entries forward, backward and by search",
     run,
     seeds,
 };
@@ -31,7 +31,7 @@ fn run(data: &[u8]) {
     };
     assert!(block.count() > 0 && block.count() <= length);
     assert_eq!(block.byte_length(), length);
-    let Some(entries) = walk(&block) else { return };
+    let Some(entries) = read_entries(&block) else { return };
     for (index, (key, tag, value)) in entries.iter().enumerate().take(64) {
         let cursor = BlockCursor::new(&block, index as u32);
         assert_eq!(cursor.entry(), (&key[..], *tag, &value[..]));
@@ -52,7 +52,7 @@ fn run(data: &[u8]) {
 
 /// Returns all entries, after checking that forward and backward iteration agree. Returns `None` if
 /// they exceed [`BYTES_MAX`].
-fn walk(block: &Block) -> Option<Vec<Entry>> {
+fn read_entries(block: &Block) -> Option<Vec<Entry>> {
     let mut entries: Vec<Entry> = Vec::new();
     let mut bytes = 0;
     let mut cursor = BlockCursor::new(block, 0);
@@ -64,7 +64,7 @@ fn walk(block: &Block) -> Option<Vec<Entry>> {
             return None;
         }
         entries.push((key.to_vec(), tag, value.to_vec()));
-        if !cursor.step_on() {
+        if !cursor.step_forward() {
             break;
         }
     }
@@ -89,12 +89,12 @@ fn build(entries: &[Entry]) -> Vec<u8> {
 
 /// Checks every kind of search against a linear search of `entries`.
 fn check_sorted(block: &Block, entries: &[Entry]) {
-    assert_eq!(walk(block).as_deref(), Some(entries));
+    assert_eq!(read_entries(block).as_deref(), Some(entries));
     for (key, tag, value) in entries.iter().take(256) {
         let found = block.find(key, key_hash(key), tag.sequence());
         let newest = entries.iter().find(|e| e.0 == *key && e.1.sequence() <= tag.sequence());
-        let wanted = newest.map(|e| (e.1, &e.2[..]));
-        assert_eq!(found, wanted, "value {}", value.escape_ascii());
+        let expected = newest.map(|e| (e.1, &e.2[..]));
+        assert_eq!(found, expected, "value {}", value.escape_ascii());
         let below = |probe: &[u8]| entries.iter().filter(|e| &e.0[..] < probe).count();
         let longer = [&key[..], &[0]].concat();
         for probe in [&key[..], &longer, &key[..key.len() / 2]] {

@@ -9,27 +9,27 @@
 //! the file. The frames of a fully readable file round-trip through the writer. A frame's payload
 //! either decodes completely or is rejected. Memory use is bounded by the file size.
 
-use crate::archive::{DIRECTORY, Files, disk_of, files_of};
+use crate::archive::{DIRECTORY, Files, create_disk, read_files};
 use crate::input::Input;
-use crate::{Target, repair};
+use crate::{Target, fix_checksums};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::base::key::{KeyspaceId, SEQUENCE_MAX};
 use treering_lsm::file::change_file::{ChangeReader, write};
 use treering_lsm::file::name;
 use treering_lsm::format::batch::{BatchBuilder, BatchReader};
-use treering_lsm::format::change::{FrameHead, FrameKind, put_ingested, take_ingested};
+use treering_lsm::format::change::{FrameHeader, FrameKind, put_ingested, take_ingested};
 use treering_lsm::io::{Disk, read_whole};
 use treering_lsm::{Error, Result};
 
 pub(crate) const TARGET: Target = Target {
     name: "changes",
-    promise: "a change file yields frames that round-trip, or an error with the file's path",
+    invariant: "a change file yields frames that round-trip, or an error with the file's path",
     run,
     seeds,
 };
 
-type Frames = Vec<(FrameHead, Vec<u8>)>;
+type Frames = Vec<(FrameHeader, Vec<u8>)>;
 
 fn run(data: &[u8]) {
     let mut input = Input::new(data);
@@ -37,14 +37,14 @@ fn run(data: &[u8]) {
     let first = input.u64() & SEQUENCE_MAX;
     let mut bytes = input.rest().to_vec();
     if !mode.is_multiple_of(2) {
-        repair::changes(&mut bytes);
+        fix_checksums::changes(&mut bytes);
     }
     let name = name::changes(Path::new(""), first).to_string_lossy().into_owned();
     let files = Files::from([(name, bytes)]);
-    let disk = disk_of(&files);
+    let disk = create_disk(&files);
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
     let outcome = frames(&handle, first);
-    assert_eq!(files_of(&disk), files, "reading modified the file");
+    assert_eq!(read_files(&disk), files, "reading modified the file");
     match outcome {
         Ok(frames) => check(&frames),
         Err(Error::Corruption { path, detail, .. }) => {
@@ -59,21 +59,21 @@ fn frames(disk: &Arc<dyn Disk>, first: u64) -> Result<Frames> {
     let mut reader = ChangeReader::open(disk, Path::new(DIRECTORY), first)?;
     assert!(reader.last() <= SEQUENCE_MAX);
     let mut frames = Frames::new();
-    while let Some((head, payload)) = reader.next_frame()? {
-        assert_eq!(head.length as usize, payload.len());
-        frames.push((head, payload.to_vec()));
+    while let Some((header, payload)) = reader.next_frame()? {
+        assert_eq!(header.length as usize, payload.len());
+        frames.push((header, payload.to_vec()));
     }
     Ok(frames)
 }
 
 fn check(read: &Frames) {
-    for (head, payload) in read {
-        assert!(head.last() <= SEQUENCE_MAX);
-        match head.kind {
+    for (header, payload) in read {
+        assert!(header.last() <= SEQUENCE_MAX);
+        match header.kind {
             FrameKind::Batch => {
-                let whole = BatchReader::new(payload, head.count).all(|item| item.is_ok());
-                let told = BatchReader::new(payload, head.count).take_while(|item| item.is_ok());
-                assert!(!whole || told.count() == head.count as usize);
+                let is_valid = BatchReader::new(payload, header.count).all(|item| item.is_ok());
+                let decoded = BatchReader::new(payload, header.count).take_while(|item| item.is_ok());
+                assert!(!is_valid || decoded.count() == header.count as usize);
             }
             FrameKind::Ingest => {
                 let mut rest = &payload[..];
@@ -89,26 +89,26 @@ fn check(read: &Frames) {
             FrameKind::End => panic!("the reader returned the End frame"),
         }
     }
-    let Some((head, _)) = read.first() else { return };
-    let disk: Arc<dyn Disk> = Arc::new(disk_of(&Files::new()));
-    let again = read.iter().map(|(head, payload)| (*head, &payload[..]));
+    let Some((header, _)) = read.first() else { return };
+    let disk: Arc<dyn Disk> = Arc::new(create_disk(&Files::new()));
+    let again = read.iter().map(|(header, payload)| (*header, &payload[..]));
     write(&disk, Path::new(DIRECTORY), again).expect("no faults are injected");
-    let again = frames(&disk, head.sequence).expect("a newly written file is valid");
+    let again = frames(&disk, header.sequence).expect("a newly written file is valid");
     assert_eq!(again, *read);
 }
 
 /// Returns the bytes of a change file that contains `frames`.
-fn file(frames: &[(FrameKind, u64, u32, &[u8])]) -> Vec<u8> {
-    let disk: Arc<dyn Disk> = Arc::new(disk_of(&Files::new()));
-    let head = |kind, sequence, count, payload: &[u8]| FrameHead {
+fn encode_file(frames: &[(FrameKind, u64, u32, &[u8])]) -> Vec<u8> {
+    let disk: Arc<dyn Disk> = Arc::new(create_disk(&Files::new()));
+    let header = |kind, sequence, count, payload: &[u8]| FrameHeader {
         kind,
         sequence,
         count,
         length: payload.len() as u32,
     };
     let frames =
-        frames.iter().map(|&(kind, at, count, bytes)| (head(kind, at, count, bytes), bytes));
-    let first = frames.clone().next().map_or(0, |(head, _)| head.sequence);
+        frames.iter().map(|&(kind, at, count, bytes)| (header(kind, at, count, bytes), bytes));
+    let first = frames.clone().next().map_or(0, |(header, _)| header.sequence);
     write(&disk, Path::new(DIRECTORY), frames).expect("no faults are injected");
     let path = name::changes(Path::new(DIRECTORY), first);
     read_whole(&*disk, &path, u64::MAX).expect("the file was just written")
@@ -123,19 +123,19 @@ fn seeds() -> Vec<Vec<u8>> {
     let mut ingested = Vec::new();
     put_ingested(&mut ingested, KeyspaceId(0), b"ash", b"elm");
     put_ingested(&mut ingested, KeyspaceId(1), b"", b"z");
-    let (batch, nothing) = (batch.bytes(), &[][..]);
+    let (batch, empty) = (batch.bytes(), &[][..]);
     let files = [
-        (7, file(&[(FrameKind::Batch, 7, 4, batch)])),
+        (7, encode_file(&[(FrameKind::Batch, 7, 4, batch)])),
         (
             100,
-            file(&[
-                (FrameKind::Lost, 100, 20, nothing),
+            encode_file(&[
+                (FrameKind::Lost, 100, 20, empty),
                 (FrameKind::Batch, 120, 4, batch),
                 (FrameKind::Ingest, 124, 1, &ingested),
                 (FrameKind::Batch, 125, 4, batch),
             ]),
         ),
-        (1, file(&[(FrameKind::Ingest, 1, 1, &ingested)])),
+        (1, encode_file(&[(FrameKind::Ingest, 1, 1, &ingested)])),
     ];
     let mut seeds = Vec::new();
     for (first, bytes) in files {

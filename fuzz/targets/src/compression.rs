@@ -18,34 +18,34 @@ use treering_lsm::format::compression::{Compressor, decompress};
 
 pub(crate) const TARGET: Target = Target {
     name: "compression",
-    promise: "a payload is rejected or expands to its declared length, and compressed data round-trips",
+    invariant: "a payload is rejected or expands to its declared length, and compressed data round-trips",
     run,
     seeds,
 };
 
 /// Upper bound on the output limit. The engine passes the size of the table's largest block.
-const LIMIT: usize = 1 << 30;
+const OUTPUT_BYTES_MAX: usize = 1 << 30;
 
 fn run(data: &[u8]) {
     let mut input = Input::new(data);
     let (mode, table_id) = (input.u8() % 4, u64::from(input.u8()));
-    let limit = (input.u32() as usize).min(LIMIT);
+    let limit = (input.u32() as usize).min(OUTPUT_BYTES_MAX);
     let bytes = input.rest();
     match mode {
         0 => {
             if let Ok((kind, payload)) = frame::open(table_id, 64, bytes) {
                 let trailer = frame::trailer(table_id, 64, payload, kind);
                 assert_eq!([payload, &trailer].concat(), bytes);
-                expand(kind, payload, limit);
+                check_decompress(kind, payload, limit);
             }
         }
-        1 => expand(Compression::Lz4, bytes, limit),
-        2 => expand(Compression::Zstd, bytes, limit),
-        _ => [Compression::Lz4, Compression::Zstd].into_iter().for_each(|kind| pack(kind, bytes)),
+        1 => check_decompress(Compression::Lz4, bytes, limit),
+        2 => check_decompress(Compression::Zstd, bytes, limit),
+        _ => [Compression::Lz4, Compression::Zstd].into_iter().for_each(|kind| check_round_trip(kind, bytes)),
     }
 }
 
-fn expand(kind: Compression, payload: &[u8], limit: usize) {
+fn check_decompress(kind: Compression, payload: &[u8], limit: usize) {
     let mut out = Vec::new();
     match decompress(kind, payload, limit, &mut out) {
         Ok(()) => {
@@ -57,7 +57,7 @@ fn expand(kind: Compression, payload: &[u8], limit: usize) {
     }
 }
 
-fn pack(kind: Compression, raw: &[u8]) {
+fn check_round_trip(kind: Compression, raw: &[u8]) {
     let mut compressor = Compressor::new(kind);
     let (used, payload) = compressor.compress(raw);
     if used == Compression::None {

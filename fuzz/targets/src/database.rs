@@ -10,17 +10,17 @@
 //! forward and backward, and keeps them and any new writes across a flush, a compaction and a
 //! reopen. Memory use is bounded by the files, the configured limit and the largest block.
 
-use crate::archive::{DIRECTORY, Files, disk_of, files_of, pack, unpack};
+use crate::archive::{DIRECTORY, Files, create_disk, read_files, pack, unpack};
 use crate::input::Input;
 use crate::samples::open;
-use crate::{Target, repair, samples};
+use crate::{Target, fix_checksums, samples};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX};
 use treering_lsm::base::limits::NUMBER_MAX;
 use treering_lsm::file::manifest::ManifestWriter;
-use treering_lsm::format::edit::{KeyspaceRecord, LogMark, VersionEdit};
+use treering_lsm::format::edit::{KeyspaceRecord, WalPosition, VersionEdit};
 use treering_lsm::format::log::LSN_MAX;
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::SimDisk;
@@ -28,13 +28,13 @@ use treering_lsm::{Db, Error, Keyspace, KeyspaceOptions, ReadOptions, Result};
 
 pub(crate) const TARGET: Target = Target {
     name: "database",
-    promise: "a directory opens and reads consistently, or is rejected as corrupt and left unchanged",
+    invariant: "a directory opens and reads consistently, or is rejected as corrupt and left unchanged",
     run,
     seeds,
 };
 
 /// Maximum number of entries, and of bytes, that one scan copies.
-const STEPS_MAX: usize = 4000;
+const ENTRIES_MAX: usize = 4000;
 const BYTES_MAX: usize = 1 << 20;
 /// Maximum number of background work steps to run after the flush.
 const BACKGROUND_STEPS_MAX: usize = 40;
@@ -46,32 +46,32 @@ fn run(data: &[u8]) {
     let mode = input.u8();
     let mut files = unpack(&mut input);
     if !mode.is_multiple_of(2) {
-        repair::files(&mut files);
+        fix_checksums::files(&mut files);
     }
-    let disk = disk_of(&files);
+    let disk = create_disk(&files);
     let db = match open(&disk) {
         Ok(db) => db,
         Err(error) => {
-            assert_is_damage(&error);
-            let after = files_of(&disk);
+            assert_is_corruption(&error);
+            let after = read_files(&disk);
             for (name, bytes) in &files {
                 assert!(after.get(name) == Some(bytes), "the failed open modified {name}: {error}");
             }
             return;
         }
     };
-    if let Err(error) = use_it(&disk, db, mode.is_multiple_of(2)) {
-        assert_is_damage(&error);
+    if let Err(error) = exercise(&disk, db, mode.is_multiple_of(2)) {
+        assert_is_corruption(&error);
     }
 }
 
 /// Asserts that `error` reports invalid data and has the path of the database or one of its files.
-fn assert_is_damage(error: &Error) {
+fn assert_is_corruption(error: &Error) {
     let path = match error {
         Error::Corruption { path, .. }
         | Error::NotADatabase { path, .. }
         | Error::NewerFormat { path, .. } => path,
-        Error::Poisoned { cause } => return assert_is_damage(cause),
+        Error::Poisoned { cause } => return assert_is_corruption(cause),
         other => panic!("expected a corruption error, got: {other:?}"),
     };
     assert!(path.starts_with(DIRECTORY), "{error}");
@@ -83,7 +83,7 @@ fn assert_is_damage(error: &Error) {
 /// Results are compared only if `strict` is set. Once checksums have been fixed, the manifest can
 /// put a table in the wrong level and a table can be unsorted, so only the kinds of errors can be
 /// checked.
-fn use_it(disk: &SimDisk, db: Db, strict: bool) -> Result<()> {
+fn exercise(disk: &SimDisk, db: Db, strict: bool) -> Result<()> {
     let names = db.keyspace_names();
     let mut before = Vec::new();
     for name in &names {
@@ -115,11 +115,11 @@ fn use_it(disk: &SimDisk, db: Db, strict: bool) -> Result<()> {
     check(&db, &names, &before, strict)
 }
 
-fn check(db: &Db, names: &[String], wanted: &[Option<Map>], strict: bool) -> Result<()> {
-    for (name, wanted) in names.iter().zip(wanted) {
+fn check(db: &Db, names: &[String], expected: &[Option<Map>], strict: bool) -> Result<()> {
+    for (name, expected) in names.iter().zip(expected) {
         let keyspace = db.keyspace(name)?;
-        let (Some(found), Some(wanted)) = (scan(&keyspace, strict)?, wanted) else { continue };
-        assert!(!strict || found == *wanted, "the contents of keyspace {name:?} changed");
+        let (Some(found), Some(expected)) = (scan(&keyspace, strict)?, expected) else { continue };
+        assert!(!strict || found == *expected, "the contents of keyspace {name:?} changed");
     }
     Ok(())
 }
@@ -133,7 +133,7 @@ fn scan(keyspace: &Keyspace, strict: bool) -> Result<Option<Map>> {
     let mut valid = cursor.seek_to_first()?;
     while valid {
         bytes += cursor.key().len() + cursor.value().len();
-        if entries.len() == STEPS_MAX || bytes > BYTES_MAX {
+        if entries.len() == ENTRIES_MAX || bytes > BYTES_MAX {
             return Ok(None);
         }
         entries.push((cursor.key().to_vec(), cursor.value().to_vec()));
@@ -168,19 +168,19 @@ fn seeds() -> Vec<Vec<u8>> {
             seeds.push([&[mode], &pack(&files)[..]].concat());
         }
     }
-    seeds.extend(extremes().into_iter().map(|files| [&[0], &pack(&files)[..]].concat()));
+    seeds.extend(extreme_manifests().into_iter().map(|files| [&[0], &pack(&files)[..]].concat()));
     seeds
 }
 
 /// Returns databases without tables whose manifests hold the largest valid numbers and options.
-fn extremes() -> Vec<Files> {
+fn extreme_manifests() -> Vec<Files> {
     let record = |id: u32, options: KeyspaceOptions| {
-        let name = samples::NAMES[id as usize].to_owned();
+        let name = samples::KEYSPACE_NAMES[id as usize].to_owned();
         KeyspaceRecord { id: KeyspaceId(id), name, options, expires_from: 0 }
     };
     let first = VersionEdit {
         keyspaces: vec![record(0, samples::tiny_options().default_keyspace)],
-        log: Some(LogMark { epoch: 1, lsn: 0 }),
+        wal_start: Some(WalPosition { epoch: 1, lsn: 0 }),
         ..VersionEdit::default()
     };
     let mut large = KeyspaceOptions::default();
@@ -193,23 +193,23 @@ fn extremes() -> Vec<Files> {
         VersionEdit { next_file: Some(NUMBER_MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX - 1), ..VersionEdit::default() },
-        VersionEdit { log: Some(LogMark { epoch: NUMBER_MAX, lsn: 0 }), ..VersionEdit::default() },
-        VersionEdit { log: Some(LogMark { epoch: 2, lsn: LSN_MAX }), ..VersionEdit::default() },
-        VersionEdit { promised: Some(LSN_MAX), ..VersionEdit::default() },
+        VersionEdit { wal_start: Some(WalPosition { epoch: NUMBER_MAX, lsn: 0 }), ..VersionEdit::default() },
+        VersionEdit { wal_start: Some(WalPosition { epoch: 2, lsn: LSN_MAX }), ..VersionEdit::default() },
+        VersionEdit { durable_lsn: Some(LSN_MAX), ..VersionEdit::default() },
         VersionEdit { keyspaces: vec![record(1, large)], ..VersionEdit::default() },
     ];
     edits.iter().map(|edit| write_manifest(&[&first, edit])).collect()
 }
 
 fn write_manifest(edits: &[&VersionEdit]) -> Files {
-    let disk = disk_of(&Files::new());
+    let disk = create_disk(&Files::new());
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
     let directory = Path::new(DIRECTORY);
-    let expected = "no faults are injected";
+    let message = "no faults are injected";
     let number = FileNumber(1);
-    let mut writer = ManifestWriter::create(&handle, directory, number, edits[0]).expect(expected);
+    let mut writer = ManifestWriter::create(&handle, directory, number, edits[0]).expect(message);
     for edit in &edits[1..] {
-        writer.append(edit).expect(expected);
+        writer.append(edit).expect(message);
     }
-    files_of(&disk)
+    read_files(&disk)
 }

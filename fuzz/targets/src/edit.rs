@@ -6,12 +6,12 @@
 use crate::Target;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::options::KeyspaceOptions;
-use treering_lsm::format::edit::{KeyspaceRecord, LogMark, VersionEdit};
+use treering_lsm::format::edit::{KeyspaceRecord, WalPosition, VersionEdit};
 use treering_lsm::format::table_info::TableInfo;
 
 pub(crate) const TARGET: Target = Target {
     name: "edit",
-    promise: "a version edit is rejected or round-trips",
+    invariant: "a version edit is rejected or round-trips",
     run,
     seeds,
 };
@@ -46,8 +46,8 @@ fn seeds() -> Vec<Vec<u8>> {
     let numbers = VersionEdit {
         next_file: Some(300),
         last_sequence: Some(1 << 40),
-        log: Some(LogMark { epoch: 4, lsn: 1 << 20 }),
-        promised: Some(1 << 21),
+        wal_start: Some(WalPosition { epoch: 4, lsn: 1 << 20 }),
+        durable_lsn: Some(1 << 21),
         ..VersionEdit::default()
     };
     let keyspace = KeyspaceRecord {
@@ -56,7 +56,7 @@ fn seeds() -> Vec<Vec<u8>> {
         options: KeyspaceOptions::default(),
         expires_from: 0,
     };
-    let made = VersionEdit { keyspaces: vec![keyspace], ..numbers.clone() };
+    let created = VersionEdit { keyspaces: vec![keyspace], ..numbers.clone() };
     let moved = VersionEdit {
         added: vec![
             (KeyspaceId(0), 2, info.clone()),
@@ -70,5 +70,5 @@ fn seeds() -> Vec<Vec<u8>> {
         edit.encode(&mut bytes);
         bytes
     };
-    [VersionEdit::default(), numbers, made, moved].map(encode).into_iter().collect()
+    [VersionEdit::default(), numbers, created, moved].map(encode).into_iter().collect()
 }

@@ -18,7 +18,7 @@ use treering_lsm::io::AlignedBuffer;
 
 pub(crate) const TARGET: Target = Target {
     name: "filter",
-    promise: "a filter is rejected or can be queried, and a built filter has no false negatives",
+    invariant: "a filter is rejected or can be queried, and a built filter has no false negatives",
     run,
     seeds,
 };
@@ -29,7 +29,7 @@ fn run(data: &[u8]) {
     if mode.is_multiple_of(2) {
         let bytes = input.rest();
         if let Ok(filter) = parse(bytes) {
-            ask(&filter);
+            query(&filter);
             assert!(filter.heap_bytes() <= bytes.len() + 4096);
         }
         return;
@@ -50,14 +50,14 @@ fn run(data: &[u8]) {
         filter.prefetch(hash);
         assert!(filter.may_contain(hash), "false negative with {policy:?}");
     }
-    ask(&filter);
+    query(&filter);
 }
 
 fn parse(bytes: &[u8]) -> Result<Filter, String> {
     Filter::parse(Arc::new(AlignedBuffer::copy_of(bytes)), 0..bytes.len())
 }
 
-fn ask(filter: &Filter) {
+fn query(filter: &Filter) {
     for hash in
         [0, 1, 1 << 32, u64::MAX].into_iter().chain((0..32u32).map(|i| key_hash(&[i as u8])))
     {

@@ -8,13 +8,13 @@
 //! every section that it references lies inside the file. Decoding allocates no memory.
 
 use crate::input::Input;
-use crate::{Target, repair};
+use crate::{Target, fix_checksums};
 use treering_lsm::base::limits::FORMAT_VERSION;
 use treering_lsm::format::footer::{FOOTER_BYTES, Footer, FooterError, TABLE_BYTES_MAX};
 
 pub(crate) const TARGET: Target = Target {
     name: "footer",
-    promise: "a footer is rejected, or round-trips and references only ranges inside the file",
+    invariant: "a footer is rejected, or round-trips and references only ranges inside the file",
     run,
     seeds,
 };
@@ -25,7 +25,7 @@ fn run(data: &[u8]) {
     let offset = u64::from(input.u32()) % (TABLE_BYTES_MAX - FOOTER_BYTES as u64);
     let mut bytes = input.rest().to_vec();
     if !mode.is_multiple_of(2) {
-        repair::footer(&mut bytes, offset);
+        fix_checksums::footer(&mut bytes, offset);
     }
     match Footer::decode(&bytes, offset) {
         Ok(footer) => {
@@ -36,8 +36,8 @@ fn run(data: &[u8]) {
             assert!(footer.data_end <= footer.tail_offset);
             assert_eq!(Footer::decode(&footer.encode(offset), offset), Ok(footer));
         }
-        Err(FooterError::Newer(version)) => assert!(version > FORMAT_VERSION),
-        Err(FooterError::Damaged(detail)) => assert!(!detail.is_empty()),
+        Err(FooterError::NewerFormat(version)) => assert!(version > FORMAT_VERSION),
+        Err(FooterError::Corrupt(detail)) => assert!(!detail.is_empty()),
     }
 }
 

@@ -13,16 +13,16 @@
 //! Memory use is one copy of the input.
 
 use crate::input::Input;
-use crate::{Target, repair};
+use crate::{Target, fix_checksums};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::log::{
     Assembler, FRAGMENT_HEADER_BYTES, FRAME_BYTES, FragmentKind, decode_fragment,
-    encode_record_header, find_promise, frame_ceil, frame_left, seal_fragment,
+    encode_record_header, find_durable_lsn, frame_ceil, frame_remaining, write_fragment_header,
 };
 
 pub(crate) const TARGET: Target = Target {
     name: "fragment",
-    promise: "decoding WAL fragments terminates, and their records are assembled or rejected",
+    invariant: "decoding WAL fragments terminates, and their records are assembled or rejected",
     run,
     seeds,
 };
@@ -34,22 +34,22 @@ fn run(data: &[u8]) {
     let start = u64::from(input.u8()) * FRAME_BYTES as u64;
     let mut bytes = input.rest().to_vec();
     if !mode.is_multiple_of(2) {
-        repair::fragments(&mut bytes, epoch, start);
+        fix_checksums::fragments(&mut bytes, epoch, start);
     }
-    chain(&bytes, epoch, start);
+    check_fragments(&bytes, epoch, start);
     for (number, frame) in bytes.chunks(FRAME_BYTES).enumerate() {
         let lsn = start + (number * FRAME_BYTES) as u64;
-        let valid = |at: usize| decode_fragment(epoch, lsn + at as u64, &frame[at..])?.promise();
-        assert_eq!(find_promise(frame, valid), (0..frame.len()).filter_map(valid).max());
+        let valid = |at: usize| decode_fragment(epoch, lsn + at as u64, &frame[at..])?.durable_lsn();
+        assert_eq!(find_durable_lsn(frame, valid), (0..frame.len()).filter_map(valid).max());
     }
 }
 
-fn chain(bytes: &[u8], epoch: u64, start: u64) {
+fn check_fragments(bytes: &[u8], epoch: u64, start: u64) {
     let mut lsn = start;
     let mut assembler = Assembler::default();
     let mut recovered = 0;
     loop {
-        if frame_left(lsn) < FRAGMENT_HEADER_BYTES {
+        if frame_remaining(lsn) < FRAGMENT_HEADER_BYTES {
             lsn = frame_ceil(lsn);
         }
         let at = (lsn - start) as usize;
@@ -58,11 +58,11 @@ fn chain(bytes: &[u8], epoch: u64, start: u64) {
             break;
         };
         let stored = &bytes[at..at + fragment.total_bytes()];
-        assert!(stored.len() <= frame_left(lsn));
-        let mut again = stored.to_vec();
-        seal_fragment(epoch, lsn, fragment.kind, &mut again);
-        assert_eq!(again, stored);
-        let Ok(record) = assembler.settle(Some(fragment.kind)) else { return };
+        assert!(stored.len() <= frame_remaining(lsn));
+        let mut reencoded = stored.to_vec();
+        write_fragment_header(epoch, lsn, fragment.kind, &mut reencoded);
+        assert_eq!(reencoded, stored);
+        let Ok(record) = assembler.take_record(Some(fragment.kind)) else { return };
         if let Some(record) = record {
             recovered += record.batch.len();
             BatchReader::new(record.batch, record.count).for_each(drop);
@@ -75,19 +75,19 @@ fn chain(bytes: &[u8], epoch: u64, start: u64) {
             lsn = frame_ceil(lsn);
         }
     }
-    let _the_last_record_may_be_too_short = assembler.settle(None);
+    let _may_be_truncated = assembler.take_record(None);
     assert!(recovered <= bytes.len());
 }
 
 /// Encodes consecutive WAL fragments with the given kinds and payloads, starting at `frame`.
-fn log(epoch: u8, frame: u8, parts: &[(FragmentKind, Vec<u8>)]) -> Vec<u8> {
+fn wal_bytes(epoch: u8, frame: u8, parts: &[(FragmentKind, Vec<u8>)]) -> Vec<u8> {
     let start = u64::from(frame) * FRAME_BYTES as u64;
     let mut bytes: Vec<u8> = Vec::new();
     for (kind, payload) in parts {
         let lsn = start + bytes.len() as u64;
         let mut fragment = vec![0; FRAGMENT_HEADER_BYTES];
         fragment.extend_from_slice(payload);
-        seal_fragment(epoch.into(), lsn, *kind, &mut fragment);
+        write_fragment_header(epoch.into(), lsn, *kind, &mut fragment);
         bytes.extend_from_slice(&fragment);
     }
     bytes
@@ -99,20 +99,20 @@ fn seeds() -> Vec<Vec<u8>> {
         [&encode_record_header(sequence, 1)[..], &[1, 0, 1, 2, b'k', b'v', b'v']].concat()
     };
     let mark = 40_000u64.to_le_bytes().to_vec();
-    let logs = [
-        log(
+    let wals = [
+        wal_bytes(
             3,
             1,
             &[(Full, record(7)), (SyncMark, mark.clone()), (Full, record(8)), (Seal, vec![])],
         ),
-        log(3, 1, &[(First, record(7)), (Middle, vec![9; 300]), (Last, vec![1; 20])]),
-        log(0, 0, &[(Full, record(1)), (Cancel, vec![]), (First, vec![]), (Full, record(2))]),
-        log(1, 2, &[(Full, vec![5; 32_700]), (SyncMark, mark)]),
+        wal_bytes(3, 1, &[(First, record(7)), (Middle, vec![9; 300]), (Last, vec![1; 20])]),
+        wal_bytes(0, 0, &[(Full, record(1)), (Cancel, vec![]), (First, vec![]), (Full, record(2))]),
+        wal_bytes(1, 2, &[(Full, vec![5; 32_700]), (SyncMark, mark)]),
     ];
     let mut seeds = Vec::new();
-    for (head, log) in [[3, 1], [3, 1], [0, 0], [1, 2]].iter().zip(logs) {
+    for (head, wal_bytes) in [[3, 1], [3, 1], [0, 0], [1, 2]].iter().zip(wals) {
         for mode in [0, 1] {
-            seeds.push([&[mode], &head[..], &log].concat());
+            seeds.push([&[mode], &head[..], &wal_bytes].concat());
         }
     }
     seeds

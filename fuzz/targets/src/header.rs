@@ -9,16 +9,16 @@
 //! use is one block.
 
 use crate::input::Input;
-use crate::{Target, repair};
+use crate::{Target, fix_checksums};
 use treering_lsm::base::limits::FORMAT_VERSION;
 use treering_lsm::format::log::{
-    FRAME_BYTES, HeaderError, LOG_HEADER_BYTES, LSN_MAX, PROMISE_BYTES, PROMISE_OFFSET, RingHeader,
-    SegmentHeader, decode_promise, encode_promise,
+    FRAME_BYTES, HeaderError, WAL_HEADER_BYTES, LSN_MAX, DURABLE_LSN_BYTES, DURABLE_LSN_OFFSET, RingHeader,
+    SegmentHeader, decode_durable_lsn, encode_durable_lsn,
 };
 
 pub(crate) const TARGET: Target = Target {
     name: "header",
-    promise: "a WAL header block is rejected or round-trips",
+    invariant: "a WAL header block is rejected or round-trips",
     run,
     seeds,
 };
@@ -31,10 +31,10 @@ fn run(data: &[u8]) {
     // A header block is mostly zeros, so the input supplies only its start. Modes with bit 1 set
     // skip the padding, to test truncated blocks.
     if mode & 2 == 0 {
-        block.resize(LOG_HEADER_BYTES, 0);
+        block.resize(WAL_HEADER_BYTES, 0);
     }
     if !mode.is_multiple_of(2) {
-        repair::log_header(&mut block, if mode & 4 == 0 { slot } else { 0 });
+        fix_checksums::wal_header(&mut block, if mode & 4 == 0 { slot } else { 0 });
     }
     match SegmentHeader::decode(slot, &block) {
         Ok(header) => {
@@ -42,24 +42,24 @@ fn run(data: &[u8]) {
             assert!(header.base.is_multiple_of(FRAME_BYTES as u64) && header.base <= LSN_MAX);
             assert_eq!(SegmentHeader::decode(slot, &header.encode()), Ok(header));
         }
-        Err(error) => judge(error),
+        Err(error) => check_error(error),
     }
     match RingHeader::decode(&block) {
         Ok(header) => {
             assert!(header.capacity > 0);
             assert_eq!(RingHeader::decode(&header.encode()), Ok(header));
-            if let Some(durable) = decode_promise(header.epoch, &block) {
-                let stored = &block[PROMISE_OFFSET..PROMISE_OFFSET + PROMISE_BYTES];
-                assert_eq!(encode_promise(header.epoch, durable), *stored);
+            if let Some(durable) = decode_durable_lsn(header.epoch, &block) {
+                let stored = &block[DURABLE_LSN_OFFSET..DURABLE_LSN_OFFSET + DURABLE_LSN_BYTES];
+                assert_eq!(encode_durable_lsn(header.epoch, durable), *stored);
                 assert!(durable <= LSN_MAX);
             }
         }
-        Err(error) => judge(error),
+        Err(error) => check_error(error),
     }
 }
 
-fn judge(error: HeaderError) {
-    if let HeaderError::Newer(version) = error {
+fn check_error(error: HeaderError) {
+    if let HeaderError::NewerFormat(version) = error {
         assert!(version > FORMAT_VERSION);
     }
 }
@@ -68,8 +68,8 @@ fn seeds() -> Vec<Vec<u8>> {
     let segment =
         SegmentHeader { epoch: 3, slot: 2, ordinal: 1, base: 65536, capacity: 262_144 }.encode();
     let mut ring = RingHeader { epoch: 3, capacity: 131_072 }.encode();
-    ring[PROMISE_OFFSET..PROMISE_OFFSET + PROMISE_BYTES]
-        .copy_from_slice(&encode_promise(3, 70_000));
+    ring[DURABLE_LSN_OFFSET..DURABLE_LSN_OFFSET + DURABLE_LSN_BYTES]
+        .copy_from_slice(&encode_durable_lsn(3, 70_000));
     vec![
         [&[0, 2][..], &segment[..64]].concat(),
         [&[1, 2][..], &segment[..64]].concat(),

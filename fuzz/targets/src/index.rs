@@ -18,7 +18,7 @@ use treering_lsm::io::AlignedBuffer;
 
 pub(crate) const TARGET: Target = Target {
     name: "index",
-    promise: "an index is rejected or returns an in-bounds result for every search",
+    invariant: "an index is rejected or returns an in-bounds result for every search",
     run,
     seeds,
 };
@@ -83,8 +83,8 @@ fn check(index: &Index, end: u64) -> Option<Vec<Vec<u8>>> {
             let found = index.search(probe);
             assert!(found.is_none_or(|found| found < count));
             if sorted {
-                let wanted = separators.partition_point(|separator| &separator[..] < probe);
-                assert_eq!(found, (wanted < count).then_some(wanted), "{}", probe.escape_ascii());
+                let expected = separators.partition_point(|separator| &separator[..] < probe);
+                assert_eq!(found, (expected < count).then_some(expected), "{}", probe.escape_ascii());
             }
         }
     }
@@ -99,7 +99,7 @@ fn check_built(entries: &[(Vec<u8>, u32)], flat_bytes_max: usize) {
         builder.add(separator, offset);
         offset += bytes;
     }
-    let wanted: Vec<&[u8]> = entries.iter().map(|(separator, _)| &separator[..]).collect();
+    let expected: Vec<&[u8]> = entries.iter().map(|(separator, _)| &separator[..]).collect();
     let mut found = Vec::new();
     match builder.finish(offset, flat_bytes_max) {
         BuiltIndex::Flat(bytes) => found.extend(check_encoded(&bytes, offset)),
@@ -110,7 +110,7 @@ fn check_built(entries: &[(Vec<u8>, u32)], flat_bytes_max: usize) {
             }
         }
     }
-    assert!(found.iter().map(Vec::as_slice).eq(wanted));
+    assert!(found.iter().map(Vec::as_slice).eq(expected));
 }
 
 fn check_encoded(bytes: &[u8], end: u32) -> Vec<Vec<u8>> {

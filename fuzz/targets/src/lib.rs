@@ -33,7 +33,7 @@ mod manifest;
 mod mutation;
 mod operations;
 mod properties;
-pub mod repair;
+pub mod fix_checksums;
 mod samples;
 mod table;
 mod wal;
@@ -46,7 +46,7 @@ pub struct Target {
     /// Name of the libFuzzer binary and of the target's directory under `fuzz/corpus`.
     pub name: &'static str,
     /// A one-sentence summary of what must hold for every input.
-    pub promise: &'static str,
+    pub invariant: &'static str,
     /// Runs one input, and panics if the invariant is violated.
     pub run: fn(&[u8]),
     /// Generates inputs with the engine's own encoders, so that the corpus starts from valid data.

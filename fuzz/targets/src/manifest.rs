@@ -10,9 +10,9 @@
 //! file. The edits round-trip through a new manifest. In a recovered version set, the tables of
 //! each level below L0 are sorted and disjoint. Memory use is the files plus the decoded edits.
 
-use crate::archive::{DIRECTORY, Files, disk_of, files_of};
+use crate::archive::{DIRECTORY, Files, create_disk, read_files};
 use crate::input::Input;
-use crate::{Target, repair, samples};
+use crate::{Target, fix_checksums, samples};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::base::key::FileNumber;
@@ -28,7 +28,7 @@ use treering_lsm::{Error, Result};
 
 pub(crate) const TARGET: Target = Target {
     name: "manifest",
-    promise: "CURRENT and a manifest yield edits that round-trip, or an error with the file's path",
+    invariant: "CURRENT and a manifest yield edits that round-trip, or an error with the file's path",
     run,
     seeds,
 };
@@ -40,22 +40,22 @@ fn run(data: &[u8]) {
     let durable = input.u16();
     let name = name::manifest(Path::new(""), number).to_string_lossy().into_owned();
     let mut current = format!("{name} durable={durable} crc32c=").into_bytes();
-    let repaired = !mode.is_multiple_of(2);
+    let should_fix = !mode.is_multiple_of(2);
     if mode & 4 != 0 {
         let length = usize::from(input.u8());
         current = input.take(length).to_vec();
     }
-    if repaired || mode & 4 == 0 {
-        repair::current(&mut current);
+    if should_fix || mode & 4 == 0 {
+        fix_checksums::current(&mut current);
     }
     let mut manifest = input.rest().to_vec();
-    if repaired {
-        repair::manifest(&mut manifest, number);
+    if should_fix {
+        fix_checksums::manifest(&mut manifest, number);
     }
     let files = Files::from([(name::CURRENT.to_owned(), current), (name, manifest)]);
-    let disk = disk_of(&files);
+    let disk = create_disk(&files);
     let outcome = check(&disk);
-    assert_eq!(files_of(&disk), files, "reading modified the files");
+    assert_eq!(read_files(&disk), files, "reading modified the files");
     match outcome {
         Ok(()) => {}
         Err(Error::Corruption { path, detail, .. }) => {
@@ -71,7 +71,7 @@ fn check(disk: &SimDisk) -> Result<()> {
     let directory = Path::new(DIRECTORY);
     let contents = read(&handle, directory)?.expect("CURRENT exists");
     assert!(!contents.edits.is_empty());
-    write_again(&contents.edits)?;
+    check_round_trip(&contents.edits)?;
 
     let budget = MemoryBudget::new(4 << 20);
     let context = Arc::new(TableContext {
@@ -80,13 +80,13 @@ fn check(disk: &SimDisk) -> Result<()> {
         direct: false,
         cache: BlockCache::new(Arc::clone(&budget)),
         budget,
-        graveyard: Default::default(),
+        pending_deletions: Default::default(),
     });
     let set = VersionSet::recover(context)?.expect("CURRENT exists");
     for keyspace in set.keyspaces() {
         keyspace.record.options.validate().expect("options are validated when decoded");
-        for level in &keyspace.shape.levels()[1..] {
-            let ordered = |pair: &[Arc<_>]| range_of(&pair[0]).1 < range_of(&pair[1]).0;
+        for level in &keyspace.version.levels()[1..] {
+            let ordered = |pair: &[Arc<_>]| key_range(&pair[0]).1 < key_range(&pair[1]).0;
             assert!(level.tables().windows(2).all(ordered));
             for table in level.tables() {
                 let found = level.find(&table.info().smallest).map(|found| found.number());
@@ -98,17 +98,17 @@ fn check(disk: &SimDisk) -> Result<()> {
     Ok(())
 }
 
-fn range_of(table: &treering_lsm::version::table::Table) -> (&[u8], &[u8]) {
+fn key_range(table: &treering_lsm::version::table::Table) -> (&[u8], &[u8]) {
     (&table.info().smallest, &table.info().largest)
 }
 
-fn write_again(edits: &[treering_lsm::format::edit::VersionEdit]) -> Result<()> {
-    let disk: Arc<dyn Disk> = Arc::new(disk_of(&Files::new()));
+fn check_round_trip(edits: &[treering_lsm::format::edit::VersionEdit]) -> Result<()> {
+    let disk: Arc<dyn Disk> = Arc::new(create_disk(&Files::new()));
     let directory = Path::new(DIRECTORY);
     let (first, rest) = edits.split_first().expect("a manifest has at least one edit");
     let mut writer = ManifestWriter::create(&disk, directory, FileNumber(7), first)?;
     rest.iter().try_for_each(|edit| writer.append(edit))?;
-    writer.put_in_force(&disk, directory)?;
+    writer.make_current(&disk, directory)?;
     let again = read(&disk, directory)?.expect("CURRENT was just written");
     assert_eq!(again.edits, edits);
     Ok(())

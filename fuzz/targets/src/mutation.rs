@@ -4,7 +4,7 @@
 use treering_random::Random;
 
 /// Maximum number of mutations applied to one input.
-const STEPS_MAX: u64 = 8;
+const MUTATIONS_MAX: u64 = 8;
 /// Maximum size of a mutated input.
 const BYTES_MAX: usize = 1 << 20;
 
@@ -43,21 +43,21 @@ pub fn mutate(seed: u64, corpus: &[Vec<u8>]) -> Vec<u8> {
         count => &corpus[random.below(count as u64) as usize][..],
     };
     let mut bytes = pick(&mut random).to_vec();
-    for _ in 0..=random.below(STEPS_MAX) {
-        step(&mut bytes, pick(&mut random), &mut random);
+    for _ in 0..=random.below(MUTATIONS_MAX) {
+        mutate_once(&mut bytes, pick(&mut random), &mut random);
     }
     bytes.truncate(BYTES_MAX);
     bytes
 }
 
-fn step(bytes: &mut Vec<u8>, other: &[u8], random: &mut Random) {
+fn mutate_once(bytes: &mut Vec<u8>, other: &[u8], random: &mut Random) {
     if bytes.is_empty() {
         let length = random.below(64);
         bytes.extend((0..length).map(|_| random.next_u64() as u8));
         return;
     }
     let at = random.below(bytes.len() as u64) as usize;
-    let range = at..at + span(bytes.len() - at, random);
+    let range = at..at + random_length(bytes.len() - at, random);
     match random.below(10) {
         0 | 1 => bytes[at] ^= 1 << random.below(8),
         2 => bytes[at] = random.next_u64() as u8,
@@ -81,7 +81,7 @@ fn step(bytes: &mut Vec<u8>, other: &[u8], random: &mut Random) {
         _ if other.is_empty() => {}
         _ => {
             let from = random.below(other.len() as u64) as usize;
-            let taken = &other[from..from + span(other.len() - from, random)];
+            let taken = &other[from..from + random_length(other.len() - from, random)];
             let replaced = if random.one_in(2) { at..at } else { range };
             bytes.splice(replaced, taken.iter().copied());
         }
@@ -89,7 +89,7 @@ fn step(bytes: &mut Vec<u8>, other: &[u8], random: &mut Random) {
 }
 
 /// Returns a length in `1..=max`, biased towards short ones. `max` must not be 0.
-fn span(max: usize, random: &mut Random) -> usize {
+fn random_length(max: usize, random: &mut Random) -> usize {
     let bound = if random.one_in(4) { max } else { max.min(16) };
     1 + random.below(bound as u64) as usize
 }
@@ -108,7 +108,7 @@ mod tests {
 
     /// Determinism lets a failure be reproduced from its seed.
     #[test]
-    fn a_seed_gives_the_same_input_again_and_other_seeds_give_others() {
+    fn mutations_are_deterministic_and_vary_with_the_seed() {
         let corpus = vec![b"one input".to_vec(), vec![7; 300]];
         let all: Vec<_> = (0..1000).map(|seed| mutate(seed, &corpus)).collect();
         let again: Vec<_> = (0..1000).map(|seed| mutate(seed, &corpus)).collect();

@@ -16,7 +16,7 @@
 
 use crate::Target;
 use crate::input::Input;
-use crate::samples::{NAMES, open, other_options};
+use crate::samples::{KEYSPACE_NAMES, open, other_options};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use treering_lsm::io::sim::{LossModel, SimDisk};
@@ -26,7 +26,7 @@ use treering_lsm::{
 
 pub(crate) const TARGET: Target = Target {
     name: "operations",
-    promise: "any sequence of operations, kills and power failures matches a sorted map",
+    invariant: "any sequence of operations, kills and power failures matches a sorted map",
     run,
     seeds,
 };
@@ -39,31 +39,31 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 /// The model: one map per keyspace.
 type Maps = [Map; 2];
 /// One write, as (keyspace index, key or start of range, operation).
-type Change = (usize, Vec<u8>, What);
+type Change = (usize, Vec<u8>, Operation);
 
 #[derive(Clone, Debug)]
-enum What {
+enum Operation {
     Put(Vec<u8>),
     Delete,
     /// Deletes the keys up to this exclusive end. An empty end is unbounded.
-    DeleteTo(Vec<u8>),
+    DeleteRange(Vec<u8>),
 }
 
 fn run(data: &[u8]) {
     let mut input = Input::new(data);
-    let mut world = World::new(input.u8().into());
+    let mut harness = Harness::new(input.u8().into());
     for _ in 0..OPERATIONS_MAX {
         if input.is_empty() {
             break;
         }
-        world.step(&mut input);
+        harness.step(&mut input);
     }
-    world.close();
-    world.kill();
+    harness.close();
+    harness.kill();
 }
 
 /// The database under test and its model.
-struct World {
+struct Harness {
     disk: SimDisk,
     db: Option<Db>,
     keyspaces: Vec<Keyspace>,
@@ -73,17 +73,17 @@ struct World {
     commits: Vec<Vec<Change>>,
     synced: usize,
     /// The expected current contents.
-    now: Maps,
+    current: Maps,
     snapshots: Vec<(Snapshot, Maps)>,
 }
 
 fn apply(maps: &mut Maps, commit: &[Change]) {
-    for (keyspace, key, what) in commit {
+    for (keyspace, key, operation) in commit {
         let map = &mut maps[*keyspace];
-        match what {
-            What::Put(value) => drop(map.insert(key.clone(), value.clone())),
-            What::Delete => drop(map.remove(key)),
-            What::DeleteTo(end) => {
+        match operation {
+            Operation::Put(value) => drop(map.insert(key.clone(), value.clone())),
+            Operation::Delete => drop(map.remove(key)),
+            Operation::DeleteRange(end) => {
                 map.retain(|other, _| other < key || !end.is_empty() && other >= end);
             }
         }
@@ -102,10 +102,10 @@ fn key(number: u8) -> Vec<u8> {
 }
 
 /// Returns a range delete between two keys. If the keys are equal, the range has no upper bound.
-fn range(at: usize, a: u8, b: u8) -> Change {
+fn range_delete(keyspace_index: usize, a: u8, b: u8) -> Change {
     let (start, end) = (key(a).min(key(b)), key(a).max(key(b)));
     let end = if start == end { Vec::new() } else { end };
-    (at, start, What::DeleteTo(end))
+    (keyspace_index, start, Operation::DeleteRange(end))
 }
 
 fn bounds<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
@@ -120,20 +120,20 @@ fn value(length: u8, fill: u8) -> Vec<u8> {
     (0..length).map(|i| fill.wrapping_mul(if i % 7 == 0 { i as u8 } else { 1 })).collect()
 }
 
-impl World {
-    fn new(seed: u64) -> World {
-        let mut world = World {
+impl Harness {
+    fn new(seed: u64) -> Harness {
+        let mut harness = Harness {
             disk: SimDisk::new(seed),
             db: None,
             keyspaces: Vec::new(),
             base: Maps::default(),
             commits: Vec::new(),
             synced: 0,
-            now: Maps::default(),
+            current: Maps::default(),
             snapshots: Vec::new(),
         };
-        world.reopen();
-        world
+        harness.reopen();
+        harness
     }
 
     fn step(&mut self, input: &mut Input<'_>) {
@@ -150,7 +150,7 @@ impl World {
             17..=19 => self.get(input),
             20 => self.multi_get(input),
             21 => self.scan(),
-            22..=24 => self.walk(input),
+            22..=24 => self.check_cursor(input),
             25 => return self.snapshot(input),
             26 => return self.close(),
             27 => return self.kill(),
@@ -165,7 +165,7 @@ impl World {
         };
         match outcome {
             Ok(()) => {}
-            Err(_) if self.disk.power_is_cut() => self.after_cut(u64::from(code), code),
+            Err(_) if self.disk.power_is_cut() => self.recover_from_power_cut(u64::from(code), code),
             Err(error) => panic!("operation {code} failed: {error}"),
         }
     }
@@ -187,44 +187,44 @@ impl World {
     /// Applies the last commit to the model, after the database has acknowledged it.
     fn acknowledge(&mut self, options: &WriteOptions) {
         let last = self.commits.last().expect("a commit is in progress");
-        apply(&mut self.now, last);
+        apply(&mut self.current, last);
         if options.durability == Some(Durability::Sync) {
             self.synced = self.commits.len();
         }
     }
 
     fn put(&mut self, input: &mut Input<'_>, code: u8) -> Result<()> {
-        let options = World::durability(code);
+        let options = Harness::durability(code);
         let number = input.u8();
-        let (at, key) = (usize::from(number >> 7), key(number));
+        let (keyspace_index, key) = (usize::from(number >> 7), key(number));
         let value = value(input.u8(), code);
-        self.begin(vec![(at, key.clone(), What::Put(value.clone()))]);
-        self.keyspaces[at].put_with(&key, &value, &options)?;
+        self.begin(vec![(keyspace_index, key.clone(), Operation::Put(value.clone()))]);
+        self.keyspaces[keyspace_index].put_with(&key, &value, &options)?;
         self.acknowledge(&options);
         Ok(())
     }
 
     fn delete(&mut self, input: &mut Input<'_>, code: u8) -> Result<()> {
-        let options = World::durability(code);
+        let options = Harness::durability(code);
         let number = input.u8();
-        let (at, key) = (usize::from(number >> 7), key(number));
-        self.begin(vec![(at, key.clone(), What::Delete)]);
-        self.keyspaces[at].delete_with(&key, &options)?;
+        let (keyspace_index, key) = (usize::from(number >> 7), key(number));
+        self.begin(vec![(keyspace_index, key.clone(), Operation::Delete)]);
+        self.keyspaces[keyspace_index].delete_with(&key, &options)?;
         self.acknowledge(&options);
         Ok(())
     }
 
     fn delete_range(&mut self, input: &mut Input<'_>, code: u8) -> Result<()> {
-        let options = World::durability(code);
+        let options = Harness::durability(code);
         let (a, b) = (input.u8(), input.u8());
-        let at = usize::from(a >> 7);
-        let change = range(at, a, b);
+        let keyspace_index = usize::from(a >> 7);
+        let change = range_delete(keyspace_index, a, b);
         let (start, end) = match &change {
-            (_, start, What::DeleteTo(end)) => (start.clone(), end.clone()),
+            (_, start, Operation::DeleteRange(end)) => (start.clone(), end.clone()),
             other => unreachable!("expected a range delete, got {other:?}"),
         };
         self.begin(vec![change]);
-        self.keyspaces[at].delete_range_with(bounds(&start, &end), &options)?;
+        self.keyspaces[keyspace_index].delete_range_with(bounds(&start, &end), &options)?;
         self.acknowledge(&options);
         Ok(())
     }
@@ -234,24 +234,24 @@ impl World {
         let mut commit = Vec::new();
         for _ in 0..head % 8 {
             let (number, length) = (input.u8(), input.u8());
-            let at = usize::from(number >> 7);
+            let keyspace_index = usize::from(number >> 7);
             commit.push(match length % 4 {
-                3 if length >= 224 => range(at, number, length),
-                3 => (at, key(number), What::Delete),
-                _ => (at, key(number), What::Put(value(length, number))),
+                3 if length >= 224 => range_delete(keyspace_index, number, length),
+                3 => (keyspace_index, key(number), Operation::Delete),
+                _ => (keyspace_index, key(number), Operation::Put(value(length, number))),
             });
         }
-        self.write(commit, &World::durability(head))
+        self.write(commit, &Harness::durability(head))
     }
 
     fn write(&mut self, commit: Vec<Change>, options: &WriteOptions) -> Result<()> {
         let mut batch = WriteBatch::new();
-        for (at, key, what) in &commit {
-            let keyspace = &self.keyspaces[*at];
-            match what {
-                What::Put(value) => batch.put(keyspace, key, value)?,
-                What::Delete => batch.delete(keyspace, key)?,
-                What::DeleteTo(end) => batch.delete_range(keyspace, bounds(key, end))?,
+        for (keyspace_index, key, operation) in &commit {
+            let keyspace = &self.keyspaces[*keyspace_index];
+            match operation {
+                Operation::Put(value) => batch.put(keyspace, key, value)?,
+                Operation::Delete => batch.delete(keyspace, key)?,
+                Operation::DeleteRange(end) => batch.delete_range(keyspace, bounds(key, end))?,
             }
         }
         self.begin(commit);
@@ -262,8 +262,8 @@ impl World {
 
     /// Writes every key in one batch, to fill the levels quickly.
     fn fill(&mut self, input: &mut Input<'_>) -> Result<()> {
-        let (at, length) = (usize::from(input.u8() % 2), input.u8() % 128);
-        let change = |number: u8| (at, key(number), What::Put(value(length, number)));
+        let (keyspace_index, length) = (usize::from(input.u8() % 2), input.u8() % 128);
+        let change = |number: u8| (keyspace_index, key(number), Operation::Put(value(length, number)));
         self.write((0..KEYS).map(change).collect(), &WriteOptions::default())
     }
 
@@ -273,47 +273,47 @@ impl World {
 
     fn compact_range(&mut self, input: &mut Input<'_>) -> Result<()> {
         let (a, b) = (input.u8(), input.u8());
-        let at = usize::from(a >> 7);
+        let keyspace_index = usize::from(a >> 7);
         let (low, high) = (key(a).min(key(b)), key(a).max(key(b)));
-        self.keyspaces[at].compact_range(Some((&low, &high)))
+        self.keyspaces[keyspace_index].compact_range(Some((&low, &high)))
     }
 
     /// Picks a keyspace and read options, and returns them with the expected contents. The options
     /// may select a snapshot.
-    fn reading(&self, number: u8) -> (usize, ReadOptions, &Maps) {
-        let at = usize::from(number >> 7);
+    fn choose_read(&self, number: u8) -> (usize, ReadOptions, &Maps) {
+        let keyspace_index = usize::from(number >> 7);
         let mut options = ReadOptions { fill_cache: number & 1 == 0, ..ReadOptions::default() };
         options.read_ahead = number & 2 == 0;
         match self.snapshots.get(usize::from(number >> 2 & 7)) {
             Some((snapshot, maps)) => {
                 options.snapshot = Some(snapshot.clone());
-                (at, options, maps)
+                (keyspace_index, options, maps)
             }
-            None => (at, options, &self.now),
+            None => (keyspace_index, options, &self.current),
         }
     }
 
     fn get(&self, input: &mut Input<'_>) -> Result<()> {
         let key = key(input.u8());
-        let (at, options, maps) = self.reading(input.u8());
-        let found = self.keyspaces[at].get_with(&key, &options)?;
-        assert_eq!(found.as_deref(), maps[at].get(&key).map(Vec::as_slice));
+        let (keyspace_index, options, maps) = self.choose_read(input.u8());
+        let found = self.keyspaces[keyspace_index].get_with(&key, &options)?;
+        assert_eq!(found.as_deref(), maps[keyspace_index].get(&key).map(Vec::as_slice));
         Ok(())
     }
 
     fn multi_get(&self, input: &mut Input<'_>) -> Result<()> {
-        let (at, options, maps) = self.reading(input.u8());
+        let (keyspace_index, options, maps) = self.choose_read(input.u8());
         let keys: Vec<_> = (0..input.u8() % 16).map(|_| key(input.u8())).collect();
         let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-        for (key, found) in keys.iter().zip(self.keyspaces[at].multi_get(&slices, &options)) {
-            assert_eq!(found?.as_deref(), maps[at].get(key).map(Vec::as_slice));
+        for (key, found) in keys.iter().zip(self.keyspaces[keyspace_index].multi_get(&slices, &options)) {
+            assert_eq!(found?.as_deref(), maps[keyspace_index].get(key).map(Vec::as_slice));
         }
         Ok(())
     }
 
     /// Scans both keyspaces in both directions and compares them with the model.
     fn scan(&self) -> Result<()> {
-        for (keyspace, map) in self.keyspaces.iter().zip(&self.now) {
+        for (keyspace, map) in self.keyspaces.iter().zip(&self.current) {
             let mut cursor = keyspace.cursor(&ReadOptions::default())?;
             let mut valid = cursor.seek_to_first()?;
             for (key, value) in map {
@@ -332,8 +332,8 @@ impl World {
     }
 
     /// Moves a cursor with optional bounds as the input directs, and checks it after each move.
-    fn walk(&self, input: &mut Input<'_>) -> Result<()> {
-        let (at, mut options, maps) = self.reading(input.u8());
+    fn check_cursor(&self, input: &mut Input<'_>) -> Result<()> {
+        let (keyspace_index, mut options, maps) = self.choose_read(input.u8());
         let bounds = input.u8();
         if bounds & 1 != 0 {
             options.lower_bound = Some(key(bounds >> 2));
@@ -345,17 +345,17 @@ impl World {
             options.lower_bound.as_deref().is_none_or(|bound| key >= bound)
                 && options.upper_bound.as_deref().is_none_or(|bound| key < bound)
         };
-        let entries: Vec<_> = maps[at].iter().filter(|(key, _)| inside(key)).collect();
-        let mut cursor = self.keyspaces[at].cursor(&options)?;
+        let entries: Vec<_> = maps[keyspace_index].iter().filter(|(key, _)| inside(key)).collect();
+        let mut cursor = self.keyspaces[keyspace_index].cursor(&options)?;
         // Index in `entries` of the cursor's current entry.
-        let mut place: Option<usize> = None;
+        let mut position: Option<usize> = None;
         for _ in 0..input.u8() % 24 {
             let code = input.u8();
             let probe = key(code >> 2);
             let last = entries.len().checked_sub(1);
-            let (found, wanted) = match (code % 4, place) {
-                (0, Some(place)) => (cursor.next()?, Some(place + 1)),
-                (1, Some(place)) => (cursor.prev()?, place.checked_sub(1)),
+            let (found, expected) = match (code % 4, position) {
+                (0, Some(position)) => (cursor.next()?, Some(position + 1)),
+                (1, Some(position)) => (cursor.prev()?, position.checked_sub(1)),
                 (0, None) => (cursor.seek_to_first()?, Some(0)),
                 (1, None) => (cursor.seek_to_last()?, last),
                 (2, _) => {
@@ -366,23 +366,23 @@ impl World {
                     (cursor.seek_for_prev(&probe)?, above.checked_sub(1))
                 }
             };
-            place = wanted.filter(|&wanted| wanted < entries.len());
-            assert_eq!(found, place.is_some());
-            check(&cursor, place.map(|place| entries[place]));
+            position = expected.filter(|&expected| expected < entries.len());
+            assert_eq!(found, position.is_some());
+            check_position(&cursor, position.map(|position| entries[position]));
         }
-        self.walk_prefix(at, maps, input)
+        self.check_prefix_scan(keyspace_index, maps, input)
     }
 
-    fn walk_prefix(&self, at: usize, _maps: &Maps, input: &mut Input<'_>) -> Result<()> {
+    fn check_prefix_scan(&self, keyspace_index: usize, _maps: &Maps, input: &mut Input<'_>) -> Result<()> {
         let probe = key(input.u8());
         let prefix = &probe[..probe.len().min(5)];
         let from_prefix = (Bound::Included(prefix.to_vec()), Bound::Unbounded);
-        let wanted = self.now[at].range(from_prefix).take_while(|(key, _)| key.starts_with(prefix));
-        let found = self.keyspaces[at].prefix(prefix, &ReadOptions::default())?;
+        let expected = self.current[keyspace_index].range(from_prefix).take_while(|(key, _)| key.starts_with(prefix));
+        let found = self.keyspaces[keyspace_index].prefix(prefix, &ReadOptions::default())?;
         let found: Result<Vec<_>> = found.collect();
         let found = found?;
         assert!(
-            found.iter().map(|(key, value)| (key, &value[..])).eq(wanted.map(|(k, v)| (k, &v[..])))
+            found.iter().map(|(key, value)| (key, &value[..])).eq(expected.map(|(k, v)| (k, &v[..])))
         );
         Ok(())
     }
@@ -392,7 +392,7 @@ impl World {
         if self.snapshots.len() == SNAPSHOTS_MAX || number >= 192 && !self.snapshots.is_empty() {
             self.snapshots.remove(number % self.snapshots.len());
         } else {
-            self.snapshots.push((self.db().snapshot(), self.now.clone()));
+            self.snapshots.push((self.db().snapshot(), self.current.clone()));
         }
     }
 
@@ -407,7 +407,7 @@ impl World {
         let closed = self.release().map_or(Ok(()), Db::close);
         match closed {
             Ok(()) => self.synced = self.commits.len(),
-            Err(_) if self.disk.power_is_cut() => return self.after_cut(1, 0),
+            Err(_) if self.disk.power_is_cut() => return self.recover_from_power_cut(1, 0),
             Err(error) => panic!("close failed: {error}"),
         }
         self.reopen();
@@ -415,7 +415,7 @@ impl World {
 
     fn kill(&mut self) {
         if self.disk.power_is_cut() {
-            return self.after_cut(2, 0);
+            return self.recover_from_power_cut(2, 0);
         }
         let next = self.disk.after_kill();
         self.release();
@@ -427,12 +427,12 @@ impl World {
 
     fn cut_power(&mut self, input: &mut Input<'_>) {
         let (seed, model) = (u64::from(input.u8()), input.u8());
-        self.after_cut(seed, model);
+        self.recover_from_power_cut(seed, model);
     }
 
     /// Reopens the database after a power failure. Checks that it holds a prefix of the commits
     /// that includes all synced ones.
-    fn after_cut(&mut self, seed: u64, model: u8) {
+    fn recover_from_power_cut(&mut self, seed: u64, model: u8) {
         let model = LossModel::ALL[usize::from(model) % LossModel::ALL.len()];
         let next = self.disk.after_power_cut(seed, model);
         self.release();
@@ -457,8 +457,8 @@ impl World {
             self.synced,
             self.commits.len()
         );
-        self.now = found;
-        self.adopt(db);
+        self.current = found;
+        self.attach(db);
     }
 
     fn open(&self) -> Result<Db> {
@@ -468,26 +468,26 @@ impl World {
     /// Reopens the database after a close or a kill. A scheduled power failure may interrupt this.
     fn reopen(&mut self) {
         match self.open() {
-            Ok(db) => self.adopt(db),
-            Err(_) if self.disk.power_is_cut() => return self.after_cut(3, 1),
+            Ok(db) => self.attach(db),
+            Err(_) if self.disk.power_is_cut() => return self.recover_from_power_cut(3, 1),
             Err(error) => panic!("open failed: {error}"),
         }
         match self.scan() {
             Ok(()) => {}
-            Err(_) if self.disk.power_is_cut() => self.after_cut(4, 2),
+            Err(_) if self.disk.power_is_cut() => self.recover_from_power_cut(4, 2),
             Err(error) => panic!("scan after open failed: {error}"),
         }
     }
 
     /// Starts using a newly opened database. Opening flushes the recovered data to tables, so the
     /// current contents become the new durable `base`.
-    fn adopt(&mut self, db: Db) {
-        self.base = self.now.clone();
+    fn attach(&mut self, db: Db) {
+        self.base = self.current.clone();
         self.commits.clear();
         self.synced = 0;
-        let other = match db.keyspace(NAMES[1]) {
+        let other = match db.keyspace(KEYSPACE_NAMES[1]) {
             Ok(other) => Ok(other),
-            Err(_) => db.create_keyspace(NAMES[1], other_options()),
+            Err(_) => db.create_keyspace(KEYSPACE_NAMES[1], other_options()),
         };
         match other {
             Ok(other) => {
@@ -496,23 +496,23 @@ impl World {
             }
             Err(_) if self.disk.power_is_cut() => {
                 drop(db);
-                self.after_cut(5, 3);
+                self.recover_from_power_cut(5, 3);
             }
             Err(error) => panic!("creating a keyspace failed: {error}"),
         }
     }
 }
 
-fn check(cursor: &Cursor, wanted: Option<(&Vec<u8>, &Vec<u8>)>) {
-    assert_eq!(cursor.valid(), wanted.is_some());
-    if let Some((key, value)) = wanted {
+fn check_position(cursor: &Cursor, expected: Option<(&Vec<u8>, &Vec<u8>)>) {
+    assert_eq!(cursor.valid(), expected.is_some());
+    if let Some((key, value)) = expected {
         assert_eq!((cursor.key(), cursor.value()), (&key[..], &value[..]));
     }
 }
 
 fn contents(db: &Db) -> Result<Maps> {
     let mut maps = Maps::default();
-    for (name, map) in NAMES.iter().zip(&mut maps) {
+    for (name, map) in KEYSPACE_NAMES.iter().zip(&mut maps) {
         let Ok(keyspace) = db.keyspace(name) else { continue };
         for entry in keyspace.range(.., &ReadOptions::default())? {
             let (key, value) = entry?;

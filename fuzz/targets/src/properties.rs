@@ -11,7 +11,7 @@ use treering_lsm::{Compression, FilterPolicy};
 
 pub(crate) const TARGET: Target = Target {
     name: "properties",
-    promise: "table properties are rejected, or are in range and round-trip",
+    invariant: "table properties are rejected, or are in range and round-trip",
     run,
     seeds,
 };

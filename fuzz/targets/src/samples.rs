@@ -1,7 +1,7 @@
 //! Valid data for the seed inputs, generated with the engine itself: tables, and databases that
 //! were closed or killed.
 
-use crate::archive::{DIRECTORY, Files, files_of};
+use crate::archive::{DIRECTORY, Files, read_files};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::base::key::{KeyspaceId, Kind, Tag};
@@ -15,7 +15,7 @@ use treering_lsm::{
 };
 
 /// Names of the keyspaces in a sample database.
-pub(crate) const NAMES: [&str; 2] = ["default", "other"];
+pub(crate) const KEYSPACE_NAMES: [&str; 2] = ["default", "other"];
 
 /// Returns options with limits so small that a few writes fill several levels.
 pub(crate) fn tiny_options() -> Options {
@@ -110,12 +110,12 @@ pub(crate) fn table(
 pub(crate) fn database(commits: u64, close: bool) -> Files {
     let disk = SimDisk::new(commits);
     build(&disk, commits, close).expect("no faults are injected");
-    files_of(&if close { disk } else { disk.after_kill() })
+    read_files(&if close { disk } else { disk.after_kill() })
 }
 
 fn build(disk: &SimDisk, commits: u64, close: bool) -> Result<()> {
     let db = open(disk)?;
-    let other = db.create_keyspace(NAMES[1], other_options())?;
+    let other = db.create_keyspace(KEYSPACE_NAMES[1], other_options())?;
     let mut random = Random::new(commits);
     for number in 0..commits {
         let mut batch = WriteBatch::new();

@@ -12,7 +12,7 @@
 //! cache and the largest block.
 
 use crate::input::Input;
-use crate::{Target, repair, samples};
+use crate::{Target, fix_checksums, samples};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::base::cursor::EntryCursor;
@@ -28,7 +28,7 @@ use treering_lsm::{Compression, Error, FilterPolicy, Result};
 
 pub(crate) const TARGET: Target = Target {
     name: "table",
-    promise: "every table read returns a result or a corruption error with the file's path",
+    invariant: "every table read returns a result or a corruption error with the file's path",
     run,
     seeds,
 };
@@ -36,7 +36,7 @@ pub(crate) const TARGET: Target = Target {
 const PATH: &str = "/000009.sst";
 /// Maximum number of entries, and of bytes, that one scan copies. Compressed blocks can expand to
 /// far more than the input size.
-const STEPS_MAX: usize = 2000;
+const ENTRIES_MAX: usize = 2000;
 const BYTES_MAX: usize = 1 << 20;
 const MEMORY_LIMIT: u64 = 4 << 20;
 
@@ -45,17 +45,17 @@ type Entry = (Vec<u8>, Tag, Vec<u8>);
 fn run(data: &[u8]) {
     let mut input = Input::new(data);
     let mode = input.u8();
-    let claim = (mode & 4 != 0).then(|| (input.u32(), input.u32()));
+    let manifest_sizes = (mode & 4 != 0).then(|| (input.u32(), input.u32()));
     let mut bytes = input.rest().to_vec();
     if !mode.is_multiple_of(2) {
-        repair::table(&mut bytes);
+        fix_checksums::table(&mut bytes);
     }
-    if let Err(error) = read(&bytes, mode & 2 != 0, claim) {
-        assert_is_damage(&error);
+    if let Err(error) = read(&bytes, mode & 2 != 0, manifest_sizes) {
+        assert_is_corruption(&error);
     }
 }
 
-fn assert_is_damage(error: &Error) {
+fn assert_is_corruption(error: &Error) {
     match error {
         Error::Corruption { path, detail, .. } => {
             assert!(path == Path::new(PATH) && !detail.is_empty());
@@ -67,14 +67,14 @@ fn assert_is_damage(error: &Error) {
     }
 }
 
-fn read(bytes: &[u8], direct: bool, claim: Option<(u32, u32)>) -> Result<()> {
+fn read(bytes: &[u8], direct: bool, manifest_sizes: Option<(u32, u32)>) -> Result<()> {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let path = Path::new(PATH);
     let file = disk.open(path, OpenMode::CREATE).expect("no faults are injected");
     write_full(&*file, 0, bytes, false).expect("no faults are injected");
 
     let mut info = TableReader::info_from_file(&disk, path)?;
-    if let Some((size, tail_offset)) = claim {
+    if let Some((size, tail_offset)) = manifest_sizes {
         (info.file_bytes, info.tail_offset) = (size.into(), tail_offset.into());
     }
     let budget = MemoryBudget::new(MEMORY_LIMIT);
@@ -82,26 +82,26 @@ fn read(bytes: &[u8], direct: bool, claim: Option<(u32, u32)>) -> Result<()> {
     let table = TableReader::open(&disk, path, &info, direct, cache, &budget)?;
     let verified = table.verify();
     if let Err(error) = &verified {
-        assert_is_damage(error);
+        assert_is_corruption(error);
     }
 
     let mut forward: Option<Vec<Entry>> = None;
     for read_ahead in [ReadAhead::Off, ReadAhead::Auto, ReadAhead::Full { chunk_bytes: 32 << 10 }] {
         let options = TableCursorOptions { fill_cache: read_ahead != ReadAhead::Off, read_ahead };
-        let mut seen = [scan(&table, options, false), scan(&table, options, true)];
-        for scanned in &seen {
+        let mut scans = [scan(&table, options, false), scan(&table, options, true)];
+        for scanned in &scans {
             if let Err(error) = scanned {
                 assert!(verified.is_err(), "the table passed verification, but a scan failed: {error}");
-                assert_is_damage(error);
+                assert_is_corruption(error);
             }
         }
         if verified.is_err() {
             continue;
         }
-        if let [Ok(Some(forth)), Ok(Some(back))] = &mut seen {
-            back.reverse();
-            assert_eq!(forth, back);
-            assert!(forward.get_or_insert_with(|| forth.clone()) == forth);
+        if let [Ok(Some(ascending)), Ok(Some(descending))] = &mut scans {
+            descending.reverse();
+            assert_eq!(ascending, descending);
+            assert!(forward.get_or_insert_with(|| ascending.clone()) == ascending);
         }
     }
     if let (Some(entries), Ok(check)) = (&forward, &verified) {
@@ -128,7 +128,7 @@ fn scan(
     };
     while cursor.valid() {
         bytes += cursor.key().len() + cursor.value().len();
-        if entries.len() == STEPS_MAX || bytes > BYTES_MAX {
+        if entries.len() == ENTRIES_MAX || bytes > BYTES_MAX {
             return Ok(None);
         }
         entries.push((cursor.key().to_vec(), cursor.tag(), cursor.value().to_vec()));
@@ -176,11 +176,11 @@ fn probe(table: &Arc<TableReader>) {
             cursor.seek_before(key),
             if cursor.valid() { cursor.next() } else { Ok(()) },
         ];
-        moves.iter().filter_map(|moved| moved.as_ref().err()).for_each(assert_is_damage);
+        moves.iter().filter_map(|moved| moved.as_ref().err()).for_each(assert_is_corruption);
     }
-    let share = table.cached_share();
-    assert!((0.0..=1.0).contains(&share));
-    table.forget_blocks();
+    let fraction = table.cached_fraction();
+    assert!((0.0..=1.0).contains(&fraction));
+    table.evict_blocks();
 }
 
 fn seeds() -> Vec<Vec<u8>> {
@@ -195,8 +195,8 @@ fn seeds() -> Vec<Vec<u8>> {
         for mode in [0, 1, 3] {
             seeds.push([&[mode], &table[..]].concat());
         }
-        let claim = [(table.len() as u32).to_le_bytes(), [0; 4]].concat();
-        seeds.push([&[4], &claim[..], &table].concat());
+        let manifest_sizes = [(table.len() as u32).to_le_bytes(), [0; 4]].concat();
+        seeds.push([&[4], &manifest_sizes[..], &table].concat());
     }
     seeds
 }

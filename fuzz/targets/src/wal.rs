@@ -9,14 +9,14 @@
 //! file's path. It modifies no file, so a second recovery has the same result. Memory use is
 //! bounded by the ring buffer, a window of one segment and the longest record.
 
-use crate::archive::{DIRECTORY, Files, disk_of, files_of, pack, unpack};
+use crate::archive::{DIRECTORY, Files, create_disk, read_files, pack, unpack};
 use crate::input::Input;
-use crate::{Target, repair, samples};
+use crate::{Target, fix_checksums, samples};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::base::clock::ManualClock;
 use treering_lsm::file::name::{self, FileKind};
-use treering_lsm::file::wal::{LogStart, Recovered, Wal, WalOptions, recover};
+use treering_lsm::file::wal::{WalStart, Recovered, Wal, WalOptions, recover};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::log::FRAME_BYTES;
 use treering_lsm::io::Disk;
@@ -25,7 +25,7 @@ use treering_lsm::{Error, Result};
 
 pub(crate) const TARGET: Target = Target {
     name: "wal",
-    promise: "WAL recovery deterministically yields records or an error with a file's path",
+    invariant: "WAL recovery deterministically yields records or an error with a file's path",
     run,
     seeds,
 };
@@ -34,19 +34,19 @@ fn run(data: &[u8]) {
     let mut input = Input::new(data);
     let mode = input.u8();
     let epoch = u64::from(input.u8());
-    let start = LogStart { epoch, lsn: u64::from(input.u8()) * FRAME_BYTES as u64 };
-    let promised = match input.u16() {
+    let start = WalStart { epoch, lsn: u64::from(input.u8()) * FRAME_BYTES as u64 };
+    let durable_lsn = match input.u16() {
         0 => 0,
         number => start.lsn + u64::from(number) * 64,
     };
     let mut files = unpack(&mut input);
     if !mode.is_multiple_of(2) {
-        repair_log(&mut files, start);
+        fix_wal_checksums(&mut files, start);
     }
-    let disk = disk_of(&files);
-    let first = replay(&disk, start, promised);
-    assert_eq!(files_of(&disk), files, "recovery modified the files");
-    let second = replay(&disk, start, promised);
+    let disk = create_disk(&files);
+    let first = replay(&disk, start, durable_lsn);
+    assert_eq!(read_files(&disk), files, "recovery modified the files");
+    let second = replay(&disk, start, durable_lsn);
     match (&first, &second) {
         (Ok(first), Ok(second)) => assert_eq!(first, second),
         (Err(first), Err(second)) => assert_eq!(first.to_string(), second.to_string()),
@@ -55,7 +55,7 @@ fn run(data: &[u8]) {
     match first {
         Ok((found, _)) => {
             assert!(found.end_lsn >= start.lsn && found.max_lsn >= found.end_lsn);
-            assert!(found.max_lsn >= promised);
+            assert!(found.max_lsn >= durable_lsn);
         }
         Err(Error::Corruption { path, detail, .. }) => {
             assert!(path.starts_with(DIRECTORY) && !detail.is_empty());
@@ -65,11 +65,11 @@ fn run(data: &[u8]) {
     }
 }
 
-fn repair_log(files: &mut Files, start: LogStart) {
+fn fix_wal_checksums(files: &mut Files, start: WalStart) {
     for (name, bytes) in files {
         match name::parse(name) {
-            Some(FileKind::Wal(slot)) => repair::segment(bytes, slot),
-            Some(FileKind::Ring) => repair::ring(bytes, start.lsn),
+            Some(FileKind::Wal(slot)) => fix_checksums::segment(bytes, slot),
+            Some(FileKind::Ring) => fix_checksums::ring(bytes, start.lsn),
             _ => {}
         }
     }
@@ -79,7 +79,7 @@ fn repair_log(files: &mut Files, start: LogStart) {
 type Record = (u64, u32, usize);
 
 /// Recovers the WAL, and returns the summary and the records.
-fn replay(disk: &SimDisk, start: LogStart, promised: u64) -> Result<(Recovered, Vec<Record>)> {
+fn replay(disk: &SimDisk, start: WalStart, durable_lsn: u64) -> Result<(Recovered, Vec<Record>)> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let mut records = Vec::new();
     let apply = &mut |sequence: u64, count: u32, batch: &[u8]| {
@@ -87,7 +87,7 @@ fn replay(disk: &SimDisk, start: LogStart, promised: u64) -> Result<(Recovered, 
         records.push((sequence, count, batch.len()));
         Ok(())
     };
-    let found = recover(&disk, Path::new(DIRECTORY), start, promised, apply)?;
+    let found = recover(&disk, Path::new(DIRECTORY), start, durable_lsn, apply)?;
     assert_eq!(found.records, records.len() as u64);
     assert_eq!(found.bytes, records.iter().map(|record| record.2 as u64).sum::<u64>());
     Ok((found, records))
@@ -95,29 +95,29 @@ fn replay(disk: &SimDisk, start: LogStart, promised: u64) -> Result<(Recovered, 
 
 /// Returns the files of a WAL with records of the given lengths, as left by a kill. The WAL is
 /// periodically synced, or drained from the ring buffer to the segments.
-fn log(start: LogStart, lengths: &[usize]) -> Files {
+fn write_wal(start: WalStart, lengths: &[usize]) -> Files {
     let disk = SimDisk::new(1);
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
     let directory = Path::new(DIRECTORY);
-    let expected = "no faults are injected";
-    disk.create_directory(directory).expect(expected);
+    let message = "no faults are injected";
+    disk.create_directory(directory).expect(message);
     let options = WalOptions {
         ring_bytes: 128 << 10,
         segment_bytes: 64 << 10,
         spare_slots: 1,
         clock: Arc::new(ManualClock::default()),
     };
-    let wal = Wal::create(&handle, directory, options, start, &[]).expect(expected);
+    let wal = Wal::create(&handle, directory, options, start, &[]).expect(message);
     for (number, &length) in lengths.iter().enumerate() {
         let batch = vec![number as u8; length];
-        let end = wal.append(number as u64 + 1, 1, &[&batch]).expect(expected);
+        let end = wal.append(number as u64 + 1, 1, &[&batch]).expect(message);
         match number % 4 {
-            1 => wal.sync(end).expect(expected),
-            3 => wal.drain().expect(expected),
+            1 => wal.sync(end).expect(message),
+            3 => wal.drain().expect(message),
             _ => {}
         }
     }
-    files_of(&disk.after_kill())
+    read_files(&disk.after_kill())
 }
 
 fn seeds() -> Vec<Vec<u8>> {
@@ -125,8 +125,8 @@ fn seeds() -> Vec<Vec<u8>> {
     for (frame, lengths) in
         [(0, &[10, 20, 30][..]), (1, &[10, 1000, 20, 40, 900]), (2, &[34_000, 10, 300, 10, 20, 7])]
     {
-        let start = LogStart { epoch: 3, lsn: u64::from(frame) * FRAME_BYTES as u64 };
-        let mut files = log(start, lengths);
+        let start = WalStart { epoch: 3, lsn: u64::from(frame) * FRAME_BYTES as u64 };
+        let mut files = write_wal(start, lengths);
         for mode in [0, 1] {
             seeds.push([&[mode, 3, frame, 0, 0][..], &pack(&files)].concat());
         }

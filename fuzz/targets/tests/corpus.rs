@@ -12,10 +12,10 @@ const ALLOCATION_BYTES_MAX: usize = 256 << 20;
 const MUTATIONS: u64 = 400;
 
 /// Wraps the system allocator and limits the size of each allocation.
-struct Bounded;
+struct BoundedAllocator;
 
 // SAFETY: every method either forwards to the system allocator or aborts.
-unsafe impl GlobalAlloc for Bounded {
+unsafe impl GlobalAlloc for BoundedAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         assert_bounded(layout.size());
         // SAFETY: the caller upholds the contract of `alloc`.
@@ -41,7 +41,7 @@ unsafe impl GlobalAlloc for Bounded {
 }
 
 #[global_allocator]
-static ALLOCATOR: Bounded = Bounded;
+static ALLOCATOR: BoundedAllocator = BoundedAllocator;
 
 /// Aborts the process if `bytes` exceeds the limit, because an allocator must not unwind. The tests
 /// print each target and input before running it.
@@ -54,9 +54,9 @@ fn assert_bounded(bytes: usize) {
 
 /// Returns the names and contents of the target's saved inputs, sorted by name.
 fn corpus(target: &Target) -> Vec<(String, Vec<u8>)> {
-    let place = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../corpus").join(target.name);
-    let mut inputs: Vec<_> = std::fs::read_dir(&place)
-        .unwrap_or_else(|error| panic!("{}: {error}", place.display()))
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../corpus").join(target.name);
+    let mut inputs: Vec<_> = std::fs::read_dir(&directory)
+        .unwrap_or_else(|error| panic!("{}: {error}", directory.display()))
         .map(|entry| {
             let entry = entry.unwrap();
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -69,7 +69,7 @@ fn corpus(target: &Target) -> Vec<(String, Vec<u8>)> {
 
 /// The corpus includes the inputs that triggered past bugs.
 #[test]
-fn every_kept_input_keeps_its_targets_promise() {
+fn saved_inputs_pass() {
     let mut total = 0;
     for target in TARGETS {
         let inputs = corpus(target);
@@ -87,7 +87,7 @@ fn every_kept_input_keeps_its_targets_promise() {
 
 /// The seeds are fixed, so every run tests the same mutations.
 #[test]
-fn mutations_of_the_kept_inputs_keep_the_promise() {
+fn mutations_of_saved_inputs_pass() {
     for (number, target) in TARGETS.iter().enumerate() {
         let corpus: Vec<Vec<u8>> = corpus(target).into_iter().map(|(_, input)| input).collect();
         for round in 0..MUTATIONS {
@@ -101,7 +101,7 @@ fn mutations_of_the_kept_inputs_keep_the_promise() {
 /// The seed inputs come from the engine's own encoders, so this also checks that the encoders are
 /// deterministic.
 #[test]
-fn seeds_are_the_same_each_time_and_keep_the_promise() {
+fn seed_inputs_are_deterministic_and_pass() {
     for target in TARGETS {
         let seeds = (target.seeds)();
         assert!(seeds.len() > 2, "{}", target.name);

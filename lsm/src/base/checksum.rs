@@ -16,7 +16,7 @@ pub fn context_checksum(owner: u64, offset: u64, bytes: &[u8]) -> u32 {
 /// Returns the CRC of `owner` and `offset` alone. Add the data with [`extend`].
 #[inline]
 pub fn context_seed(owner: u64, offset: u64) -> u32 {
-    let (owner, offset) = if planted(Bug::PlaceIgnored) { (0, 0) } else { (owner, offset) };
+    let (owner, offset) = if planted(Bug::ChecksumIgnoresLocation) { (0, 0) } else { (owner, offset) };
     let mut context = [0; 16];
     context[..8].copy_from_slice(&owner.to_le_bytes());
     context[8..].copy_from_slice(&offset.to_le_bytes());
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_bytes_in_another_place_do_not_pass() {
+    fn checksum_depends_on_owner_and_offset() {
         let here = context_checksum(7, 4096, b"block");
         assert_ne!(here, context_checksum(7, 8192, b"block"));
         assert_ne!(here, context_checksum(8, 4096, b"block"));

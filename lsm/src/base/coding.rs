@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_varint_comes_back_and_an_overlong_one_is_refused() {
+    fn varint_round_trips_and_rejects_invalid_encodings() {
         for value in [0, 1, 127, 128, 300, u64::from(u32::MAX), u64::MAX] {
             let mut bytes = Vec::new();
             put_varint(&mut bytes, value);

@@ -112,25 +112,25 @@ impl CompactionFilters {
     ///
     /// # Errors
     /// Returns [`Error::InvalidOption`] if a keyspace has more than one filter.
-    pub fn with(given: &[(String, Arc<dyn CompactionFilter>)]) -> Result<CompactionFilters> {
-        for (index, (name, _)) in given.iter().enumerate() {
-            if given[..index].iter().any(|(other, _)| other == name) {
+    pub fn new(filters: &[(String, Arc<dyn CompactionFilter>)]) -> Result<CompactionFilters> {
+        for (index, (name, _)) in filters.iter().enumerate() {
+            if filters[..index].iter().any(|(other, _)| other == name) {
                 let detail = format!("keyspace {name:?} has more than one filter; combine them into a single filter");
                 return Err(Error::invalid_option("compaction_filters", detail));
             }
         }
-        Ok(CompactionFilters { list: given.to_vec() })
+        Ok(CompactionFilters { list: filters.to_vec() })
     }
 
     /// Returns the filter for `keyspace`, if it has one.
-    pub fn of(&self, keyspace: &str) -> Option<Arc<dyn CompactionFilter>> {
+    pub fn get(&self, keyspace: &str) -> Option<Arc<dyn CompactionFilter>> {
         let found = self.list.iter().find(|(name, _)| name == keyspace);
         found.map(|(_, filter)| Arc::clone(filter))
     }
 }
 
 /// Runs `filter` on `entry`. Returns `None` if the filter panics or returns an oversized value.
-pub fn filtered(filter: &dyn CompactionFilter, entry: &FilterEntry<'_>) -> Option<FilterVerdict> {
+pub fn run_filter(filter: &dyn CompactionFilter, entry: &FilterEntry<'_>) -> Option<FilterVerdict> {
     match catch_unwind(AssertUnwindSafe(|| filter.filter(entry))).ok()? {
         FilterVerdict::Replace(value) if value.len() > VALUE_BYTES_MAX => None,
         verdict => Some(verdict),

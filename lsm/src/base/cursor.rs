@@ -63,7 +63,7 @@ pub trait EntryCursor {
         self.prev()
     }
     /// Moves to `target`.
-    fn go(&mut self, target: Target<'_>) -> Result<()> {
+    fn seek_to(&mut self, target: Target<'_>) -> Result<()> {
         match target {
             Target::First => self.seek_to_first(),
             Target::Last => self.seek_to_last(),
@@ -72,7 +72,7 @@ pub trait EntryCursor {
         }
     }
     /// Moves to the first key at or after `key`, or past the last entry if `key` is `None`.
-    fn leave_for(&mut self, key: Option<&[u8]>) -> Result<()> {
+    fn skip_to(&mut self, key: Option<&[u8]>) -> Result<()> {
         match key {
             Some(key) => self.seek(key, Tag::MAX),
             None => {
@@ -101,10 +101,10 @@ pub trait EntryCursor {
     }
     /// Moves all `cursors` to `target`. Implementations may overlap the cursors' disk reads and CPU
     /// cache misses.
-    fn go_all(cursors: &mut [Self], target: Target<'_>) -> Result<()>
+    fn seek_all(cursors: &mut [Self], target: Target<'_>) -> Result<()>
     where
         Self: Sized,
     {
-        cursors.iter_mut().try_for_each(|cursor| cursor.go(target))
+        cursors.iter_mut().try_for_each(|cursor| cursor.seek_to(target))
     }
 }

@@ -186,7 +186,7 @@ pub enum Error {
     /// recorded. If `wanted` is greater than `oldest`, the position is ahead of the database: it
     /// belongs to another database or to commits lost in a power failure. In both cases, copy the
     /// data again from a snapshot or checkpoint and resume the feed from there.
-    #[error("{}", changes_gone(*wanted, *oldest))]
+    #[error("{}", changes_gone_message(*wanted, *oldest))]
     ChangesGone {
         /// The sequence number that was requested but is not available.
         wanted: u64,
@@ -268,7 +268,7 @@ impl fmt::Debug for Error {
     }
 }
 
-fn changes_gone(wanted: u64, oldest: u64) -> String {
+fn changes_gone_message(wanted: u64, oldest: u64) -> String {
     let advice = "copy the data again from a snapshot or checkpoint and resume the feed from there";
     if wanted > oldest {
         return format!(

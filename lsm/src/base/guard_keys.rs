@@ -52,28 +52,28 @@ impl GuardKeys {
     }
 
     /// Returns true if a guard key splits the key range `smallest..=largest`.
-    pub fn cut(&self, smallest: &[u8], largest: &[u8]) -> bool {
+    pub fn splits(&self, smallest: &[u8], largest: &[u8]) -> bool {
         let next = self.keys.partition_point(|guard| &guard[..] <= smallest);
         self.keys.get(next).is_some_and(|guard| &guard[..] <= largest)
     }
 
     /// Returns a tracker that detects guard crossings in an ascending sequence of keys.
-    pub fn walk(&self) -> GuardWalk<'_> {
-        GuardWalk { rest: &self.keys }
+    pub fn tracker(&self) -> GuardTracker<'_> {
+        GuardTracker { rest: &self.keys }
     }
 }
 
 /// Detects when an ascending sequence of keys crosses a guard key.
 #[derive(Debug)]
-pub struct GuardWalk<'a> {
+pub struct GuardTracker<'a> {
     rest: &'a [Vec<u8>],
 }
 
-impl GuardWalk<'_> {
+impl GuardTracker<'_> {
     /// Advances to `key`. Returns true if a guard key is greater than the previous key and less
     /// than or equal to `key`.
     #[inline]
-    pub fn passes(&mut self, key: &[u8]) -> bool {
+    pub fn crosses_guard(&mut self, key: &[u8]) -> bool {
         match self.rest.first() {
             Some(guard) if &guard[..] <= key => {
                 let passed = self.rest.partition_point(|guard| &guard[..] <= key);
@@ -90,24 +90,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guards_cut_before_their_key() {
+    fn tables_split_just_before_a_guard_key() {
         let guards = GuardKeys::new([&b"m"[..], b"c", b"m"]).unwrap();
         assert_eq!(guards.keys(), [b"c", b"m"]);
         let cuts = [("a", "b", false), ("a", "c", true), ("c", "l", false), ("d", "z", true)];
         for (smallest, largest, expected) in cuts {
-            assert_eq!(guards.cut(smallest.as_bytes(), largest.as_bytes()), expected);
+            assert_eq!(guards.splits(smallest.as_bytes(), largest.as_bytes()), expected);
         }
-        let mut walk = guards.walk();
-        let passed = ["a", "b", "c", "d", "z", "zz"].map(|key| walk.passes(key.as_bytes()));
+        let mut walk = guards.tracker();
+        let passed = ["a", "b", "c", "d", "z", "zz"].map(|key| walk.crosses_guard(key.as_bytes()));
         assert_eq!(passed, [false, false, true, false, true, false]);
     }
 
     #[test]
-    fn guards_that_are_no_keys_or_too_many_are_refused() {
+    fn invalid_or_excess_guard_keys_are_rejected() {
         assert!(matches!(GuardKeys::new([&b""[..]]), Err(Error::KeyTooLarge { .. })));
         let many: Vec<[u8; 4]> = (0..=GUARD_COUNT_MAX as u32).map(u32::to_be_bytes).collect();
-        let refused = GuardKeys::new(many.iter().map(|key| &key[..])).unwrap_err();
-        assert!(matches!(refused, Error::InvalidOption { option: "guard_keys", .. }), "{refused}");
+        let error = GuardKeys::new(many.iter().map(|key| &key[..])).unwrap_err();
+        assert!(matches!(error, Error::InvalidOption { option: "guard_keys", .. }), "{error}");
         assert!(GuardKeys::new(many[1..].iter().map(|key| &key[..])).is_ok());
         let large = vec![vec![1; KEY_BYTES_MAX]; GUARD_BYTES_MAX / KEY_BYTES_MAX + 1];
         assert!(GuardKeys::new(large.iter().map(|key| &key[..])).is_err());

@@ -23,8 +23,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Base-2 logarithm of the number of linear buckets per power of 2.
-const STEP_BITS: u32 = 6;
-const STEPS: usize = 1 << STEP_BITS;
+const SUB_BUCKET_BITS: u32 = 6;
+const SUB_BUCKETS: usize = 1 << SUB_BUCKET_BITS;
 /// Longest duration that can be recorded, about 73 minutes. Longer ones are clamped to it.
 const NANOS_MAX: u64 = (1 << 42) - 1;
 const BUCKETS: usize = bucket_of(NANOS_MAX) + 1;
@@ -33,17 +33,17 @@ const STRIPES: usize = 4;
 
 /// Returns the index of the bucket that contains `nanos`.
 const fn bucket_of(nanos: u64) -> usize {
-    let shift = (63 - (nanos | 1).leading_zeros()).saturating_sub(STEP_BITS);
-    ((shift as usize) << STEP_BITS) + (nanos >> shift) as usize
+    let shift = (63 - (nanos | 1).leading_zeros()).saturating_sub(SUB_BUCKET_BITS);
+    ((shift as usize) << SUB_BUCKET_BITS) + (nanos >> shift) as usize
 }
 
 /// Returns the inclusive upper bound of `bucket` in nanoseconds.
-fn upper_edge(bucket: usize) -> u64 {
-    if bucket < 2 * STEPS {
+fn upper_bound(bucket: usize) -> u64 {
+    if bucket < 2 * SUB_BUCKETS {
         return bucket as u64;
     }
-    let shift = (bucket >> STEP_BITS) - 1;
-    let first = ((bucket & (STEPS - 1)) + STEPS) as u64;
+    let shift = (bucket >> SUB_BUCKET_BITS) - 1;
+    let first = ((bucket & (SUB_BUCKETS - 1)) + SUB_BUCKETS) as u64;
     ((first + 1) << shift) - 1
 }
 
@@ -107,8 +107,8 @@ impl Histogram {
         let loads = |part: fn(&Stripe) -> &AtomicU64| {
             self.stripes.iter().map(move |stripe| part(stripe).load(Ordering::Relaxed))
         };
-        let lower = |bucket: usize| bucket.checked_sub(1).map_or(0, |below| upper_edge(below) + 1);
-        let middle = |bucket: usize| (lower(bucket) + upper_edge(bucket)) / 2;
+        let lower = |bucket: usize| bucket.checked_sub(1).map_or(0, |below| upper_bound(below) + 1);
+        let middle = |bucket: usize| (lower(bucket) + upper_bound(bucket)) / 2;
         let sum: u128 =
             counts.iter().enumerate().map(|(b, &n)| u128::from(n) * u128::from(middle(b))).sum();
         let largest = loads(|stripe| &stripe.largest).max().unwrap_or(0);
@@ -120,7 +120,7 @@ impl Histogram {
                 seen += bucket;
                 seen >= rank
             });
-            Duration::from_nanos(bucket.map_or(largest, upper_edge).clamp(smallest, largest))
+            Duration::from_nanos(bucket.map_or(largest, upper_bound).clamp(smallest, largest))
         };
         Latency {
             count,
@@ -149,9 +149,9 @@ impl Histogram {
 fn stripe_of_thread() -> usize {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     thread_local! {
-        static MINE: usize = NEXT.fetch_add(1, Ordering::Relaxed) as usize % STRIPES;
+        static STRIPE_INDEX: usize = NEXT.fetch_add(1, Ordering::Relaxed) as usize % STRIPES;
     }
-    MINE.with(|mine| *mine)
+    STRIPE_INDEX.with(|index| *index)
 }
 
 impl fmt::Debug for Histogram {
@@ -193,10 +193,10 @@ mod tests {
     use treering_random::Random;
 
     #[test]
-    fn every_duration_has_one_bucket_and_buckets_are_in_order() {
+    fn buckets_are_contiguous_and_ordered() {
         let mut edge = 0;
         for bucket in 0..BUCKETS {
-            let upper = upper_edge(bucket);
+            let upper = upper_bound(bucket);
             assert_eq!(bucket_of(upper), bucket);
             assert_eq!(bucket_of(edge), bucket, "lower bound {edge}");
             edge = upper + 1;
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_those_of_a_sorted_list_and_at_most_a_step_above() {
+    fn quantiles_are_within_one_bucket_of_exact_values() {
         for seed in 0..20 {
             let (mut random, histogram) = (Random::new(seed), Histogram::default());
             let mut all: Vec<u64> = Vec::new();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_that_record_at_once_lose_nothing() {
+    fn concurrent_recording_loses_no_samples() {
         let histogram = Histogram::default();
         std::thread::scope(|scope| {
             for thread in 0..8 {

@@ -50,7 +50,7 @@ impl Kind {
     /// Decodes the kind of a block entry. Like `from_u8`, but also rejects `DeleteRange`, which
     /// never occurs in a block.
     #[inline]
-    pub fn of_entry(byte: u8) -> Option<Kind> {
+    pub fn from_entry_byte(byte: u8) -> Option<Kind> {
         Kind::from_u8(byte).filter(|&kind| kind != Kind::DeleteRange)
     }
 }
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heads_order_as_keys_do() {
+    fn heads_preserve_key_order() {
         let keys: [&[u8]; 6] = [b"", b"a", b"a\0", b"ab", b"abcdefgh", b"b"];
         for pair in keys.windows(2) {
             assert!(head(pair[0], 0) <= head(pair[1], 0));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_common_prefix_ends_at_the_first_difference() {
+    fn common_prefix_ends_at_first_difference() {
         let key = b"0123456789abcdefghijk";
         for cut in 0..=key.len() {
             assert_eq!(common_prefix(key, &key[..cut]), cut);

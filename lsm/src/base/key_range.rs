@@ -118,32 +118,32 @@ pub(crate) fn range_to_delete(range: &impl KeyRange) -> Result<Option<(Vec<u8>, 
 mod tests {
     use super::*;
 
-    fn of(range: impl KeyRange) -> (Option<Vec<u8>>, Option<Vec<u8>>) {
+    fn to_bounds(range: impl KeyRange) -> (Option<Vec<u8>>, Option<Vec<u8>>) {
         bounds_of(&range)
     }
 
     #[test]
-    fn every_way_to_write_a_range_means_the_same_keys() {
+    fn all_range_syntaxes_convert_to_correct_bounds() {
         // Every range syntax must include or exclude exactly the right boundary keys.
         let (a, b) = (Some(b"a".to_vec()), Some(b"b".to_vec()));
         let after_b = Some(b"b\0".to_vec());
-        assert_eq!(of(..), (None, None));
+        assert_eq!(to_bounds(..), (None, None));
         for half_open in [
-            of("a".."b"),
-            of("a".to_owned().."b".to_owned()),
-            of(b"a"..b"b"),
-            of(*b"a"..*b"b"),
-            of(&b"a"[..]..&b"b"[..]),
-            of(b"a".to_vec()..b"b".to_vec()),
-            of(&b"a".to_vec()..&b"b".to_vec()),
-            of((Bound::Included("a"), Bound::Excluded("b"))),
+            to_bounds("a".."b"),
+            to_bounds("a".to_owned().."b".to_owned()),
+            to_bounds(b"a"..b"b"),
+            to_bounds(*b"a"..*b"b"),
+            to_bounds(&b"a"[..]..&b"b"[..]),
+            to_bounds(b"a".to_vec()..b"b".to_vec()),
+            to_bounds(&b"a".to_vec()..&b"b".to_vec()),
+            to_bounds((Bound::Included("a"), Bound::Excluded("b"))),
         ] {
             assert_eq!(half_open, (a.clone(), b.clone()));
         }
-        assert_eq!(of("a"..="b"), (a.clone(), after_b.clone()));
-        assert_eq!(of("a"..), (a, None));
-        assert_eq!(of(.."b"), (None, b));
-        assert_eq!(of(..=b"b"), (None, after_b.clone()));
-        assert_eq!(of((Bound::Excluded("b"), Bound::Unbounded)), (after_b, None));
+        assert_eq!(to_bounds("a"..="b"), (a.clone(), after_b.clone()));
+        assert_eq!(to_bounds("a"..), (a, None));
+        assert_eq!(to_bounds(.."b"), (None, b));
+        assert_eq!(to_bounds(..=b"b"), (None, after_b.clone()));
+        assert_eq!(to_bounds((Bound::Excluded("b"), Bound::Unbounded)), (after_b, None));
     }
 }

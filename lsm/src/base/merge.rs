@@ -67,7 +67,7 @@ pub trait MergeOperator: fmt::Debug + Send + Sync {
     /// implementation always does. Implementing this method keeps operands from accumulating while
     /// the key's base value is in a deeper level.
     fn combine(&self, key: &[u8], operands: &[&[u8]]) -> Option<Vec<u8>> {
-        let _not_possible = (key, operands);
+        let _unused = (key, operands);
         None
     }
 }
@@ -89,9 +89,9 @@ impl MergeOperators {
     ///
     /// # Errors
     /// Returns [`Error::InvalidOption`] if a name is empty or duplicated.
-    pub fn with(others: &[Arc<dyn MergeOperator>]) -> Result<MergeOperators> {
+    pub fn with_custom(custom: &[Arc<dyn MergeOperator>]) -> Result<MergeOperators> {
         let mut operators = MergeOperators::default();
-        for operator in others {
+        for operator in custom {
             let name = operator.name();
             if name.is_empty() || operators.list.iter().any(|known| known.name() == name) {
                 let detail = format!("operator name {name:?} is empty or already in use; give each operator a unique, non-empty name");
@@ -125,7 +125,7 @@ impl MergeOperators {
 /// # Errors
 /// Returns [`Error::Merge`] if there is no operator, or if it fails, panics or returns an oversized
 /// value.
-pub fn merged(
+pub fn full_merge(
     operator: Option<&dyn MergeOperator>,
     key: &[u8],
     existing: Option<&[u8]>,
@@ -151,9 +151,9 @@ pub fn merged(
 
 /// Combines `operands`, oldest first, into one. Returns `None` if the operator cannot combine them,
 /// panics or returns an oversized operand.
-pub fn combined(operator: &dyn MergeOperator, key: &[u8], operands: &[&[u8]]) -> Option<Vec<u8>> {
-    let combined = catch_unwind(AssertUnwindSafe(|| operator.combine(key, operands))).ok()?;
-    combined.filter(|operand| operand.len() <= VALUE_BYTES_MAX)
+pub fn partial_merge(operator: &dyn MergeOperator, key: &[u8], operands: &[&[u8]]) -> Option<Vec<u8>> {
+    let partial_merge = catch_unwind(AssertUnwindSafe(|| operator.combine(key, operands))).ok()?;
+    partial_merge.filter(|operand| operand.len() <= VALUE_BYTES_MAX)
 }
 
 #[cfg(test)]
@@ -161,8 +161,8 @@ mod tests {
     use super::*;
 
     #[derive(Debug)]
-    struct Bad;
-    impl MergeOperator for Bad {
+    struct PanickingOperator;
+    impl MergeOperator for PanickingOperator {
         fn name(&self) -> &str {
             "bad"
         }
@@ -177,8 +177,8 @@ mod tests {
     }
 
     #[test]
-    fn operators_are_found_by_name_and_may_fail() {
-        let operators = MergeOperators::with(&[Arc::new(Bad)]).unwrap();
+    fn operators_are_found_by_name_and_panics_become_errors() {
+        let operators = MergeOperators::with_custom(&[Arc::new(PanickingOperator)]).unwrap();
         assert!(operators.find(None).unwrap().is_none());
         assert_eq!(operators.find(Some("append")).unwrap().unwrap().name(), "append");
         let missing = operators.find(Some("missing")).unwrap_err().to_string();
@@ -186,12 +186,12 @@ mod tests {
             missing.contains("\"missing\"") && missing.contains("counter, append"),
             "{missing}"
         );
-        assert!(MergeOperators::with(&[Arc::new(Bad), Arc::new(Bad)]).is_err());
-        assert!(MergeOperators::with(&[Arc::new(Counter)]).is_err());
+        assert!(MergeOperators::with_custom(&[Arc::new(PanickingOperator), Arc::new(PanickingOperator)]).is_err());
+        assert!(MergeOperators::with_custom(&[Arc::new(Counter)]).is_err());
         let bad = operators.find(Some("bad")).unwrap();
-        let error = merged(bad.as_deref(), b"k", None, &[b"x"]).unwrap_err();
+        let error = full_merge(bad.as_deref(), b"k", None, &[b"x"]).unwrap_err();
         assert!(matches!(error, Error::Merge { ref detail, .. } if detail == "the operator panicked"));
-        assert!(merged(None, b"k", None, &[b"x"]).is_err());
-        assert_eq!(combined(&Bad, b"k", &[b"x"]), None);
+        assert!(full_merge(None, b"k", None, &[b"x"]).is_err());
+        assert_eq!(partial_merge(&PanickingOperator, b"k", &[b"x"]), None);
     }
 }

@@ -65,13 +65,13 @@ impl Compression {
 
     /// Returns [`Error::InvalidOption`] if this build does not support the algorithm. `subject`
     /// names the keyspace or file that uses it, for the error message.
-    pub(crate) fn check_built_in(self, who: &str) -> Result<()> {
+    pub(crate) fn check_built_in(self, subject: &str) -> Result<()> {
         if self.is_built_in() {
             return Ok(());
         }
         let feature = format!("{self:?}").to_lowercase();
         let detail = format!(
-            "{who} uses {feature} compression, which this build does not support; rebuild with the {feature:?} feature of treering-lsm enabled"
+            "{subject} uses {feature} compression, which this build does not support; rebuild with the {feature:?} feature of treering-lsm enabled"
         );
         Err(Error::invalid_option("compression", detail))
     }
@@ -411,8 +411,8 @@ impl KeyspaceOptions {
 
     /// Returns [`Error::InvalidOption`] if a level uses a compression algorithm that this build
     /// does not support. `subject` names the owner of the options, for the error message.
-    pub(crate) fn check_built_in(&self, who: &str) -> Result<()> {
-        self.compression.iter().try_for_each(|compression| compression.check_built_in(who))
+    pub(crate) fn check_built_in(&self, subject: &str) -> Result<()> {
+        self.compression.iter().try_for_each(|compression| compression.check_built_in(subject))
     }
 
     /// Performs the checks that do not depend on Cargo features. Stored options that fail them are
@@ -421,8 +421,8 @@ impl KeyspaceOptions {
     /// # Errors
     /// Same as [`validate`](Self::validate).
     pub(crate) fn check_ranges(&self) -> Result<()> {
-        let check = |good: bool, option: &'static str, detail: &str| {
-            if good { Ok(()) } else { Err(Error::invalid_option(option, detail)) }
+        let check = |is_valid: bool, option: &'static str, detail: &str| {
+            if is_valid { Ok(()) } else { Err(Error::invalid_option(option, detail)) }
         };
         check(
             (1 << 10..=1 << 20).contains(&self.block_bytes),
@@ -448,11 +448,11 @@ impl KeyspaceOptions {
             "ttl",
             "must be between 1 second and 100 years",
         )?;
-        let prefix_is_good = |bytes: u16| {
+        let prefix_is_valid = |bytes: u16| {
             (1..=PREFIX_BYTES_MAX).contains(&bytes) && self.filter != FilterPolicy::None
         };
         check(
-            self.prefix_bytes.is_none_or(prefix_is_good),
+            self.prefix_bytes.is_none_or(prefix_is_valid),
             "prefix_bytes",
             "must be between 1 and 256, and requires a filter",
         )?;

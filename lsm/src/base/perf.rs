@@ -81,10 +81,10 @@ pub(crate) fn timed<T>(
         let clock = MEASURED.with_borrow(|m| m.as_ref().map(|(_, clock)| Arc::clone(clock)));
         clock.map_or(Duration::ZERO, |clock| clock.now())
     };
-    let began = now();
+    let start = now();
     let result = work();
-    let took = now().saturating_sub(began);
-    count_measured(|context| add(context, took));
+    let elapsed = now().saturating_sub(start);
+    count_measured(|context| add(context, elapsed));
     result
 }
 

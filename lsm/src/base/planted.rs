@@ -33,29 +33,29 @@ bugs! {
         "a synced write is acknowledged before it is durable";
     FailedSyncRetried = "failed-sync-retried":
         "a failed WAL sync is retried, and the retry's result is trusted";
-    WalErrorForgotten = "wal-error-ignored":
+    WalErrorIgnored = "wal-error-ignored":
         "a failed WAL write does not poison the WAL";
-    LogStartsTooLate = "wal-starts-too-late":
+    WalStartsTooLate = "wal-starts-too-late":
         "the manifest's WAL start position skips writes that have not been flushed";
     DrainedBeforeWritten = "drained-before-written":
         "space in the WAL ring buffer is released before its bytes are written";
-    PromiseIgnored = "durable-lsn-ignored":
+    DurableLsnIgnored = "durable-lsn-ignored":
         "a WAL that ends before its durable LSN is treated as a torn tail";
     FragmentChecksumSkipped = "fragment-checksum-skipped":
         "WAL fragment checksums are not verified";
-    EpochNotRaised = "wal-epoch-reused":
+    WalEpochReused = "wal-epoch-reused":
         "a reopened database reuses the previous WAL epoch";
-    RingNotRead = "wal-ring-not-replayed":
+    WalRingNotReplayed = "wal-ring-not-replayed":
         "recovery does not replay the WAL ring buffer";
     SequenceReused = "sequence-reused":
         "each commit starts at the last sequence number of the previous commit";
-    BatchCutInReplay = "batch-truncated-in-replay":
+    BatchTruncatedInReplay = "batch-truncated-in-replay":
         "recovery drops the last operation of a batch";
     ManifestSyncSkipped = "manifest-sync-skipped":
         "manifest edits are not synced";
     ManifestChecksumSkipped = "manifest-checksum-skipped":
         "manifest record checksums are not verified";
-    ManifestErrorForgotten = "manifest-error-ignored":
+    ManifestErrorIgnored = "manifest-error-ignored":
         "a failed manifest write does not poison the database";
     CurrentNotSynced = "current-not-synced":
         "CURRENT is renamed into place before its contents are synced";
@@ -67,11 +67,11 @@ bugs! {
         "the directory is not synced after new tables are created";
     InputsRemovedEarly = "inputs-removed-early":
         "compaction inputs are deleted before they are removed from the manifest";
-    StraysRemovedEarly = "obsolete-files-removed-early":
+    ObsoleteFilesRemovedEarly = "obsolete-files-removed-early":
         "recovery deletes obsolete files before the new manifest is current";
     BlockChecksumSkipped = "block-checksum-skipped":
         "table block checksums are not verified";
-    PlaceIgnored = "checksum-ignores-location":
+    ChecksumIgnoresLocation = "checksum-ignores-location":
         "checksums do not cover the file number and offset";
     ShortReadIgnored = "short-read-ignored":
         "a short read is treated as complete";
@@ -83,39 +83,39 @@ bugs! {
         "a tombstone is dropped although a lower level holds an older version";
     SnapshotsIgnored = "snapshots-ignored":
         "compaction ignores live snapshots";
-    RangeForgottenEarly = "range-tombstone-dropped-early":
+    RangeTombstoneDroppedEarly = "range-tombstone-dropped-early":
         "a range tombstone is dropped while it still covers entries in a table";
-    RangeCrossesSnapshot = "range-delete-ignores-snapshot":
+    RangeDeleteIgnoresSnapshot = "range-delete-ignores-snapshot":
         "compaction applies a range delete to entries that an older snapshot can see";
-    NumberLostUnderRange = "sequence-zeroed-early":
+    SequenceZeroedEarly = "sequence-zeroed-early":
         "compaction zeroes the sequence number of an entry that is newer than a range delete";
     OperandsReversed = "operands-reversed":
         "a read merges operands in the wrong order";
-    IngestUnderMemtable = "ingest-skips-flush":
+    IngestSkipsFlush = "ingest-skips-flush":
         "an ingest does not wait for overlapping memtables to be flushed";
     IngestTooDeep = "ingest-too-deep":
         "an ingested table is placed in the last level despite overlap in higher levels";
-    DropTakesWrites = "dropped-keyspace-writable":
+    DroppedKeyspaceWritable = "dropped-keyspace-writable":
         "a dropped keyspace still accepts writes";
     CheckpointUnflushed = "checkpoint-unflushed":
         "a checkpoint omits the contents of the memtables";
-    LostUnderLargeBatch = "large-batch-keeps-first-write":
+    LargeBatchKeepsFirstWrite = "large-batch-keeps-first-write":
         "a large batch keeps the first operation on a key instead of the last";
     PhantomsIgnored = "phantoms-ignored":
         "a serializable transaction does not validate the ranges that it read";
-    FilterForgetsKey = "filter-omits-key":
+    FilterOmitsKey = "filter-omits-key":
         "a table's filter omits its last key";
-    FilterForgetsPrefix = "filter-omits-prefix":
+    FilterOmitsPrefix = "filter-omits-prefix":
         "a table's filter omits the prefix of its first key";
     UpperBoundIgnored = "upper-bound-ignored":
         "a reverse scan starts beyond its upper bound";
     NoSpacePoisons = "no-space-poisons":
         "a full disk poisons the database";
-    PoisonClosesWell = "poisoned-close-succeeds":
+    PoisonedCloseSucceeds = "poisoned-close-succeeds":
         "closing a poisoned database returns Ok";
-    CancelledIsDone = "cancelled-io-succeeds":
+    CancelledIoSucceeds = "cancelled-io-succeeds":
         "a cancelled io_uring request is treated as successful";
-    ExpiryTooFar = "ttl-expires-early":
+    TtlExpiresEarly = "ttl-expires-early":
         "entries expire before their TTL has elapsed";
     FilterIgnoresSnapshots = "filter-ignores-snapshots":
         "a compaction filter is applied to entries that a snapshot can see";
@@ -125,7 +125,7 @@ bugs! {
 
 /// The enabled bug's index in `BUGS` plus 1, or 0 if no bug is enabled.
 #[cfg(planted)]
-static AWAKE: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
+static ENABLED: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
 
 /// Enables the named bug, or disables all bugs for `None`. Returns false if the name is unknown.
 #[cfg(planted)]
@@ -137,14 +137,14 @@ pub fn wake(name: Option<&str>) -> bool {
             None => return false,
         },
     };
-    AWAKE.store(index, std::sync::atomic::Ordering::SeqCst);
+    ENABLED.store(index, std::sync::atomic::Ordering::SeqCst);
     true
 }
 
 /// Returns the name of the enabled bug.
 #[cfg(planted)]
-pub fn awake() -> Option<&'static str> {
-    let index = AWAKE.load(std::sync::atomic::Ordering::SeqCst);
+pub fn enabled_bug() -> Option<&'static str> {
+    let index = ENABLED.load(std::sync::atomic::Ordering::SeqCst);
     index.checked_sub(1).map(|index| BUGS[index].0)
 }
 
@@ -152,10 +152,10 @@ pub fn awake() -> Option<&'static str> {
 #[inline(always)]
 pub(crate) fn planted(bug: Bug) -> bool {
     #[cfg(planted)]
-    return AWAKE.load(std::sync::atomic::Ordering::Relaxed) == bug as usize + 1;
+    return ENABLED.load(std::sync::atomic::Ordering::Relaxed) == bug as usize + 1;
     #[cfg(not(planted))]
     {
-        let _asleep_for_ever = bug;
+        let _never_enabled = bug;
         false
     }
 }

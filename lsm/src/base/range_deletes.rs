@@ -27,9 +27,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 /// Memory overhead of a fragment, excluding its key and sequence numbers.
-const STEP_BYTES: usize = 64;
+const FRAGMENT_OVERHEAD_BYTES: usize = 64;
 
-const NUMBER_BYTES: isize = size_of::<SequenceNumber>() as isize;
+const SEQUENCE_BYTES: isize = size_of::<SequenceNumber>() as isize;
 
 /// Returns the map bounds for `start..end`, where an empty `end` is unbounded.
 fn inside<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
@@ -41,13 +41,13 @@ fn inside<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct RangeDeletes {
     /// Maps the start key of each fragment to its sequence numbers, newest first.
-    steps: BTreeMap<Vec<u8>, Vec<SequenceNumber>>,
+    fragments: BTreeMap<Vec<u8>, Vec<SequenceNumber>>,
     bytes: usize,
 }
 
 /// A key range in which every key is covered by the same range deletes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Step<'a> {
+pub struct Fragment<'a> {
     /// Inclusive start key, or `None` if unbounded.
     pub from: Option<&'a [u8]>,
     /// Exclusive end key, or `None` if unbounded.
@@ -56,7 +56,7 @@ pub struct Step<'a> {
     pub sequences: &'a [SequenceNumber],
 }
 
-impl Step<'_> {
+impl Fragment<'_> {
     /// Returns the sequence number of the newest range delete visible at `snapshot`, or 0 if there
     /// is none.
     #[inline]
@@ -80,12 +80,12 @@ impl RangeDeletes {
     /// Returns true if there are no range deletes.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.steps.is_empty()
+        self.fragments.is_empty()
     }
 
     /// Returns the number of fragments, which is at most twice the number of ranges.
     pub fn len(&self) -> usize {
-        self.steps.len()
+        self.fragments.len()
     }
 
     /// Returns the approximate memory usage in bytes.
@@ -106,124 +106,124 @@ impl RangeDeletes {
         start: &[u8],
         end: &[u8],
         sequence: SequenceNumber,
-        from: SequenceNumber,
+        supersede_from: SequenceNumber,
     ) {
         if !end.is_empty() {
             if start >= end {
                 return;
             }
-            self.cut(end);
+            self.split_at(end);
         }
-        self.cut(start);
+        self.split_at(start);
         let mut grown = 0;
-        for (_, sequences) in self.steps.range_mut::<[u8], _>(inside(start, end)) {
+        for (_, sequences) in self.fragments.range_mut::<[u8], _>(inside(start, end)) {
             let before = sequences.len();
             let at = sequences.partition_point(|&newer| newer > sequence);
-            let is_superseded = at > 0 && sequence >= from;
+            let is_superseded = at > 0 && sequence >= supersede_from;
             if sequences.get(at) != Some(&sequence) && !is_superseded {
-                let last = at + sequences[at..].partition_point(|&older| older >= from);
+                let last = at + sequences[at..].partition_point(|&older| older >= supersede_from);
                 sequences.splice(at..last, [sequence]);
             }
-            grown += (sequences.len() as isize - before as isize) * NUMBER_BYTES;
+            grown += (sequences.len() as isize - before as isize) * SEQUENCE_BYTES;
         }
         self.bytes = self.bytes.saturating_add_signed(grown);
-        if from < sequence {
-            self.join(start, end);
+        if supersede_from < sequence {
+            self.coalesce(start, end);
         }
     }
 
     /// Removes the range deletes with sequence numbers up to and including `sequence` from the keys
     /// in `start..end`. An empty `end` is unbounded.
-    pub fn forget(&mut self, start: &[u8], end: &[u8], sequence: SequenceNumber) {
-        if self.steps.is_empty() || (!end.is_empty() && start >= end) {
+    pub fn remove_up_to(&mut self, start: &[u8], end: &[u8], sequence: SequenceNumber) {
+        if self.fragments.is_empty() || (!end.is_empty() && start >= end) {
             return;
         }
         if !end.is_empty() {
-            self.cut(end);
+            self.split_at(end);
         }
-        self.cut(start);
-        let mut gone = 0;
-        for (_, sequences) in self.steps.range_mut::<[u8], _>(inside(start, end)) {
+        self.split_at(start);
+        let mut freed_bytes = 0;
+        for (_, sequences) in self.fragments.range_mut::<[u8], _>(inside(start, end)) {
             let kept = sequences.partition_point(|&newer| newer > sequence);
-            gone += (sequences.len() - kept) * size_of::<SequenceNumber>();
+            freed_bytes += (sequences.len() - kept) * size_of::<SequenceNumber>();
             sequences.truncate(kept);
         }
-        self.bytes = self.bytes.saturating_sub(gone);
-        self.join(start, end);
+        self.bytes = self.bytes.saturating_sub(freed_bytes);
+        self.coalesce(start, end);
     }
 
     /// Merges each fragment that starts in `start..=end` into its predecessor if both have the same
     /// sequence numbers.
-    fn join(&mut self, start: &[u8], end: &[u8]) {
+    fn coalesce(&mut self, start: &[u8], end: &[u8]) {
         let upto = if end.is_empty() { Bound::Unbounded } else { Bound::Included(end) };
         let before = (Bound::Unbounded, Bound::Excluded(start));
         let mut before =
-            self.steps.range::<[u8], _>(before).next_back().map_or(&[][..], |s| &s.1[..]);
+            self.fragments.range::<[u8], _>(before).next_back().map_or(&[][..], |s| &s.1[..]);
         let mut equal = Vec::new();
-        for (from, sequences) in self.steps.range::<[u8], _>((Bound::Included(start), upto)) {
+        for (from, sequences) in self.fragments.range::<[u8], _>((Bound::Included(start), upto)) {
             if sequences == before {
                 equal.push(from.clone());
             }
             before = sequences;
         }
         for from in equal {
-            if let Some(sequences) = self.steps.remove(&from) {
-                let bytes = STEP_BYTES + from.len() + size_of_val(&sequences[..]);
+            if let Some(sequences) = self.fragments.remove(&from) {
+                let bytes = FRAGMENT_OVERHEAD_BYTES + from.len() + size_of_val(&sequences[..]);
                 self.bytes = self.bytes.saturating_sub(bytes);
             }
         }
     }
 
     /// Ensures that a fragment starts at `key`.
-    fn cut(&mut self, key: &[u8]) {
-        if self.steps.contains_key(key) {
+    fn split_at(&mut self, key: &[u8]) {
+        if self.fragments.contains_key(key) {
             return;
         }
-        let sequences = self.at(key).sequences.to_vec();
-        self.bytes += STEP_BYTES + key.len() + size_of_val(&sequences[..]);
-        self.steps.insert(key.to_vec(), sequences);
+        let sequences = self.fragment_at(key).sequences.to_vec();
+        self.bytes += FRAGMENT_OVERHEAD_BYTES + key.len() + size_of_val(&sequences[..]);
+        self.fragments.insert(key.to_vec(), sequences);
     }
 
     /// Returns the fragment that contains `key`.
     #[inline]
-    pub fn at(&self, key: &[u8]) -> Step<'_> {
+    pub fn fragment_at(&self, key: &[u8]) -> Fragment<'_> {
         let upto = (Bound::Unbounded, Bound::Included(key));
         let after = (Bound::Excluded(key), Bound::Unbounded);
-        let step = self.steps.range::<[u8], _>(upto).next_back();
-        let next = self.steps.range::<[u8], _>(after).next();
-        Step {
-            from: step.map(|(from, _)| &from[..]),
+        let fragment = self.fragments.range::<[u8], _>(upto).next_back();
+        let next = self.fragments.range::<[u8], _>(after).next();
+        Fragment {
+            from: fragment.map(|(from, _)| &from[..]),
             to: next.map(|(to, _)| &to[..]),
-            sequences: step.map_or(&[], |(_, sequences)| sequences),
+            sequences: fragment.map_or(&[], |(_, sequences)| sequences),
         }
     }
 
     /// Returns the fragments that overlap `smallest..=largest`.
-    fn meeting(&self, smallest: &[u8], largest: &[u8]) -> impl Iterator<Item = Step<'_>> {
-        let mut step = Some(self.at(smallest));
+    fn overlapping(&self, smallest: &[u8], largest: &[u8]) -> impl Iterator<Item = Fragment<'_>> {
+        let mut fragment = Some(self.fragment_at(smallest));
         let largest = largest.to_vec();
         std::iter::from_fn(move || {
-            let this = step?;
-            step = this.to.filter(|&to| to <= &largest[..]).map(|to| self.at(to));
+            let this = fragment?;
+            fragment = this.to.filter(|&to| to <= &largest[..]).map(|to| self.fragment_at(to));
             Some(this)
         })
     }
 
     /// Returns the fragments that are covered by at least one range delete.
-    pub fn steps(&self) -> impl Iterator<Item = Step<'_>> {
-        let ends = self.steps.keys().skip(1).map(|key| Some(&key[..])).chain([None]);
-        let steps = self.steps.iter().zip(ends);
-        steps
+    pub fn fragments(&self) -> impl Iterator<Item = Fragment<'_>> {
+        let ends = self.fragments.keys().skip(1).map(|key| Some(&key[..])).chain([None]);
+        let fragments = self.fragments.iter().zip(ends);
+        fragments
             .filter(|((_, sequences), _)| !sequences.is_empty())
-            .map(|((from, sequences), to)| Step { from: Some(from), to, sequences })
+            .map(|((from, sequences), to)| Fragment { from: Some(from), to, sequences })
     }
 
     /// Returns one [`RangeDelete`] for each sequence number of each fragment.
     pub fn ranges(&self) -> impl Iterator<Item = RangeDelete> {
-        self.steps().flat_map(|step| {
-            step.sequences.iter().map(move |&sequence| RangeDelete {
-                start: step.from.unwrap_or_default().to_vec(),
-                end: step.to.unwrap_or_default().to_vec(),
+        self.fragments().flat_map(|fragment| {
+            fragment.sequences.iter().map(move |&sequence| RangeDelete {
+                start: fragment.from.unwrap_or_default().to_vec(),
+                end: fragment.to.unwrap_or_default().to_vec(),
                 sequence,
             })
         })
@@ -232,14 +232,14 @@ impl RangeDeletes {
     /// Returns the sequence number of the newest range delete visible at `snapshot` in any
     /// fragment, or 0 if there is none.
     pub fn newest(&self, snapshot: SequenceNumber) -> SequenceNumber {
-        self.steps().map(|step| step.newest(snapshot)).max().unwrap_or(0)
+        self.fragments().map(|fragment| fragment.newest(snapshot)).max().unwrap_or(0)
     }
 
     /// Returns true if any key in `smallest..=largest` is covered by a range delete with a sequence
     /// number greater than `after`.
-    pub fn any_newer(&self, smallest: &[u8], largest: &[u8], than: SequenceNumber) -> bool {
-        self.meeting(smallest, largest)
-            .any(|step| step.sequences.first().is_some_and(|&newest| newest > than))
+    pub fn any_newer(&self, smallest: &[u8], largest: &[u8], after: SequenceNumber) -> bool {
+        self.overlapping(smallest, largest)
+            .any(|fragment| fragment.sequences.first().is_some_and(|&newest| newest > after))
     }
 
     /// Returns the first key in `lower..upper` that is covered by a range delete with a sequence
@@ -248,19 +248,19 @@ impl RangeDeletes {
         &self,
         lower: Option<&[u8]>,
         upper: Option<&[u8]>,
-        than: SequenceNumber,
+        after: SequenceNumber,
     ) -> Option<Vec<u8>> {
         let lower = lower.unwrap_or_default();
-        let mut step = self.at(lower);
+        let mut fragment = self.fragment_at(lower);
         loop {
-            let from = step.from.map_or(lower, |from| from.max(lower));
+            let from = fragment.from.map_or(lower, |from| from.max(lower));
             if upper.is_some_and(|upper| from >= upper) {
                 return None;
             }
-            if step.sequences.first().is_some_and(|&newest| newest > than) {
+            if fragment.sequences.first().is_some_and(|&newest| newest > after) {
                 return Some(from.to_vec());
             }
-            step = self.at(step.to?);
+            fragment = self.fragment_at(fragment.to?);
         }
     }
 
@@ -270,24 +270,24 @@ impl RangeDeletes {
         &self,
         smallest: &[u8],
         largest: &[u8],
-        than: SequenceNumber,
+        after: SequenceNumber,
         upto: SequenceNumber,
     ) -> usize {
-        self.meeting(smallest, largest).filter(|step| step.newest(upto) > than).count()
+        self.overlapping(smallest, largest).filter(|fragment| fragment.newest(upto) > after).count()
     }
 
     /// Returns the oldest snapshot at which every key in `smallest..=largest` is covered by a range
     /// delete with a sequence number greater than `after`, or `None` if there is no such snapshot.
-    pub fn all_newer(
+    pub fn fully_covered_since(
         &self,
         smallest: &[u8],
         largest: &[u8],
-        than: SequenceNumber,
+        after: SequenceNumber,
     ) -> Option<SequenceNumber> {
         let mut needed = 0;
-        for step in self.meeting(smallest, largest) {
+        for fragment in self.overlapping(smallest, largest) {
             // The fragment is covered from its oldest qualifying range delete onward.
-            needed = needed.max(step.sequences.iter().copied().rfind(|&s| s > than)?);
+            needed = needed.max(fragment.sequences.iter().copied().rfind(|&s| s > after)?);
         }
         Some(needed)
     }
@@ -297,28 +297,28 @@ impl RangeDeletes {
     ///
     /// A sequence number is removed from a fragment if the fragment has a newer one with no
     /// snapshot in between, or if `is_needed` returns false for it.
-    pub fn tidy(
+    pub fn prune(
         &mut self,
         snapshots: &[SequenceNumber],
-        mut is_needed: impl FnMut(Step<'_>, SequenceNumber) -> bool,
+        mut is_needed: impl FnMut(Fragment<'_>, SequenceNumber) -> bool,
     ) {
         let stripe = |sequence| snapshots.partition_point(|&snapshot| snapshot < sequence);
         let old = std::mem::take(self);
         let mut before: Vec<SequenceNumber> = Vec::new();
-        let ends = old.steps.keys().skip(1).map(|key| Some(&key[..])).chain([None]);
-        for ((from, sequences), to) in old.steps.iter().zip(ends) {
-            let step = Step { from: Some(from), to, sequences };
+        let ends = old.fragments.keys().skip(1).map(|key| Some(&key[..])).chain([None]);
+        for ((from, sequences), to) in old.fragments.iter().zip(ends) {
+            let fragment = Fragment { from: Some(from), to, sequences };
             let mut kept: Vec<SequenceNumber> = Vec::with_capacity(sequences.len());
             for &sequence in sequences {
                 let hidden = kept.last().is_some_and(|&newer| stripe(newer) == stripe(sequence));
-                if !hidden && is_needed(step, sequence) {
+                if !hidden && is_needed(fragment, sequence) {
                     kept.push(sequence);
                 }
             }
             if kept != before {
-                self.bytes += STEP_BYTES + from.len() + size_of_val(&kept[..]);
+                self.bytes += FRAGMENT_OVERHEAD_BYTES + from.len() + size_of_val(&kept[..]);
                 before.clone_from(&kept);
-                self.steps.insert(from.clone(), kept);
+                self.fragments.insert(from.clone(), kept);
             }
         }
     }
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_look_up_gives_what_was_added() {
+    fn lookup_matches_added_ranges() {
         for seed in 0..300 {
             let mut random = Random::new(seed);
             let (set, added) = sample(&mut random);
@@ -366,45 +366,45 @@ mod tests {
             set.ranges().for_each(|range| again.add(&range.start, &range.end, range.sequence));
             for _ in 0..60 {
                 let key = key(&mut random);
-                let step = set.at(&key);
-                assert_eq!(step.sequences, model(&added, &key), "seed {seed}");
-                assert_eq!(again.at(&key).sequences, step.sequences);
-                assert!(step.from.is_none_or(|from| from <= &key[..]));
-                assert!(step.to.is_none_or(|to| to > &key[..]));
+                let fragment = set.fragment_at(&key);
+                assert_eq!(fragment.sequences, model(&added, &key), "seed {seed}");
+                assert_eq!(again.fragment_at(&key).sequences, fragment.sequences);
+                assert!(fragment.from.is_none_or(|from| from <= &key[..]));
+                assert!(fragment.to.is_none_or(|to| to > &key[..]));
                 // The result must be valid for every key in the fragment.
                 let other = super::tests::key(&mut random);
-                let inside = step.from.is_none_or(|from| from <= &other[..])
-                    && step.to.is_none_or(|to| to > &other[..]);
-                assert!(!inside || model(&added, &other) == step.sequences);
+                let inside = fragment.from.is_none_or(|from| from <= &other[..])
+                    && fragment.to.is_none_or(|to| to > &other[..]);
+                assert!(!inside || model(&added, &other) == fragment.sequences);
             }
         }
     }
 
     #[test]
-    fn tidying_changes_no_answer_of_a_snapshot() {
+    fn pruning_preserves_snapshot_reads() {
         for seed in 0..300 {
             let mut random = Random::new(seed);
             let (set, _) = sample(&mut random);
             let mut snapshots: Vec<_> = (0..random.below(4)).map(|_| random.below(31)).collect();
             snapshots.sort_unstable();
             snapshots.dedup();
-            let mut tidy = set.clone();
-            let given_up = random.below(10);
-            tidy.tidy(&snapshots, |_, sequence| sequence > given_up);
-            assert!(tidy.len() <= set.len() && tidy.bytes() <= set.bytes());
+            let mut pruned = set.clone();
+            let discard_up_to = random.below(10);
+            pruned.prune(&snapshots, |_, sequence| sequence > discard_up_to);
+            assert!(pruned.len() <= set.len() && pruned.bytes() <= set.bytes());
             for _ in 0..60 {
                 let key = key(&mut random);
                 for &snapshot in snapshots.iter().chain([&SequenceNumber::MAX]) {
-                    let before = set.at(&key).newest(snapshot);
-                    let expected = if before > given_up { before } else { 0 };
-                    assert_eq!(tidy.at(&key).newest(snapshot), expected, "seed {seed}");
+                    let before = set.fragment_at(&key).newest(snapshot);
+                    let expected = if before > discard_up_to { before } else { 0 };
+                    assert_eq!(pruned.fragment_at(&key).newest(snapshot), expected, "seed {seed}");
                 }
             }
         }
     }
 
     #[test]
-    fn superseding_and_forgetting_keep_the_other_answers() {
+    fn superseding_and_removal_preserve_other_range_deletes() {
         for seed in 0..300 {
             let mut random = Random::new(seed);
             let (mut set, mut added) = sample(&mut random);
@@ -422,7 +422,7 @@ mod tests {
             for _ in 0..40 {
                 let key = key(&mut random);
                 let all = model(&added, &key);
-                let (newest, found) = (set.at(&key).sequences, set.at(&key).newest(u64::MAX));
+                let (newest, found) = (set.fragment_at(&key).sequences, set.fragment_at(&key).newest(u64::MAX));
                 assert_eq!(found, all.first().copied().unwrap_or(0), "seed {seed}");
                 let below: Vec<_> = newest.iter().filter(|&&s| s < from.min(21)).collect();
                 let expected: Vec<_> = all.iter().filter(|&&s| s < from.min(21)).collect();
@@ -430,29 +430,29 @@ mod tests {
             }
             let (start, end, upto) = (key(&mut random), key(&mut random), random.below(45));
             let before = set.clone();
-            set.forget(&start, &end, upto);
+            set.remove_up_to(&start, &end, upto);
             for _ in 0..40 {
                 let key = key(&mut random);
-                let mut expected = before.at(&key).sequences.to_vec();
+                let mut expected = before.fragment_at(&key).sequences.to_vec();
                 if start <= key && key < end {
                     expected.retain(|&sequence| sequence > upto);
                 }
-                assert_eq!(set.at(&key).sequences, expected, "seed {seed}");
+                assert_eq!(set.fragment_at(&key).sequences, expected, "seed {seed}");
             }
             // The tracked memory usage must match the actual contents.
             let bytes = |(from, sequences): (&Vec<u8>, &Vec<u64>)| {
-                STEP_BYTES + from.len() + size_of_val(&sequences[..])
+                FRAGMENT_OVERHEAD_BYTES + from.len() + size_of_val(&sequences[..])
             };
-            assert_eq!(set.bytes(), set.steps.iter().map(bytes).sum::<usize>(), "seed {seed}");
+            assert_eq!(set.bytes(), set.fragments.iter().map(bytes).sum::<usize>(), "seed {seed}");
         }
     }
 
     #[test]
-    fn a_growing_range_stays_one_step() {
+    fn growing_range_stays_a_single_fragment() {
         let mut set = RangeDeletes::default();
         for day in 1..=1000u64 {
             set.add(b"\0", &day.to_be_bytes(), day);
-            set.tidy(&[], |_, _| true);
+            set.prune(&[], |_, _| true);
         }
         assert_eq!((set.len(), set.newest(SequenceNumber::MAX)), (2, 1000));
         let mut set = RangeDeletes::default();
@@ -463,16 +463,16 @@ mod tests {
     }
 
     #[test]
-    fn covering_is_known_for_whole_ranges() {
+    fn coverage_queries_over_key_ranges() {
         let mut set = RangeDeletes::default();
         set.add(b"b", b"f", 5);
         set.add(b"d", b"k", 9);
-        assert_eq!(set.all_newer(b"b", b"e", 4), Some(5));
-        assert_eq!(set.all_newer(b"b", b"e", 5), None, "b..d is not covered by anything newer");
-        assert_eq!(set.all_newer(b"d", b"j", 5), Some(9));
-        assert_eq!(set.all_newer(b"c", b"j", 3), Some(9));
-        assert_eq!(set.all_newer(b"a", b"e", 0), None);
-        assert_eq!(set.all_newer(b"d", b"k", 0), None, "the end key is exclusive");
+        assert_eq!(set.fully_covered_since(b"b", b"e", 4), Some(5));
+        assert_eq!(set.fully_covered_since(b"b", b"e", 5), None, "b..d is not covered by anything newer");
+        assert_eq!(set.fully_covered_since(b"d", b"j", 5), Some(9));
+        assert_eq!(set.fully_covered_since(b"c", b"j", 3), Some(9));
+        assert_eq!(set.fully_covered_since(b"a", b"e", 0), None);
+        assert_eq!(set.fully_covered_since(b"d", b"k", 0), None, "the end key is exclusive");
         assert!(set.any_newer(b"a", b"d", 8) && !set.any_newer(b"a", b"c", 8));
         assert!(set.any_newer(b"a", b"c", 4) && !set.any_newer(b"k", b"z", 0));
         assert_eq!(set.count_between(b"a", b"z", 0, 9), 3);

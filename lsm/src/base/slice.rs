@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slice_outlives_every_other_handle() {
+    fn clone_outlives_original_slice() {
         let slice = PinnedSlice::from(vec![1, 2, 3]);
         let copy = slice.clone();
         drop(slice);

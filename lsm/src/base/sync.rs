@@ -25,7 +25,7 @@
 mod model;
 
 #[cfg(any(loom, shuttle))]
-pub use model::{ArcSwap, Condvar, Mutex, MutexGuard, RwLock, ViewOf};
+pub use model::{ArcSwap, Condvar, Mutex, MutexGuard, RwLock, LoadGuard};
 
 #[cfg(not(any(loom, shuttle)))]
 pub use arc_swap::ArcSwap;
@@ -35,7 +35,7 @@ pub use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 /// The guard returned by loading an [`ArcSwap`]. It borrows the value without updating the
 /// reference count.
 #[cfg(not(any(loom, shuttle)))]
-pub type ViewOf<T> = arc_swap::Guard<std::sync::Arc<T>>;
+pub type LoadGuard<T> = arc_swap::Guard<std::sync::Arc<T>>;
 
 #[cfg(shuttle)]
 pub use model::Mutex as DeviceMutex;
@@ -135,10 +135,10 @@ impl RangeAccess {
         {
             let range = start..start + length as u64;
             self.step.load(atomic::Ordering::Relaxed);
-            let mut written = self.written.lock().unwrap_or_else(|broken| broken.into_inner());
+            let mut written = self.written.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
             written
                 .iter()
-                .filter(|(old, _)| meet(old, &range))
+                .filter(|(old, _)| overlaps(old, &range))
                 .for_each(|(_, access)| access.write());
             written.retain(|(old, _)| !(range.start <= old.start && old.end <= range.end));
             written.push((range, Access::written()));
@@ -154,10 +154,10 @@ impl RangeAccess {
         {
             let range = start..start + length as u64;
             self.step.load(atomic::Ordering::Relaxed);
-            let written = self.written.lock().unwrap_or_else(|broken| broken.into_inner());
+            let written = self.written.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
             written
                 .iter()
-                .filter(|(old, _)| meet(old, &range))
+                .filter(|(old, _)| overlaps(old, &range))
                 .for_each(|(_, access)| access.read());
         }
         #[cfg(not(loom))]
@@ -166,22 +166,22 @@ impl RangeAccess {
 }
 
 #[cfg(loom)]
-fn meet(left: &std::ops::Range<u64>, right: &std::ops::Range<u64>) -> bool {
+fn overlaps(left: &std::ops::Range<u64>, right: &std::ops::Range<u64>) -> bool {
     left.start < right.end && right.start < left.end
 }
 
 /// A futex: an atomic `u32` on which threads can sleep until its value changes.
 #[derive(Debug)]
-pub struct Word {
+pub struct Futex {
     number: atomic::AtomicU32,
     #[cfg(any(loom, shuttle))]
     sleepers: (Mutex<()>, Condvar),
 }
 
-impl Word {
+impl Futex {
     /// Creates a futex with the initial value `number`.
-    pub fn new(number: u32) -> Word {
-        Word {
+    pub fn new(number: u32) -> Futex {
+        Futex {
             number: atomic::AtomicU32::new(number),
             #[cfg(any(loom, shuttle))]
             sleepers: Default::default(),
@@ -202,7 +202,7 @@ impl Word {
 
     /// Blocks if the value still equals `expected`. May wake spuriously, so callers must recheck.
     #[cfg(not(any(loom, shuttle)))]
-    pub fn sleep_while(&self, seen: u32) {
+    pub fn sleep_while(&self, expected: u32) {
         // SAFETY: the atomic outlives the call, and the kernel only reads it. The errors (`EAGAIN`
         // if the value has changed, and `EINTR`) can be ignored because the caller rechecks.
         unsafe {
@@ -210,7 +210,7 @@ impl Word {
                 libc::SYS_futex,
                 self.number.as_ptr(),
                 libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG,
-                seen,
+                expected,
                 std::ptr::null::<libc::timespec>(),
             );
         }

@@ -20,9 +20,9 @@ use crate::mem::arena::ArenaPool;
 use crate::mem::budget::MemoryBudget;
 use crate::mem::cache::BlockCache;
 use crate::mem::generation::Generation;
-use crate::version::shape::Shape;
+use crate::version::version::Version;
 use crate::version::table::{Table, TableContext};
-use crate::version::view::{Current, View};
+use crate::version::read_state::{Current, ReadState};
 use loom::thread;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,10 +43,10 @@ fn apply(generation: &Generation, keyspace: u32, sequence: SequenceNumber) {
 }
 
 /// Returns the sequence number of the version that a reader of `read_state` sees at `sequence`.
-fn find(view: &View, keyspace: u32, sequence: SequenceNumber) -> Option<SequenceNumber> {
+fn find(read_state: &ReadState, keyspace: u32, sequence: SequenceNumber) -> Option<SequenceNumber> {
     let keyspace = KeyspaceId(keyspace);
     let hash = key_hash(KEY);
-    let mut generations = view.generations().filter(|it| it.may_hold(keyspace, hash));
+    let mut generations = read_state.generations().filter(|generation| generation.may_hold(keyspace, hash));
     let found = generations.find_map(|generation| {
         let indexed = generation.get_indexed(keyspace, KEY, hash, sequence);
         indexed.or_else(|| generation.memtable(keyspace)?.get(KEY, sequence))
@@ -58,9 +58,9 @@ fn find(view: &View, keyspace: u32, sequence: SequenceNumber) -> Option<Sequence
 }
 
 fn freeze(current: &Current, next: &Arc<Generation>) {
-    current.change(|view| View {
+    current.change(|read_state| ReadState {
         active: Arc::clone(next),
-        frozen: vec![Arc::clone(&view.active)],
+        frozen: vec![Arc::clone(&read_state.active)],
         shapes: Vec::new(),
     });
 }
@@ -73,8 +73,8 @@ fn freeze(current: &Current, next: &Arc<Generation>) {
 fn loom_a_reader_sees_all_of_a_batch_and_every_acknowledged_commit() {
     check("commit", 5, || {
         let first = generation(1, 2);
-        let view = View { active: Arc::clone(&first), frozen: Vec::new(), shapes: Vec::new() };
-        let current = Arc::new(Current::new(view, 0));
+        let read_state = ReadState { active: Arc::clone(&first), frozen: Vec::new(), shapes: Vec::new() };
+        let current = Arc::new(Current::new(read_state, 0));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let committer = {
             let (current, acknowledged) = (Arc::clone(&current), Arc::clone(&acknowledged));
@@ -92,32 +92,32 @@ fn loom_a_reader_sees_all_of_a_batch_and_every_acknowledged_commit() {
             })
         };
         let before = acknowledged.load(Ordering::Acquire);
-        let (view, sequence) = current.read(None);
-        let (left, right) = (find(&view, 0, sequence), find(&view, 1, sequence));
+        let (read_state, sequence) = current.read(None);
+        let (left, right) = (find(&read_state, 0, sequence), find(&read_state, 1, sequence));
         assert_eq!(left.map(|left| left + 1), right, "the reader saw a partial batch");
         assert!(right.unwrap_or(0) >= before, "the reader missed an acknowledged commit");
-        drop(view);
+        drop(read_state);
         committer.join().expect("the committer thread panicked");
     });
 }
 
 /// Simulates a flush. Returns a generation with the versions that a real flush would keep.
 fn flush(frozen: &Generation, snapshots: Vec<SequenceNumber>) -> Arc<Generation> {
-    let kept = generation(frozen.number(), 1);
+    let flushed = generation(frozen.number(), 1);
     let mut retain = Retain::new(snapshots, false);
     let mut cursor = frozen.memtable(KeyspaceId(0)).expect("the generation should have a memtable for keyspace 0").cursor();
     cursor.seek_to_first().expect("memtable cursors are infallible");
     let (mut same_key, mut sequences) = (false, Vec::new());
     while cursor.valid() {
         let verdict = retain.decide(cursor.key(), same_key, cursor.tag(), || true);
-        if matches!(verdict, Verdict::Keep | Verdict::KeepOld) {
+        if matches!(verdict, Verdict::Keep | Verdict::KeepZeroSequence) {
             sequences.push(cursor.tag().sequence());
         }
         same_key = true;
         cursor.next().expect("memtable cursors are infallible");
     }
-    sequences.into_iter().rev().for_each(|sequence| apply(&kept, 0, sequence));
-    kept
+    sequences.into_iter().rev().for_each(|sequence| apply(&flushed, 0, sequence));
+    flushed
 }
 
 /// Fails if any of these bugs is introduced:
@@ -125,12 +125,12 @@ fn flush(frozen: &Generation, snapshots: Vec<SequenceNumber>) -> Arc<Generation>
 /// - A flush lists the snapshots before the last commit of its generation is visible.
 /// - `Current::read` loads the sequence number before the read state.
 #[test]
-fn loom_no_flush_drops_what_a_reader_or_a_snapshot_must_see() {
+fn loom_flush_keeps_versions_visible_to_readers_and_snapshots() {
     check("snapshot", 4, || {
         let active = generation(1, 1);
         apply(&active, 0, 1);
-        let view = View { active: Arc::clone(&active), frozen: Vec::new(), shapes: Vec::new() };
-        let current = Arc::new(Current::new(view, 1));
+        let read_state = ReadState { active: Arc::clone(&active), frozen: Vec::new(), shapes: Vec::new() };
+        let current = Arc::new(Current::new(read_state, 1));
         let snapshots = Arc::new(Snapshots::default());
         let writer = {
             let (current, snapshots) = (Arc::clone(&current), Arc::clone(&snapshots));
@@ -138,21 +138,21 @@ fn loom_no_flush_drops_what_a_reader_or_a_snapshot_must_see() {
                 apply(&active, 0, 2);
                 current.publish(2);
                 freeze(&current, &generation(2, 1));
-                let kept = flush(&active, snapshots.list());
-                current.change(|view| View { frozen: vec![kept], ..view.clone() });
+                let flushed = flush(&active, snapshots.list());
+                current.change(|read_state| ReadState { frozen: vec![flushed], ..read_state.clone() });
             })
         };
-        let (view, sequence) = current.read(None);
-        assert_eq!(find(&view, 0, sequence), Some(sequence), "read without a snapshot");
-        drop(view);
+        let (read_state, sequence) = current.read(None);
+        assert_eq!(find(&read_state, 0, sequence), Some(sequence), "read without a snapshot");
+        drop(read_state);
         let snapshot = snapshots.take(&current);
-        let (view, sequence) = current.read(Some(snapshot.sequence()));
-        assert_eq!(find(&view, 0, sequence), Some(sequence), "read at a snapshot");
-        drop(view);
+        let (read_state, sequence) = current.read(Some(snapshot.sequence()));
+        assert_eq!(find(&read_state, 0, sequence), Some(sequence), "read at a snapshot");
+        drop(read_state);
         writer.join().expect("the writer thread panicked");
-        let (view, _) = current.read(None);
-        assert_eq!(find(&view, 0, sequence), Some(sequence), "read at the snapshot after the flush");
-        assert_eq!(find(&view, 0, 2), Some(2), "read of the latest version after the flush");
+        let (read_state, _) = current.read(None);
+        assert_eq!(find(&read_state, 0, sequence), Some(sequence), "read at the snapshot after the flush");
+        assert_eq!(find(&read_state, 0, 2), Some(2), "read of the latest version after the flush");
     });
 }
 
@@ -161,17 +161,17 @@ fn loom_no_flush_drops_what_a_reader_or_a_snapshot_must_see() {
 /// - A table is marked obsolete only after the read state has released it, so it is never deleted.
 /// - A reader releases the read state before it opens the table.
 #[test]
-fn loom_a_table_is_unlinked_once_and_never_under_a_reader() {
+fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
     check("table", 4, || {
         let disk = SimDisk::new(1);
         let directory = PathBuf::from("/db");
         disk.create_directory(&directory).expect("failed to create the directory on the simulated disk");
-        let note: Arc<std::sync::Mutex<Vec<PathBuf>>> = Arc::default();
+        let removed_paths: Arc<std::sync::Mutex<Vec<PathBuf>>> = Arc::default();
         {
-            let note = Arc::clone(&note);
+            let removed_paths = Arc::clone(&removed_paths);
             let watch = move |call: Call, path: &Path| {
                 if call == Call::Remove {
-                    note.lock().expect("the mutex is poisoned").push(path.to_owned());
+                    removed_paths.lock().expect("the mutex is poisoned").push(path.to_owned());
                 }
                 false
             };
@@ -192,47 +192,47 @@ fn loom_a_table_is_unlinked_once_and_never_under_a_reader() {
             let info = TableInfo { table_id: number, sequence_max: number, ..TableInfo::default() };
             Arc::new(Table::new(info, Arc::clone(&context)))
         };
-        let shape = Shape::default().apply(&[], &[(0, table(1))], &directory).expect("failed to build the initial version");
-        let (old, new) = (Arc::new(shape), table(2));
-        let view = View {
+        let version = Version::default().apply(&[], &[(0, table(1))], &directory).expect("failed to build the initial version");
+        let (old, new) = (Arc::new(version), table(2));
+        let read_state = ReadState {
             active: generation(1, 0),
             frozen: Vec::new(),
             shapes: vec![Some(Arc::clone(&old))],
         };
-        let current = Arc::new(Current::new(view, 0));
+        let current = Arc::new(Current::new(read_state, 0));
         let compaction = {
             let (current, context, directory) =
                 (Arc::clone(&current), Arc::clone(&context), directory.clone());
             thread::spawn(move || {
-                let gone = Arc::clone(&old.level(0).tables()[0]);
-                let shape =
+                let obsolete = Arc::clone(&old.level(0).tables()[0]);
+                let version =
                     old.apply(&[(0, FileNumber(1))], &[(0, new)], &directory).expect("failed to apply the compaction's edit");
                 drop(old);
-                gone.mark_obsolete();
-                drop(gone);
-                current.change(|view| View { shapes: vec![Some(Arc::new(shape))], ..view.clone() });
-                while context.bury_one().is_some() {}
+                obsolete.mark_obsolete();
+                drop(obsolete);
+                current.change(|read_state| ReadState { shapes: vec![Some(Arc::new(version))], ..read_state.clone() });
+                while context.delete_next_obsolete().is_some() {}
             })
         };
         let read = {
             let (current, context) = (Arc::clone(&current), Arc::clone(&context));
             move || {
-                let view = current.view();
-                for table in view.shapes[0].as_ref().expect("keyspace 0 should have a version").level(0).tables() {
+                let read_state = current.read_state();
+                for table in read_state.versions[0].as_ref().expect("keyspace 0 should have a version").level(0).tables() {
                     let path = name::table(&context.directory, table.number());
                     let opened = context.disk.open(&path, OpenMode::READ);
                     assert!(opened.is_ok(), "{} was deleted while a reader was using it", path.display());
                 }
-                drop(view);
-                while context.bury_one().is_some() {}
+                drop(read_state);
+                while context.delete_next_obsolete().is_some() {}
             }
         };
         let reader = thread::spawn(read.clone());
         read();
         reader.join().expect("the reader thread panicked");
         compaction.join().expect("the compaction thread panicked");
-        while context.bury_one().is_some() {}
-        let removed = note.lock().expect("the mutex is poisoned").clone();
+        while context.delete_next_obsolete().is_some() {}
+        let removed = removed_paths.lock().expect("the mutex is poisoned").clone();
         assert_eq!(removed, [name::table(&directory, FileNumber(1))]);
     });
 }

@@ -46,20 +46,20 @@ mod write;
 
 pub use api::{Db, Keyspace, Range, WriteBatch};
 pub use async_read::{GetFuture, MultiGetFuture};
-pub use bulk::{IngestOptions, SortedFile, SortedFileWriter};
+pub use bulk::{IngestOptions, SstFile, SstFileWriter};
 pub use change_feed::{Change, ChangeFeed, ChangeSet};
 pub use observability::{
     BackgroundFailed, BackgroundRecovered, Closed, CompactionBegun, CompactionEnded,
     CompactionReason, DiskFull, DiskHasSpace, EventListener, EventTable, EventsMissed, FlushBegun,
-    FlushEnded, Ingested, Job, LogReleased, LogSegmentStarted, Opened, Pace, PaceChanged, Poisoned,
-    StallBegun, StallEnded, TableCreated, TableDeleted, WAITING_MAX,
+    FlushEnded, Ingested, Job, LogReleased, LogSegmentStarted, Opened, WriteThrottle, WriteThrottleChanged, Poisoned,
+    StallBegun, StallEnded, TableCreated, TableDeleted, PENDING_EVENTS_MAX,
 };
-pub use read::{Cached, Cursor, Estimate, Place, ReadOptions};
+pub use read::{Cached, Cursor, Estimate, KeyLocation, ReadOptions};
 pub use snapshot::Snapshot;
 pub use state::{Background, Environment};
 pub use stats::{
-    Degradation, HealthReport, HealthState, KeyspaceStats, Latencies, LevelShape, LevelStats,
-    ShapeLevel, Stats,
+    Degradation, HealthReport, HealthState, KeyspaceStats, Latencies, LevelSummary, LevelStats,
+    LevelInfo, Stats,
 };
 pub use transaction::{IndexedBatch, Isolation, OverlayRange, Transaction};
 pub use write::WriteOptions;

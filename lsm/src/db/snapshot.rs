@@ -7,7 +7,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{SEQUENCE_MAX, SequenceNumber};
 use crate::base::process::Process;
 use crate::base::sync::{Mutex, MutexGuard};
-use crate::version::view::Current;
+use crate::version::read_state::CurrentReadState;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(crate) struct Snapshots {
     live: Mutex<BTreeMap<SequenceNumber, usize>>,
     /// Held while taking a snapshot, and by operations that must block new snapshots. In the lock
     /// order it follows the commit lock and precedes all other locks.
-    gate: Mutex<()>,
+    creation_lock: Mutex<()>,
     /// Detects a forked child, which must not touch the locks. Snapshots taken in the child are not
     /// registered and cannot be read from.
     process: Process,
@@ -26,28 +26,28 @@ pub(crate) struct Snapshots {
 
 impl Snapshots {
     /// Takes a snapshot at the newest visible sequence number.
-    pub(crate) fn take(self: &Arc<Self>, current: &Current) -> Snapshot {
+    pub(crate) fn take(self: &Arc<Self>, current: &CurrentReadState) -> Snapshot {
         if !self.process.is_current() {
-            let held = Held { sequence: current.visible(), snapshots: Arc::clone(self) };
-            return Snapshot { held: Arc::new(held) };
+            let registration = Registration { sequence: current.visible(), snapshots: Arc::clone(self) };
+            return Snapshot { registration: Arc::new(registration) };
         }
-        let _gate = self.gate.lock();
+        let _creation_guard = self.creation_lock.lock();
         let mut live = self.live.lock();
         // Read the sequence number under the lock. A job that listed the snapshots earlier misses
         // this one, but that is safe, because all of its input is already visible to this snapshot.
         let sequence = current.visible();
         *live.entry(sequence).or_insert(0) += 1;
-        Snapshot { held: Arc::new(Held { sequence, snapshots: Arc::clone(self) }) }
+        Snapshot { registration: Arc::new(Registration { sequence, snapshots: Arc::clone(self) }) }
     }
 
     /// Blocks the creation of snapshots until the returned guard is dropped.
-    pub(crate) fn hold(&self) -> MutexGuard<'_, ()> {
-        self.gate.lock()
+    pub(crate) fn block_creation(&self) -> MutexGuard<'_, ()> {
+        self.creation_lock.lock()
     }
 
     /// Like `block_creation`, but returns `None` instead of waiting for the lock.
-    pub(crate) fn try_hold(&self) -> Option<MutexGuard<'_, ()>> {
-        self.gate.try_lock()
+    pub(crate) fn try_block_creation(&self) -> Option<MutexGuard<'_, ()>> {
+        self.creation_lock.try_lock()
     }
 
     /// Returns the sequence number of the newest live snapshot.
@@ -72,12 +72,12 @@ impl Snapshots {
 }
 
 /// A snapshot's entry in the registry. Clones of the snapshot share it, and dropping it removes it.
-struct Held {
+struct Registration {
     sequence: SequenceNumber,
     snapshots: Arc<Snapshots>,
 }
 
-impl Drop for Held {
+impl Drop for Registration {
     fn drop(&mut self) {
         if !self.snapshots.process.is_current() {
             return;
@@ -103,15 +103,15 @@ impl Drop for Held {
 /// space. Unlike a cursor, a snapshot does not pin memtables or table files.
 #[derive(Clone)]
 pub struct Snapshot {
-    held: Arc<Held>,
+    registration: Arc<Registration>,
 }
 
 impl Snapshot {
     /// Returns the sequence number to read at. Fails if this snapshot does not belong to
     /// `snapshots`.
     pub(crate) fn sequence_in(&self, snapshots: &Arc<Snapshots>) -> Result<SequenceNumber> {
-        if Arc::ptr_eq(&self.held.snapshots, snapshots) {
-            return Ok(self.held.sequence);
+        if Arc::ptr_eq(&self.registration.snapshots, snapshots) {
+            return Ok(self.registration.sequence);
         }
         let detail =
             "the snapshot belongs to another database or to an earlier open of this one; take a new snapshot";
@@ -121,12 +121,12 @@ impl Snapshot {
     /// Returns the snapshot's sequence number. The snapshot sees all commits up to and including
     /// this number.
     pub fn sequence(&self) -> u64 {
-        self.held.sequence
+        self.registration.sequence
     }
 }
 
 impl fmt::Debug for Snapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Snapshot({})", self.held.sequence)
+        write!(f, "Snapshot({})", self.registration.sequence)
     }
 }

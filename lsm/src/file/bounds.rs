@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_is_known_only_if_all_keys_between_have_it() {
+    fn prefix_is_returned_only_if_shared_by_all_keys_in_range() {
         // A wrong prefix would skip a table that holds keys of the scan.
         let ab = Some(b"ab".to_vec());
         assert_eq!(prefix(b"ab", Some(b"ac"), 2), ab);
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_is_that_of_every_key_between() {
+    fn every_key_in_range_starts_with_the_prefix() {
         // Exhaustive over all keys of up to 3 bytes from a 3-byte alphabet.
         let bytes = [0u8, 1, 0xff];
         let mut keys: Vec<Vec<u8>> = vec![Vec::new()];

@@ -13,8 +13,8 @@ use crate::base::limits::FORMAT_VERSION;
 use crate::file::name;
 use crate::file::table_writer::output::Output;
 use crate::format::change::{
-    ChangeDamage, FRAME_HEADER_BYTES, FrameHead, FrameKind, HEADER_BYTES, check_frame, frame_head,
-    header, read_frame_head, read_header,
+    ChangeFileError, FRAME_HEADER_BYTES, FrameHeader, FrameKind, HEADER_BYTES, check_frame, encode_frame_header,
+    encode_header, decode_frame_header, decode_header,
 };
 use crate::io::{Disk, File, OpenMode, read_full};
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use std::sync::Arc;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// A frame's header and payload.
-pub type Frame<'a> = (FrameHead, &'a [u8]);
+pub type Frame<'a> = (FrameHeader, &'a [u8]);
 
 /// Writes `frames`, which must not be empty, to a file named after the first frame's sequence
 /// number. Returns the file size.
@@ -40,16 +40,16 @@ pub fn write<'a>(
     let mut frames = frames.peekable();
     let first = frames.peek().map_or(0, |(head, _)| head.sequence);
     let path = name::changes(directory, first);
-    let half_made = path.with_extension("chg.tmp");
+    let temp_path = path.with_extension("chg.tmp");
     // An earlier attempt may have left the temporary file behind.
-    let _there_may_be_none = disk.remove(&half_made);
-    let written = write_to(disk, &half_made, first, frames).and_then(|bytes| {
-        disk.rename(&half_made, &path).map_err(|e| Error::io("rename", &half_made, e))?;
+    let _may_not_exist = disk.remove(&temp_path);
+    let written = write_to(disk, &temp_path, first, frames).and_then(|bytes| {
+        disk.rename(&temp_path, &path).map_err(|e| Error::io("rename", &temp_path, e))?;
         disk.sync_directory(directory).map_err(|e| Error::io("sync", directory, e))?;
         Ok(bytes)
     });
     written.inspect_err(|_| {
-        let _the_first_error_counts = disk.remove(&half_made);
+        let _best_effort = disk.remove(&temp_path);
     })
 }
 
@@ -60,15 +60,15 @@ fn write_to<'a>(
     frames: impl Iterator<Item = Frame<'a>>,
 ) -> Result<u64> {
     let mut output = Output::create(disk, path, true)?;
-    output.append(&header(first))?;
+    output.append(&encode_header(first))?;
     let (mut last, mut count) = (first, 0);
     for (head, payload) in frames {
-        output.append(&frame_head(first, output.offset(), head, payload))?;
+        output.append(&encode_frame_header(first, output.offset(), head, payload))?;
         output.append(payload)?;
         (last, count) = (head.last(), count + 1);
     }
-    let end = FrameHead { kind: FrameKind::End, sequence: last, count, length: 0 };
-    output.append(&frame_head(first, output.offset(), end, &[]))?;
+    let end = FrameHeader { kind: FrameKind::End, sequence: last, count, length: 0 };
+    output.append(&encode_frame_header(first, output.offset(), end, &[]))?;
     let bytes = output.offset();
     output.finish()?;
     Ok(bytes)
@@ -84,7 +84,7 @@ pub struct ChangeReader {
     size: u64,
     /// Offset of the next frame.
     offset: u64,
-    has_passed_loss: bool,
+    saw_lost_frame: bool,
     /// Read buffer: the file's contents starting at `chunk_at`.
     chunk: Vec<u8>,
     chunk_at: u64,
@@ -115,34 +115,34 @@ impl ChangeReader {
             last: 0,
             size,
             offset: HEADER_BYTES as u64,
-            has_passed_loss: false,
+            saw_lost_frame: false,
             chunk: Vec::new(),
             chunk_at: 0,
         };
         let Some(end_at) = size.checked_sub(FRAME_HEADER_BYTES as u64) else {
-            return Err(reader.damaged(0, format!("change file of {size} bytes is too short for its end frame")));
+            return Err(reader.corruption(0, format!("change file of {size} bytes is too short for its end frame")));
         };
         let mut head = [0; HEADER_BYTES];
         let read = read_full(&*reader.file, 0, &mut head).map_err(io("read"))?;
-        match read_header(&head) {
+        match decode_header(&head) {
             Ok(found) if found == first && read == HEADER_BYTES => {}
             Ok(found) => {
                 let detail =
                     format!("change file header has first sequence number {found}, but the file name has {first}");
-                return Err(reader.damaged(0, detail));
+                return Err(reader.corruption(0, detail));
             }
-            Err(ChangeDamage::Newer(found)) => {
+            Err(ChangeFileError::NewerFormat(found)) => {
                 return Err(Error::NewerFormat { path, found, supported: FORMAT_VERSION });
             }
-            Err(ChangeDamage::Damaged(detail)) => return Err(reader.damaged(0, detail)),
+            Err(ChangeFileError::Corrupt(detail)) => return Err(reader.corruption(0, detail)),
         }
         let mut end = [0; FRAME_HEADER_BYTES];
         read_full(&*reader.file, end_at, &mut end).map_err(io("read"))?;
-        match read_frame_head(&end) {
+        match decode_frame_header(&end) {
             Ok(found) if found.kind == FrameKind::End && check_frame(first, end_at, &end, &[]) => {
                 reader.last = found.sequence;
             }
-            _ => return Err(reader.damaged(end_at, "end frame is missing or corrupt".to_owned())),
+            _ => return Err(reader.corruption(end_at, "end frame is missing or corrupt".to_owned())),
         }
         Ok(reader)
     }
@@ -154,8 +154,8 @@ impl ChangeReader {
 
     /// Returns true if a [`FrameKind::Lost`] frame has been read, meaning that a crash rolled back
     /// commits.
-    pub fn has_passed_loss(&self) -> bool {
-        self.has_passed_loss
+    pub fn saw_lost_frame(&self) -> bool {
+        self.saw_lost_frame
     }
 
     /// Returns the file size.
@@ -170,24 +170,24 @@ impl ChangeReader {
     /// [`Error::Io`], [`Error::Corruption`].
     pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>> {
         let offset = self.offset;
-        let head = self.take::<FRAME_HEADER_BYTES>(offset)?;
-        let told = read_frame_head(&head).map_err(|detail| self.damaged(offset, detail))?;
+        let head = self.read_array::<FRAME_HEADER_BYTES>(offset)?;
+        let frame_header = decode_frame_header(&head).map_err(|detail| self.corruption(offset, detail))?;
         let at = offset + FRAME_HEADER_BYTES as u64;
-        self.load(at, told.length as usize)?;
+        self.load(at, frame_header.length as usize)?;
         let from = (at - self.chunk_at) as usize;
-        let payload = from..from + told.length as usize;
+        let payload = from..from + frame_header.length as usize;
         if !check_frame(self.first, offset, &head, &self.chunk[payload.clone()]) {
-            return Err(self.damaged(offset, "frame checksum mismatch".to_owned()));
+            return Err(self.corruption(offset, "frame checksum mismatch".to_owned()));
         }
-        if told.kind == FrameKind::End {
+        if frame_header.kind == FrameKind::End {
             return Ok(None);
         }
-        self.offset = at + u64::from(told.length);
-        self.has_passed_loss |= told.kind == FrameKind::Lost;
-        Ok(Some((told, &self.chunk[payload])))
+        self.offset = at + u64::from(frame_header.length);
+        self.saw_lost_frame |= frame_header.kind == FrameKind::Lost;
+        Ok(Some((frame_header, &self.chunk[payload])))
     }
 
-    fn take<const N: usize>(&mut self, offset: u64) -> Result<[u8; N]> {
+    fn read_array<const N: usize>(&mut self, offset: u64) -> Result<[u8; N]> {
         self.load(offset, N)?;
         let from = (offset - self.chunk_at) as usize;
         let mut out = [0; N];
@@ -199,7 +199,7 @@ impl ChangeReader {
     fn load(&mut self, offset: u64, length: usize) -> Result<()> {
         let end = offset + length as u64;
         if end > self.size {
-            return Err(self.damaged(offset, "change file is truncated within a frame".to_owned()));
+            return Err(self.corruption(offset, "change file is truncated within a frame".to_owned()));
         }
         if offset >= self.chunk_at && end <= self.chunk_at + self.chunk.len() as u64 {
             return Ok(());
@@ -211,12 +211,12 @@ impl ChangeReader {
             .map_err(|error| Error::io("read", &self.path, error))?;
         self.chunk.truncate(read);
         if read < length {
-            return Err(self.damaged(offset, "change file is truncated within a frame".to_owned()));
+            return Err(self.corruption(offset, "change file is truncated within a frame".to_owned()));
         }
         Ok(())
     }
 
-    fn damaged(&self, offset: u64, detail: String) -> Error {
+    fn corruption(&self, offset: u64, detail: String) -> Error {
         Error::corruption(&self.path, offset, detail)
     }
 }

@@ -21,7 +21,7 @@ pub fn copy(
     disk: &Arc<dyn Disk>,
     from: &Path,
     to: &Path,
-    mut go_on: impl FnMut() -> Result<()>,
+    mut check_cancelled: impl FnMut() -> Result<()>,
 ) -> Result<()> {
     let source =
         disk.open(from, OpenMode::READ_DIRECT).map_err(|error| Error::io("open", from, error))?;
@@ -29,7 +29,7 @@ pub fn copy(
     let mut buffer = AlignedBuffer::zeroed(CHUNK_BYTES);
     let mut offset = 0;
     loop {
-        go_on()?;
+        check_cancelled()?;
         let read = read_full(&*source, offset, &mut buffer)
             .map_err(|error| Error::io("read", from, error))?;
         target.append(&buffer[..read])?;

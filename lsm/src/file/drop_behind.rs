@@ -13,13 +13,13 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// Eviction granularity. Equals the size of the table writer's write requests.
-const PIECE_BYTES: u64 = 512 << 10;
+const EVICT_BYTES: u64 = 512 << 10;
 /// Largest page cache folio. The kernel evicts only whole folios, so evicted ranges start at a
 /// multiple of this size.
 const FOLIO_BYTES_MAX: u64 = 2 << 20;
 /// Size of each request to reload pages. Linux caps one request at its read-ahead size, which
 /// defaults to this value.
-const RETURN_BYTES: u64 = 128 << 10;
+const RELOAD_BYTES: u64 = 128 << 10;
 
 /// Tracks how much of one table was evicted from the page cache. Used only by the job that has
 /// reserved the table.
@@ -34,9 +34,9 @@ impl DropBehind {
     /// Records that everything before `offset` has been read, and returns the range to evict, if
     /// any.
     #[inline]
-    pub(crate) fn pass(&self, offset: u64) -> Option<Range<u64>> {
+    pub(crate) fn advance(&self, offset: u64) -> Option<Range<u64>> {
         let dropped = self.dropped.load(Ordering::Relaxed);
-        let end = offset / PIECE_BYTES * PIECE_BYTES;
+        let end = offset / EVICT_BYTES * EVICT_BYTES;
         if end <= dropped || self.is_undone.load(Ordering::Relaxed) {
             return None;
         }
@@ -47,8 +47,8 @@ impl DropBehind {
     /// Stops further eviction and returns the ranges to read back in.
     pub(crate) fn undo(&self) -> impl Iterator<Item = Range<u64>> {
         self.is_undone.store(true, Ordering::Relaxed);
-        let count = self.dropped.swap(0, Ordering::Relaxed) / RETURN_BYTES;
-        (0..count).map(|piece| piece * RETURN_BYTES..(piece + 1) * RETURN_BYTES)
+        let count = self.dropped.swap(0, Ordering::Relaxed) / RELOAD_BYTES;
+        (0..count).map(|piece| piece * RELOAD_BYTES..(piece + 1) * RELOAD_BYTES)
     }
 }
 
@@ -57,13 +57,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_read_is_dropped_and_all_of_that_comes_back_once() {
+    fn evicts_only_read_ranges_and_undo_reloads_them_once() {
         let behind = DropBehind::default();
-        let passed = [0, PIECE_BYTES - 1, PIECE_BYTES + 1, 7, 5 * PIECE_BYTES, 6 * PIECE_BYTES];
-        let dropped: Vec<_> = passed.into_iter().filter_map(|offset| behind.pass(offset)).collect();
-        assert_eq!(dropped, [0..PIECE_BYTES, 0..5 * PIECE_BYTES, FOLIO_BYTES_MAX..6 * PIECE_BYTES]);
+        let passed = [0, EVICT_BYTES - 1, EVICT_BYTES + 1, 7, 5 * EVICT_BYTES, 6 * EVICT_BYTES];
+        let dropped: Vec<_> = passed.into_iter().filter_map(|offset| behind.advance(offset)).collect();
+        assert_eq!(dropped, [0..EVICT_BYTES, 0..5 * EVICT_BYTES, FOLIO_BYTES_MAX..6 * EVICT_BYTES]);
         let end = behind.undo().try_fold(0, |end, back| (back.start == end).then_some(back.end));
-        assert_eq!(end, Some(6 * PIECE_BYTES));
-        assert_eq!((behind.pass(9 * PIECE_BYTES), behind.undo().count()), (None, 0));
+        assert_eq!(end, Some(6 * EVICT_BYTES));
+        assert_eq!((behind.advance(9 * EVICT_BYTES), behind.undo().count()), (None, 0));
     }
 }

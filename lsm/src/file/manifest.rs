@@ -89,7 +89,7 @@ impl ManifestWriter {
             .map_err(|e| Error::io("write", &path, e))?;
         writer.append(snapshot)?;
         disk.sync_directory(directory).map_err(|e| Error::io("sync", directory, e))?;
-        writer.put_in_force(disk, directory)?;
+        writer.make_current(disk, directory)?;
         Ok(writer)
     }
 
@@ -97,7 +97,7 @@ impl ManifestWriter {
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::NoSpace`]; see [`ManifestWriter::create`].
-    pub fn put_in_force(&self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
+    pub fn make_current(&self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
         set_current(disk, directory, Current { number: self.number, durable: self.durable })
     }
 
@@ -146,8 +146,8 @@ impl ManifestWriter {
     ///
     /// # Errors
     /// [`Error::Io`], which poisons the writer.
-    pub fn vouch(&mut self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
-        match self.put_in_force(disk, directory) {
+    pub fn record_durable_length(&mut self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
+        match self.make_current(disk, directory) {
             Err(Error::NoSpace { .. }) => Ok(()),
             Err(error) => {
                 self.failed = Some(error.clone());
@@ -159,7 +159,7 @@ impl ManifestWriter {
 
     /// Poisons the writer, so that every later append returns `error`. An earlier error takes
     /// precedence.
-    pub fn refuse(&mut self, error: &Error) {
+    pub fn poison(&mut self, error: &Error) {
         self.failed.get_or_insert_with(|| error.clone());
     }
 
@@ -237,8 +237,8 @@ fn read_records(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<(Vec<Ve
     }
     // No valid record starts here. That is a torn tail, unless a later record shows that this
     // offset was durable.
-    let behind = (offset + 1..bytes.len()).filter_map(|at| decode_record(number, at, bytes));
-    if behind.map(|record| record.durable).any(|durable| durable > offset as u64) {
+    let later_records = (offset + 1..bytes.len()).filter_map(|at| decode_record(number, at, bytes));
+    if later_records.map(|record| record.durable).any(|durable| durable > offset as u64) {
         let detail = "corrupt record within the durable part of the manifest";
         return Err(Error::corruption(path, offset as u64, detail));
     }
@@ -256,8 +256,8 @@ fn decode_record(number: FileNumber, offset: usize, bytes: &[u8]) -> Option<Reco
     let crc = take_u32(&mut input)?;
     let length = u32::from_le_bytes(*input.first_chunk::<4>()?) as usize;
     let covered = input.get(..RECORD_HEADER_BYTES - 4 + length)?;
-    let right = extend(context_seed(number.0, offset as u64), covered) == crc;
-    if !right && !planted(Bug::ManifestChecksumSkipped) {
+    let crc_matches = extend(context_seed(number.0, offset as u64), covered) == crc;
+    if !crc_matches && !planted(Bug::ManifestChecksumSkipped) {
         return None;
     }
     let mut fields = &covered[5..];
@@ -354,7 +354,7 @@ fn current_text(current: Current) -> String {
 /// Atomically replaces `CURRENT`.
 fn set_current(disk: &Arc<dyn Disk>, directory: &Path, current: Current) -> Result<()> {
     let path = directory.join(name::CURRENT);
-    let temporary = name::half_made_current(directory);
+    let temporary = name::temp_current(directory);
     let mode = OpenMode { exclusive: false, ..OpenMode::CREATE };
     let file = disk.open(&temporary, mode).map_err(|e| Error::io("create", &temporary, e))?;
     let text = current_text(current);

@@ -9,7 +9,7 @@
 //! 000120.chg        change file that begins with sequence number 120
 //! RING              WAL ring buffer: the newest WAL bytes, memory-mapped
 //! BALLAST           reserved space, deleted when the disk is full
-//! MARK-000123       empty; its name is the high-water mark (only if one was ever raised)
+//! MARKER_FILE-000123       empty; its name is the high-water mark (only if one was ever raised)
 //! LOG               text log written by an application (db_bench); unused by the engine
 //! *.tmp             incomplete file; removed at open
 //! ```
@@ -49,10 +49,10 @@ pub enum FileKind {
     Wal(u64),
     /// `n.chg`, the change file whose first sequence number is n.
     Changes(SequenceNumber),
-    /// `MARK-n`, where n is the high-water mark.
+    /// `MARKER_FILE-n`, where n is the high-water mark.
     Mark(u64),
     /// `LOG`.
-    Notes,
+    InfoLog,
     /// Any of the other names followed by `.tmp`: an incomplete file.
     Temporary,
 }
@@ -68,7 +68,7 @@ pub fn manifest(directory: &Path, number: FileNumber) -> PathBuf {
 }
 
 /// Returns the temporary path at which a new `CURRENT` is written.
-pub fn half_made_current(directory: &Path) -> PathBuf {
+pub fn temp_current(directory: &Path) -> PathBuf {
     directory.join(format!("{CURRENT}.tmp"))
 }
 
@@ -100,7 +100,7 @@ pub fn parse(name: &str) -> Option<FileKind> {
         CURRENT => return Some(FileKind::Current),
         RING => return Some(FileKind::Ring),
         BALLAST => return Some(FileKind::Ballast),
-        LOG => return Some(FileKind::Notes),
+        LOG => return Some(FileKind::InfoLog),
         _ => {}
     }
     let number = |text: &str| -> Option<u64> {
@@ -131,14 +131,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_strange_file_is_never_taken_for_ours() {
+    fn foreign_file_names_are_not_parsed() {
         let directory = Path::new("d");
         let name = |path: PathBuf| path.file_name().map(|n| n.to_string_lossy().into_owned());
         assert_eq!(name(table(directory, FileNumber(7))).as_deref(), Some("000007.sst"));
         assert_eq!(parse("000007.sst"), Some(FileKind::Table(FileNumber(7))));
         assert_eq!(parse("1234567.wal"), Some(FileKind::Wal(1_234_567)));
         assert_eq!(parse("CURRENT.tmp"), Some(FileKind::Temporary));
-        for strange in [
+        for foreign in [
             "7.sst",
             "00000x.sst",
             "notes.tmp",
@@ -147,7 +147,7 @@ mod tests {
             "+00007.wal",
             "18446744073709551615.sst",
         ] {
-            assert_eq!(parse(strange), None, "{strange}");
+            assert_eq!(parse(foreign), None, "{foreign}");
         }
     }
 }

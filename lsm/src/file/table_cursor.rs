@@ -22,7 +22,7 @@
 //! 3. [`finish_seek`](TableCursor::finish_seek) finds the entry in the block.
 
 mod release;
-mod span;
+mod read_ahead;
 pub(in crate::file) mod stream;
 
 use crate::base::cursor::{EntryCursor, Target};
@@ -31,10 +31,10 @@ use crate::base::key::{SequenceNumber, Tag};
 use crate::base::slice::PinnedSlice;
 use crate::file::bounds::Bounds;
 use crate::file::table_reader::TableReader;
-use crate::format::block::{Block, Walk};
+use crate::format::block::{Block, BlockPosition};
 use crate::format::index::{BlockHandle, Index};
 use release::Released;
-use span::Span;
+use read_ahead::ReadAheadBuffer;
 use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::Arc;
@@ -79,20 +79,20 @@ pub struct TableCursor {
     options: TableCursorOptions,
     bounds: Option<Arc<Bounds>>,
     /// The prefix filter shows that the table has no key within the bounds.
-    is_denied: bool,
+    is_filtered_out: bool,
     /// Number and contents of the current index partition, to which `block_index` refers. `None`
     /// for a flat index.
     partition: Option<(usize, Arc<Index>)>,
-    at_block: usize,
+    block_index: usize,
     block: Option<(BlockHandle, Arc<Block>)>,
-    walk: Walk,
+    position: BlockPosition,
     valid: bool,
     /// The last `begin_seek` found a block, and `finish_seek` has not run yet.
-    aimed: bool,
-    span: Span,
+    seek_pending: bool,
+    read_ahead_buffer: ReadAheadBuffer,
     stream: Option<Box<Stream>>,
     /// Scratch buffer for the key at which the cursor left a block.
-    left_key: Vec<u8>,
+    boundary_key: Vec<u8>,
     has_large_blocks: bool,
     /// Set while `block` is a placeholder.
     released: Option<Released>,
@@ -110,29 +110,29 @@ impl TableCursor {
             table,
             options,
             bounds: None,
-            is_denied: false,
+            is_filtered_out: false,
             partition: None,
-            at_block: 0,
+            block_index: 0,
             block: None,
-            walk: Walk::default(),
+            position: BlockPosition::default(),
             valid: false,
-            aimed: false,
-            span: Span::default(),
+            seek_pending: false,
+            read_ahead_buffer: ReadAheadBuffer::default(),
             stream: None,
-            left_key: Vec::new(),
+            boundary_key: Vec::new(),
         }
     }
 
     /// Limits read-ahead to `bounds`. If the prefix filter rules out every key within them, seeks
     /// read nothing and leave the cursor invalid.
     pub fn set_bounds(&mut self, bounds: Arc<Bounds>) {
-        self.is_denied = !self.table.may_hold(&bounds);
+        self.is_filtered_out = !self.table.may_contain_range(&bounds);
         self.bounds = Some(bounds);
     }
 
     /// Returns true if the prefix filter shows that the table has no key within the bounds.
-    pub fn is_denied(&self) -> bool {
-        self.is_denied
+    pub fn is_filtered_out(&self) -> bool {
+        self.is_filtered_out
     }
 
     /// Returns the table being read.
@@ -141,7 +141,7 @@ impl TableCursor {
     }
 
     /// Returns the largest sequence number in the table.
-    pub fn newest(&self) -> SequenceNumber {
+    pub fn sequence_max(&self) -> SequenceNumber {
         self.table.properties().info.sequence_max
     }
 
@@ -152,7 +152,7 @@ impl TableCursor {
 
     /// Prefetches the part of the index that `begin_seek` will read into the CPU cache.
     #[inline]
-    pub(crate) fn prepare(&self, target: Target<'_>) {
+    pub(crate) fn prefetch_index(&self, target: Target<'_>) {
         if let Target::At(key, _) | Target::Before(key) = target {
             self.table.prefetch_index(key);
         }
@@ -163,13 +163,13 @@ impl TableCursor {
     ///
     /// # Errors
     /// Fails if an index partition cannot be loaded.
-    pub fn aim(&mut self, target: Target<'_>) -> Result<()> {
-        (self.valid, self.aimed) = (false, false);
+    pub fn begin_seek(&mut self, target: Target<'_>) -> Result<()> {
+        (self.valid, self.seek_pending) = (false, false);
         (self.released, self.releases) = (None, (0, 0));
-        if self.is_denied {
+        if self.is_filtered_out {
             return Ok(());
         }
-        self.aimed = match target {
+        self.seek_pending = match target {
             Target::First => self.find_first_block().map(|()| true)?,
             Target::Last => self.find_last_block().map(|()| true)?,
             Target::At(key, _) => self.find_block(key)?,
@@ -180,8 +180,8 @@ impl TableCursor {
                 true
             }
         };
-        if self.aimed {
-            self.table.prefetch_place(self.index().handle(self.at_block));
+        if self.seek_pending {
+            self.table.prefetch_cache_slot(self.index().handle(self.block_index));
         }
         Ok(())
     }
@@ -190,8 +190,8 @@ impl TableCursor {
     /// `begin_seek`.
     #[inline]
     pub(crate) fn prefetch_cached(&self) {
-        if self.aimed {
-            self.table.prefetch_cached(self.index().handle(self.at_block));
+        if self.seek_pending {
+            self.table.prefetch_cached(self.index().handle(self.block_index));
         }
     }
 
@@ -200,11 +200,11 @@ impl TableCursor {
     /// On a miss, returns the block's handle; the caller reads the block and passes it to
     /// [`set_block`](Self::set_block). Returns `None` on a hit, and also when `finish_seek` should
     /// do the read itself, such as for an adjacent block that benefits from read-ahead.
-    pub(crate) fn look_up(&mut self) -> Option<BlockHandle> {
-        if !self.aimed || matches!(self.options.read_ahead, ReadAhead::Full { .. }) {
+    pub(crate) fn lookup_block(&mut self) -> Option<BlockHandle> {
+        if !self.seek_pending || matches!(self.options.read_ahead, ReadAhead::Full { .. }) {
             return None;
         }
-        let handle = self.index().handle(self.at_block);
+        let handle = self.index().handle(self.block_index);
         if let Some((current, _)) = &self.block {
             let adjoins = current.end() == u64::from(handle.offset)
                 || handle.end() == u64::from(current.offset);
@@ -212,14 +212,14 @@ impl TableCursor {
                 return None;
             }
         }
-        self.span.note(false);
+        self.read_ahead_buffer.record_move(false);
         self.block = self.table.cached(handle).map(|block| (handle, block));
         // Blocks that may be large are left to `finish_seek`, so that a merge reads one at a time.
         (self.block.is_none() && !self.has_large_blocks).then_some(handle)
     }
 
     /// Supplies the block that `lookup_block` did not find in the cache.
-    pub(crate) fn hold(&mut self, handle: BlockHandle, block: Arc<Block>) {
+    pub(crate) fn set_block(&mut self, handle: BlockHandle, block: Arc<Block>) {
         self.block = Some((handle, block));
     }
 
@@ -237,23 +237,23 @@ impl TableCursor {
     /// # Errors
     /// [`Error::Io`](crate::base::error::Error::Io) or
     /// [`Error::Corruption`](crate::base::error::Error::Corruption) from reading a block.
-    pub fn land(&mut self, target: Target<'_>) -> Result<()> {
-        if !std::mem::take(&mut self.aimed) {
+    pub fn finish_seek(&mut self, target: Target<'_>) -> Result<()> {
+        if !std::mem::take(&mut self.seek_pending) {
             self.drop_large_block();
             return Ok(());
         }
         match target {
-            Target::First => self.stand_first(),
-            Target::Last => self.stand_last(),
-            Target::At(key, tag) => self.stand_at(key, tag),
-            Target::Before(key) => self.stand_before(key),
+            Target::First => self.position_at_first(),
+            Target::Last => self.position_at_last(),
+            Target::At(key, tag) => self.position_at(key, tag),
+            Target::Before(key) => self.position_before(key),
         }
     }
 
     fn index(&self) -> &Index {
         match &self.partition {
             Some((_, partition)) => partition,
-            None => self.table.top(),
+            None => self.table.top_index(),
         }
     }
 
@@ -267,7 +267,7 @@ impl TableCursor {
     /// Selects the block that may contain `key`, without reading it. Returns false if `key` is past
     /// the last block.
     fn find_block(&mut self, key: &[u8]) -> Result<bool> {
-        let Some(mut found) = self.table.top().search(key) else { return Ok(false) };
+        let Some(mut found) = self.table.top_index().search(key) else { return Ok(false) };
         if self.table.partitioned() {
             self.open_partition(found)?;
             match self.index().search(key) {
@@ -275,7 +275,7 @@ impl TableCursor {
                 None => return Ok(false),
             }
         }
-        self.at_block = found;
+        self.block_index = found;
         Ok(true)
     }
 
@@ -283,28 +283,28 @@ impl TableCursor {
         if self.table.partitioned() {
             self.open_partition(0)?;
         }
-        self.at_block = 0;
+        self.block_index = 0;
         Ok(())
     }
 
     fn find_last_block(&mut self) -> Result<()> {
         if self.table.partitioned() {
-            self.open_partition(self.table.top().count() - 1)?;
+            self.open_partition(self.table.top_index().count() - 1)?;
         }
-        self.at_block = self.index().count() - 1;
+        self.block_index = self.index().count() - 1;
         Ok(())
     }
 
     /// Selects the next block, without reading it. Returns false at the end of the table.
     fn find_next_block(&mut self) -> Result<bool> {
-        if self.at_block + 1 < self.index().count() {
-            self.at_block += 1;
+        if self.block_index + 1 < self.index().count() {
+            self.block_index += 1;
             return Ok(true);
         }
         match self.partition {
-            Some((number, _)) if number + 1 < self.table.top().count() => {
+            Some((number, _)) if number + 1 < self.table.top_index().count() => {
                 self.open_partition(number + 1)?;
-                self.at_block = 0;
+                self.block_index = 0;
                 Ok(true)
             }
             _ => Ok(false),
@@ -313,14 +313,14 @@ impl TableCursor {
 
     /// Selects the previous block, without reading it. Returns false at the start of the table.
     fn find_previous_block(&mut self) -> Result<bool> {
-        if self.at_block > 0 {
-            self.at_block -= 1;
+        if self.block_index > 0 {
+            self.block_index -= 1;
             return Ok(true);
         }
         match self.partition {
             Some((number, _)) if number > 0 => {
                 self.open_partition(number - 1)?;
-                self.at_block = self.index().count() - 1;
+                self.block_index = self.index().count() - 1;
                 Ok(true)
             }
             _ => Ok(false),
@@ -329,7 +329,7 @@ impl TableCursor {
 
     /// Loads the selected block, unless it is already loaded.
     fn load(&mut self) -> Result<()> {
-        let handle = self.index().handle(self.at_block);
+        let handle = self.index().handle(self.block_index);
         if matches!(&self.block, Some((current, _)) if *current == handle) {
             return Ok(());
         }
@@ -343,7 +343,7 @@ impl TableCursor {
                 drop(before);
                 self.table.block(handle, self.options.fill_cache)?
             }
-            ReadAhead::Auto => self.load_with_span(handle, before.map(|(handle, _)| handle))?,
+            ReadAhead::Auto => self.load_with_read_ahead(handle, before.map(|(handle, _)| handle))?,
             ReadAhead::Full { chunk_bytes } => {
                 self.load_from_stream(handle, before, chunk_bytes)?
             }
@@ -352,36 +352,36 @@ impl TableCursor {
         Ok(())
     }
 
-    fn load_with_span(
+    fn load_with_read_ahead(
         &mut self,
         handle: BlockHandle,
         before: Option<BlockHandle>,
     ) -> Result<Arc<Block>> {
         let forward = before.is_some_and(|before| before.end() == u64::from(handle.offset));
         let backward = before.is_some_and(|before| handle.end() == u64::from(before.offset));
-        self.span.note(forward || backward);
+        self.read_ahead_buffer.record_move(forward || backward);
         let table = &self.table;
-        if !self.span.is_warm() {
+        if !self.read_ahead_buffer.is_active() {
             return table.block(handle, self.options.fill_cache);
         }
         if let Some(block) = table.cached(handle) {
             return Ok(block);
         }
-        if !self.span.holds(handle) {
-            let reach = self.reach();
-            self.span.fill(table, handle, backward, reach)?;
+        if !self.read_ahead_buffer.contains(handle) {
+            let limits = self.read_ahead_range();
+            self.read_ahead_buffer.fill(table, handle, backward, limits)?;
         }
-        let stored = self.span.stored(table, handle)?;
+        let stored = self.read_ahead_buffer.stored(table, handle)?;
         let block = Arc::new(table.decode(handle, stored, Vec::new())?);
         if self.options.fill_cache {
-            table.keep(handle, &block);
+            table.insert_into_cache(handle, &block);
         }
         Ok(block)
     }
 
     /// Returns the file range that read-ahead may cover: the blocks of the current index or
     /// partition that are within the bounds.
-    fn reach(&self) -> Range<u64> {
+    fn read_ahead_range(&self) -> Range<u64> {
         let index = self.index();
         let all = u64::from(index.handle(0).offset)..index.blocks_end();
         let Some(bounds) = &self.bounds else { return all };
@@ -410,20 +410,20 @@ impl TableCursor {
     }
 
     /// Positions the cursor at the first entry of the selected block.
-    fn stand_first(&mut self) -> Result<()> {
+    fn position_at_first(&mut self) -> Result<()> {
         self.load()?;
         if let Some((_, block)) = &self.block {
-            self.walk.set(block, 0);
+            self.position.set(block, 0);
             self.valid = true;
         }
         Ok(())
     }
 
     /// Positions the cursor at the last entry of the selected block.
-    fn stand_last(&mut self) -> Result<()> {
+    fn position_at_last(&mut self) -> Result<()> {
         self.load()?;
         if let Some((_, block)) = &self.block {
-            self.walk.set(block, block.count() as u32 - 1);
+            self.position.set(block, block.count() as u32 - 1);
             self.valid = true;
         }
         Ok(())
@@ -431,29 +431,29 @@ impl TableCursor {
 
     /// Positions the cursor at the first entry at or after (`key`, `tag`). That entry is in the
     /// selected block or is the first of the next one.
-    fn stand_at(&mut self, key: &[u8], tag: Tag) -> Result<()> {
+    fn position_at(&mut self, key: &[u8], tag: Tag) -> Result<()> {
         self.load()?;
         let Some((_, block)) = &self.block else { return Ok(()) };
         let index = block.lower_bound_version(key, tag);
         if index as usize == block.count() {
             // The block has only newer versions of `key`, or `key` falls between the block's last
             // key and its separator.
-            return self.cross(Ordering::Greater, key);
+            return self.enter_adjacent_block(Ordering::Greater, key);
         }
-        self.walk.set(block, index);
+        self.position.set(block, index);
         self.valid = true;
         Ok(())
     }
 
     /// Positions the cursor at the last entry before `key`. That entry is in the selected block or
     /// is the last of the previous one.
-    fn stand_before(&mut self, key: &[u8]) -> Result<()> {
+    fn position_before(&mut self, key: &[u8]) -> Result<()> {
         self.load()?;
         let Some((_, block)) = &self.block else { return Ok(()) };
         match block.lower_bound(key) {
-            0 => self.cross(Ordering::Less, key),
+            0 => self.enter_adjacent_block(Ordering::Less, key),
             index => {
-                self.walk.set(block, index - 1);
+                self.position.set(block, index - 1);
                 self.valid = true;
                 Ok(())
             }
@@ -463,12 +463,12 @@ impl TableCursor {
     /// Steps from the last entry of a block to the next block (`Greater`), or from the first entry
     /// to the previous block (`Less`).
     #[cold]
-    fn leave_block(&mut self, way: Ordering) -> Result<()> {
+    fn leave_block(&mut self, direction: Ordering) -> Result<()> {
         debug_assert!(self.released.is_none(), "a released cursor cannot step");
-        let mut left = std::mem::take(&mut self.left_key);
+        let mut left = std::mem::take(&mut self.boundary_key);
         self.key().clone_into(&mut left);
-        let crossed = self.cross(way, &left);
-        self.left_key = left;
+        let crossed = self.enter_adjacent_block(direction, &left);
+        self.boundary_key = left;
         crossed
     }
 
@@ -476,22 +476,22 @@ impl TableCursor {
     /// is on the `direction` side of `key`. Checksums do not guarantee the order of blocks, and
     /// without the check a caller that seeks from its current key could loop forever.
     #[cold]
-    fn cross(&mut self, way: Ordering, key: &[u8]) -> Result<()> {
+    fn enter_adjacent_block(&mut self, direction: Ordering, key: &[u8]) -> Result<()> {
         self.valid = false;
-        match way {
-            Ordering::Greater if self.find_next_block()? => self.stand_first()?,
-            Ordering::Less if self.find_previous_block()? => self.stand_last()?,
+        match direction {
+            Ordering::Greater if self.find_next_block()? => self.position_at_first()?,
+            Ordering::Less if self.find_previous_block()? => self.position_at_last()?,
             _ => {
                 self.drop_large_block();
                 return Ok(());
             }
         }
-        if self.key().cmp(key) == way {
+        if self.key().cmp(key) == direction {
             return Ok(());
         }
         self.valid = false;
         let detail = "the keys of this block are out of order with those of the adjacent block";
-        Err(self.table.damaged(self.index().handle(self.at_block), detail.to_owned()))
+        Err(self.table.corruption(self.index().handle(self.block_index), detail.to_owned()))
     }
 
     #[inline]
@@ -509,52 +509,52 @@ impl EntryCursor for TableCursor {
 
     #[inline]
     fn key(&self) -> &[u8] {
-        self.walk.key(self.current())
+        self.position.key(self.current())
     }
 
     #[inline]
     fn tag(&self) -> Tag {
-        self.walk.tag()
+        self.position.tag()
     }
 
     #[inline]
     fn value(&self) -> &[u8] {
         debug_assert!(self.released.is_none(), "the value is not loaded");
-        self.walk.value(self.current())
+        self.position.value(self.current())
     }
 
     fn pin_value(&self) -> PinnedSlice {
         let block = self.current();
         // SAFETY: the value is in the block's buffer, which is neither moved nor modified while the
         // `Arc` is alive.
-        unsafe { PinnedSlice::new(Arc::clone(block) as Arc<_>, self.walk.value(block)) }
+        unsafe { PinnedSlice::new(Arc::clone(block) as Arc<_>, self.position.value(block)) }
     }
 
     fn seek_to_first(&mut self) -> Result<()> {
-        self.go(Target::First)
+        self.seek_to(Target::First)
     }
 
     fn seek_to_last(&mut self) -> Result<()> {
-        self.go(Target::Last)
+        self.seek_to(Target::Last)
     }
 
     fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        self.go(Target::At(key, tag))
+        self.seek_to(Target::At(key, tag))
     }
 
     fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        self.go(Target::Before(key))
+        self.seek_to(Target::Before(key))
     }
 
-    fn go(&mut self, target: Target<'_>) -> Result<()> {
-        self.aim(target)?;
-        self.land(target)
+    fn seek_to(&mut self, target: Target<'_>) -> Result<()> {
+        self.begin_seek(target)?;
+        self.finish_seek(target)
     }
 
     #[inline]
     fn next(&mut self) -> Result<()> {
         if let Some((_, block)) = &self.block
-            && self.walk.next(block)
+            && self.position.next(block)
         {
             return Ok(());
         }
@@ -564,7 +564,7 @@ impl EntryCursor for TableCursor {
     #[inline]
     fn prev(&mut self) -> Result<()> {
         if let Some((_, block)) = &self.block
-            && self.walk.prev(block)
+            && self.position.prev(block)
         {
             return Ok(());
         }

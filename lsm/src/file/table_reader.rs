@@ -39,7 +39,7 @@ use crate::format::table_info::TableInfo;
 use crate::io::{
     Advice, AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, read_full,
 };
-use crate::mem::budget::{Charge, MemoryBudget, Use};
+use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
 use std::cell::RefCell;
 use std::path::Path;
@@ -55,17 +55,17 @@ thread_local! {
 }
 
 /// Limits of the per-thread pool of request buffers: their number, and the size of each.
-const SPARES_MAX: usize = 64;
-const SPARE_BYTES_MAX: usize = 16 << 10;
+const POOLED_BUFFERS_MAX: usize = 64;
+const POOLED_BUFFER_BYTES_MAX: usize = 16 << 10;
 
 thread_local! {
     /// Buffers of completed requests. Reusing one saves an allocation and zeroing a page.
-    static SPARES: RefCell<Vec<AlignedBuffer>> = const { RefCell::new(Vec::new()) };
+    static BUFFER_POOL: RefCell<Vec<AlignedBuffer>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Returns a request buffer of `length` bytes with unspecified contents.
 fn take_buffer(length: usize) -> AlignedBuffer {
-    let spare = SPARES.with_borrow_mut(|spares| {
+    let spare = BUFFER_POOL.with_borrow_mut(|spares| {
         let at = spares.iter().rposition(|spare| spare.capacity() >= length)?;
         Some(spares.swap_remove(at))
     });
@@ -78,10 +78,10 @@ fn take_buffer(length: usize) -> AlignedBuffer {
     }
 }
 
-fn give_back(buffer: AlignedBuffer) {
-    if buffer.capacity() <= SPARE_BYTES_MAX {
-        SPARES.with_borrow_mut(|spares| {
-            if spares.len() < SPARES_MAX {
+fn recycle_buffer(buffer: AlignedBuffer) {
+    if buffer.capacity() <= POOLED_BUFFER_BYTES_MAX {
+        BUFFER_POOL.with_borrow_mut(|spares| {
+            if spares.len() < POOLED_BUFFERS_MAX {
                 spares.push(buffer);
             }
         });
@@ -93,11 +93,11 @@ const SAMPLES: usize = 64;
 
 /// The intended use of an open table.
 #[derive(Debug)]
-pub(crate) enum Purpose {
-    Anything,
+pub(crate) enum OpenPurpose {
+    General,
     /// The table is read sequentially by its compaction. Its filter is not kept in memory, and its
     /// pages are evicted from the page cache once read.
-    Stream(Arc<DropBehind>),
+    Compaction(Arc<DropBehind>),
 }
 
 /// An open table. Safe for concurrent use by any number of threads.
@@ -105,17 +105,17 @@ pub(crate) enum Purpose {
 pub struct TableReader {
     disk: Arc<dyn Disk>,
     file: Arc<dyn File>,
-    purpose: Purpose,
+    purpose: OpenPurpose,
     /// Required alignment of read offsets and lengths.
     read_unit: u64,
     table_id: u64,
     /// The table id that seeds the file's checksums. Differs from `table_id` for an ingested table.
-    context: u64,
+    checksum_context: u64,
     /// For an ingested table, the global sequence number of its entries, which are stored with
     /// sequence number 0.
     sequence: Option<SequenceNumber>,
     filter: Filter,
-    top: Index,
+    top_index: Index,
     partitioned: bool,
     data_end: u64,
     properties: Properties,
@@ -139,12 +139,12 @@ impl TableReader {
         cache: Arc<BlockCache>,
         budget: &Arc<MemoryBudget>,
     ) -> Result<Arc<TableReader>> {
-        TableReader::open_for(Purpose::Anything, disk, path, info, direct, cache, budget)
+        TableReader::open_for(OpenPurpose::General, disk, path, info, direct, cache, budget)
     }
 
     /// Like [`open`](Self::open), for a given purpose. Validation is the same for every purpose.
     pub(crate) fn open_for(
-        purpose: Purpose,
+        purpose: OpenPurpose,
         disk: &Arc<dyn Disk>,
         path: &Path,
         info: &TableInfo,
@@ -175,18 +175,18 @@ impl TableReader {
             );
             return Err(Error::corruption(path, size - FOOTER_BYTES as u64, detail));
         }
-        let wrong = |offset: u64| move |detail: String| Error::corruption(path, offset, detail);
+        let corrupt_at = |offset: u64| move |detail: String| Error::corruption(path, offset, detail);
 
         let filter = if footer.filter.is_empty() {
             Filter::none()
         } else {
             let range = tail.part(&footer, &footer.filter, path)?;
-            Filter::parse(Arc::clone(&tail.bytes), range).map_err(wrong(footer.filter.start))?
+            Filter::parse(Arc::clone(&tail.bytes), range).map_err(corrupt_at(footer.filter.start))?
         };
         let range = tail.part(&footer, &footer.index, path)?;
         let (filter, kept, range) = match purpose {
-            Purpose::Anything => (filter, Arc::clone(&tail.bytes), range),
-            Purpose::Stream(_) => {
+            OpenPurpose::General => (filter, Arc::clone(&tail.bytes), range),
+            OpenPurpose::Compaction(_) => {
                 let index = &tail.bytes[range];
                 (Filter::none(), Arc::new(AlignedBuffer::copy_of(index)), 0..index.len())
             }
@@ -196,18 +196,18 @@ impl TableReader {
         } else {
             0..footer.data_end
         };
-        let top =
-            Index::parse(Arc::clone(&kept), range, blocks).map_err(wrong(footer.index.start))?;
+        let top_index =
+            Index::parse(Arc::clone(&kept), range, blocks).map_err(corrupt_at(footer.index.start))?;
         let range = tail.part(&footer, &footer.properties, path)?;
         let mut properties =
-            Properties::decode(&tail.bytes[range]).map_err(wrong(footer.properties.start))?;
+            Properties::decode(&tail.bytes[range]).map_err(corrupt_at(footer.properties.start))?;
         properties.compression.check_built_in(&path.display().to_string())?;
         properties.info.file_bytes = size;
         if let Some(ingested) = info.ingested {
             properties.info = properties.info.ingested_as(info.table_id, ingested.sequence);
         }
 
-        let bytes = kept.capacity() + filter.heap_bytes() + top.heap_bytes();
+        let bytes = kept.capacity() + filter.heap_bytes() + top_index.heap_bytes();
         let bytes = bytes + size_of::<TableReader>();
         Ok(Arc::new(TableReader {
             disk: Arc::clone(disk),
@@ -215,15 +215,15 @@ impl TableReader {
             file,
             purpose,
             table_id: info.table_id,
-            context: info.checksum_context(),
+            checksum_context: info.checksum_context(),
             sequence: info.ingested.map(|ingested| ingested.sequence),
             filter,
-            top,
+            top_index,
             partitioned: footer.partitioned,
             data_end: footer.data_end,
             properties,
             cache,
-            charge: budget.charge(Use::TableMetadata, bytes as u64),
+            charge: budget.charge(MemoryCategory::TableMetadata, bytes as u64),
         }))
     }
 
@@ -240,7 +240,7 @@ impl TableReader {
         let mut footer = [0; FOOTER_BYTES];
         read_full(&*file, footer_offset, &mut footer)
             .map_err(|error| Error::io("read", path, error))?;
-        Ok(Footer::is_marked(&footer))
+        Ok(Footer::has_magic(&footer))
     }
 
     /// Reads a table's [`TableInfo`] from its properties. Used by repair and ingestion, which have
@@ -272,7 +272,7 @@ impl TableReader {
     /// Prefetches the part of the index that a search for `key` will read into the CPU cache.
     #[inline]
     pub(crate) fn prefetch_index(&self, key: &[u8]) {
-        self.top.prefetch(key);
+        self.top_index.prefetch(key);
     }
 
     /// Prefetches the filter's cache line that [`may_contain`](Self::may_contain) will read.
@@ -289,7 +289,7 @@ impl TableReader {
 
     /// Queries the filter for the prefix shared by all keys within `bounds`. Returns false only if
     /// the table has no such key.
-    pub fn may_hold(&self, bounds: &Bounds) -> bool {
+    pub fn may_contain_range(&self, bounds: &Bounds) -> bool {
         let Some(length) = self.properties.prefix_bytes else { return true };
         let Some(prefix) = bounds.prefix(usize::from(length)) else { return true };
         let may_hold = self.filter.may_contain(prefix_hash(prefix));
@@ -323,11 +323,11 @@ impl TableReader {
     /// [`Error::Io`] or [`Error::Corruption`] from loading an index partition.
     #[inline]
     pub fn locate(&self, key: &[u8]) -> Result<Option<BlockHandle>> {
-        let Some(found) = self.top.search(key) else { return Ok(None) };
+        let Some(found) = self.top_index.search(key) else { return Ok(None) };
         if self.partitioned {
             return self.locate_in_partition(found, key);
         }
-        Ok(Some(self.top.handle(found)))
+        Ok(Some(self.top_index.handle(found)))
     }
 
     #[cold]
@@ -344,7 +344,7 @@ impl TableReader {
 
     /// Prefetches the block's slot of the block cache into the CPU cache.
     #[inline]
-    pub fn prefetch_place(&self, handle: BlockHandle) {
+    pub fn prefetch_cache_slot(&self, handle: BlockHandle) {
         self.cache.prefetch(self.table_id, handle.offset);
     }
 
@@ -357,8 +357,8 @@ impl TableReader {
 
     /// Builds an I/O queue request that reads a block. The request is aligned if the file uses
     /// direct I/O.
-    pub fn request(&self, handle: BlockHandle, token: u64) -> Request {
-        let (offset, length) = self.span(handle);
+    pub fn read_request(&self, handle: BlockHandle, token: u64) -> Request {
+        let (offset, length) = self.aligned_range(handle);
         Request {
             token,
             file: Arc::clone(&self.file),
@@ -372,7 +372,7 @@ impl TableReader {
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::Corruption`].
-    pub fn admit(
+    pub fn complete_read(
         &self,
         handle: BlockHandle,
         completion: Completion,
@@ -380,14 +380,14 @@ impl TableReader {
     ) -> Result<Arc<Block>> {
         let Completion { result, buffer, .. } = completion;
         let read = result.map_err(|error| self.io_error("read", error))?;
-        let skew = self.skew(handle);
+        let skew = self.offset_in_read(handle);
         let stored = buffer[..read.min(buffer.len())]
             .get(skew..skew + handle.bytes as usize)
-            .ok_or_else(|| self.ends_early(handle))?;
+            .ok_or_else(|| self.truncation_error(handle))?;
         let block = Arc::new(self.decode(handle, stored, Vec::new())?);
-        give_back(buffer);
+        recycle_buffer(buffer);
         if fill_cache {
-            self.keep(handle, &block);
+            self.insert_into_cache(handle, &block);
         }
         Ok(block)
     }
@@ -452,13 +452,13 @@ impl TableReader {
     pub(crate) fn fetch(&self, handle: BlockHandle, fill_cache: bool) -> Result<Arc<Block>> {
         let block = Arc::new(self.load(handle)?);
         if fill_cache {
-            self.keep(handle, &block);
+            self.insert_into_cache(handle, &block);
         }
         Ok(block)
     }
 
     /// Inserts a block that the caller has read into the block cache.
-    pub(crate) fn keep(&self, handle: BlockHandle, block: &Arc<Block>) {
+    pub(crate) fn insert_into_cache(&self, handle: BlockHandle, block: &Arc<Block>) {
         self.cache.insert(self.table_id, handle.offset, Arc::clone(block));
     }
 
@@ -483,28 +483,28 @@ impl TableReader {
             return self.with_stored(handle, |stored| self.decode(handle, stored, Vec::new()));
         }
         // Uncompressed table: parse the block in the buffer that it is read into.
-        let mut bytes = self.cache.memory_for(handle.bytes as usize);
+        let mut bytes = self.cache.take_buffer(handle.bytes as usize);
         bytes.resize(handle.bytes as usize, 0);
         let read = read_full(&*self.file, u64::from(handle.offset), &mut bytes)
             .map_err(|error| self.io_error("read", error))?;
         if read < bytes.len() {
-            return Err(self.ends_early(handle));
+            return Err(self.truncation_error(handle));
         }
-        let (kind, payload) = frame::open(self.context, u64::from(handle.offset), &bytes)
-            .map_err(|detail| self.damaged(handle, detail))?;
+        let (kind, payload) = frame::open(self.checksum_context, u64::from(handle.offset), &bytes)
+            .map_err(|detail| self.corruption(handle, detail))?;
         if kind != Compression::None {
             return self.decode(handle, &bytes, Vec::new());
         }
         let length = payload.len();
         bytes.truncate(length);
-        self.parse(bytes).map_err(|detail| self.damaged(handle, detail))
+        self.parse(bytes).map_err(|detail| self.corruption(handle, detail))
     }
 
     fn parse(&self, bytes: Vec<u8>) -> std::result::Result<Block, String> {
         let block = Block::parse(bytes)?;
         match self.sequence {
             None => Ok(block),
-            Some(sequence) => block.raised_to(sequence),
+            Some(sequence) => block.with_global_sequence(sequence),
         }
     }
 
@@ -518,10 +518,10 @@ impl TableReader {
         if self.properties.is_large_block(frame::declared_bytes(stored)) {
             return self.decode_large(handle, stored);
         }
-        let decoded = frame::open(self.context, u64::from(handle.offset), stored).and_then(
+        let decoded = frame::open(self.checksum_context, u64::from(handle.offset), stored).and_then(
             |(kind, payload)| {
                 if memory.capacity() == 0 {
-                    memory = self.cache.memory_for(stated_bytes(kind, payload));
+                    memory = self.cache.take_buffer(stated_bytes(kind, payload));
                 }
                 if kind == Compression::None {
                     memory.clear();
@@ -533,24 +533,24 @@ impl TableReader {
                 self.parse(memory)
             },
         );
-        decoded.map_err(|detail| self.damaged(handle, detail))
+        decoded.map_err(|detail| self.corruption(handle, detail))
     }
 
     /// Reads a stored block into the per-thread buffer and passes it to `consume`.
     fn with_stored<T>(
         &self,
         handle: BlockHandle,
-        use_it: impl FnOnce(&[u8]) -> Result<T>,
+        consume: impl FnOnce(&[u8]) -> Result<T>,
     ) -> Result<T> {
-        let (offset, length) = self.span(handle);
+        let (offset, length) = self.aligned_range(handle);
         let read_into = |buffer: &mut AlignedBuffer| {
             buffer.set_length(length);
-            let skew = self.skew(handle);
+            let skew = self.offset_in_read(handle);
             let end = skew + handle.bytes as usize;
             let read = read_full(&*self.file, offset, buffer)
                 .map_err(|error| self.io_error("read", error))?;
             let stored = buffer[..read].get(skew..end);
-            use_it(stored.ok_or_else(|| self.ends_early(handle))?)
+            consume(stored.ok_or_else(|| self.truncation_error(handle))?)
         };
         // Shuttle runs all its threads on one OS thread, so they would share the thread-local
         // buffer.
@@ -567,28 +567,28 @@ impl TableReader {
 
     /// Returns a partition of a two-level index, through the block cache.
     pub(crate) fn partition(&self, number: usize) -> Result<Arc<Index>> {
-        let handle = self.top.handle(number);
-        self.cache.partition(self.table_id, handle.offset, || {
+        let handle = self.top_index.handle(number);
+        self.cache.get_or_load_partition(self.table_id, handle.offset, || {
             self.with_stored(handle, |stored| {
-                let (_, payload) = frame::open(self.context, u64::from(handle.offset), stored)
-                    .map_err(|detail| self.damaged(handle, detail))?;
+                let (_, payload) = frame::open(self.checksum_context, u64::from(handle.offset), stored)
+                    .map_err(|detail| self.corruption(handle, detail))?;
                 let bytes = Arc::new(AlignedBuffer::copy_of(payload));
                 let range = 0..payload.len();
                 Index::parse(bytes, range, 0..self.data_end)
                     .map(Arc::new)
-                    .map_err(|detail| self.damaged(handle, detail))
+                    .map_err(|detail| self.corruption(handle, detail))
             })
         })
     }
 
     /// Estimates the fraction of the table's blocks that are cached, from 0 to 1. Compaction uses
     /// this to predict whether its output will be read.
-    pub fn cached_share(&self) -> f64 {
+    pub fn cached_fraction(&self) -> f64 {
         let is_cached = |handle: BlockHandle| self.cache.contains(self.table_id, handle.offset);
-        let (mut seen, mut cached) = (0u32, 0u32);
-        let step = (self.top.count() / SAMPLES).max(1);
-        for i in (0..self.top.count()).step_by(step) {
-            let handle = self.top.handle(i);
+        let (mut sampled, mut cached) = (0u32, 0u32);
+        let step = (self.top_index.count() / SAMPLES).max(1);
+        for i in (0..self.top_index.count()).step_by(step) {
+            let handle = self.top_index.handle(i);
             let found = match self.partitioned {
                 false => is_cached(handle),
                 // If a partition is not cached, assume that its blocks are not being read either.
@@ -597,17 +597,17 @@ impl TableReader {
                     .peek_partition(self.table_id, handle.offset)
                     .is_some_and(|partition| is_cached(partition.handle(partition.count() / 2))),
             };
-            seen += 1;
+            sampled += 1;
             cached += u32::from(found);
         }
-        f64::from(cached) / f64::from(seen.max(1))
+        f64::from(cached) / f64::from(sampled.max(1))
     }
 
     /// Evicts all of this table's blocks and index partitions from the cache. Called before the
     /// file is deleted.
-    pub fn forget_blocks(&self) {
-        for i in 0..self.top.count() {
-            let handle = self.top.handle(i);
+    pub fn evict_blocks(&self) {
+        for i in 0..self.top_index.count() {
+            let handle = self.top_index.handle(i);
             if self.partitioned
                 && let Some(partition) = self.cache.peek_partition(self.table_id, handle.offset)
             {
@@ -618,8 +618,8 @@ impl TableReader {
         }
     }
 
-    pub(crate) fn top(&self) -> &Index {
-        &self.top
+    pub(crate) fn top_index(&self) -> &Index {
+        &self.top_index
     }
 
     pub(crate) fn partitioned(&self) -> bool {
@@ -641,10 +641,10 @@ impl TableReader {
 
     /// Applies drop-behind after a compaction has read everything before `offset`.
     #[inline]
-    pub(in crate::file) fn streamed_to(&self, offset: u64) {
-        if let Purpose::Stream(drop_behind) = &self.purpose
+    pub(in crate::file) fn drop_pages_before(&self, offset: u64) {
+        if let OpenPurpose::Compaction(drop_behind) = &self.purpose
             && !self.file.direct()
-            && let Some(read) = drop_behind.pass(offset)
+            && let Some(read) = drop_behind.advance(offset)
         {
             self.file.advise(read.start, read.end - read.start, Advice::DontNeed);
         }
@@ -655,14 +655,14 @@ impl TableReader {
     }
 
     /// Returns the offset and length of the aligned read that covers a block.
-    fn span(&self, handle: BlockHandle) -> (u64, usize) {
+    fn aligned_range(&self, handle: BlockHandle) -> (u64, usize) {
         let unit = self.read_unit;
         let start = u64::from(handle.offset) / unit * unit;
         (start, (handle.end().next_multiple_of(unit) - start) as usize)
     }
 
     /// Returns the offset of the block within its aligned read.
-    fn skew(&self, handle: BlockHandle) -> usize {
+    fn offset_in_read(&self, handle: BlockHandle) -> usize {
         (u64::from(handle.offset) % self.read_unit) as usize
     }
 
@@ -671,13 +671,13 @@ impl TableReader {
     }
 
     #[cold]
-    pub(crate) fn damaged(&self, handle: BlockHandle, detail: String) -> Error {
+    pub(crate) fn corruption(&self, handle: BlockHandle, detail: String) -> Error {
         Error::corruption(self.file.path(), u64::from(handle.offset), detail)
     }
 
     #[cold]
-    pub(crate) fn ends_early(&self, handle: BlockHandle) -> Error {
-        self.damaged(handle, format!("the file is truncated within a block of {} bytes", handle.bytes))
+    pub(crate) fn truncation_error(&self, handle: BlockHandle) -> Error {
+        self.corruption(handle, format!("the file is truncated within a block of {} bytes", handle.bytes))
     }
 }
 

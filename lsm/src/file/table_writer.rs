@@ -34,7 +34,7 @@ use crate::format::index::{self, BuiltIndex, IndexBuilder, separator};
 use crate::format::properties::{Properties, is_large_block};
 use crate::format::table_info::TableInfo;
 use crate::io::Disk;
-use crate::mem::budget::{Charge, MemoryBudget, Use};
+use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
 use crate::mem::large::{HUGE_VALUE_BYTES, Lease};
 use huge::StreamedBlock;
@@ -146,13 +146,13 @@ impl TableWriter {
 
     /// Inserts blocks into `cache` as they are written. Use this for tables that replace hot data;
     /// otherwise every flush and compaction would cost readers one cache miss per block.
-    pub fn keep_blocks_in(&mut self, cache: Arc<BlockCache>) {
+    pub fn cache_blocks_in(&mut self, cache: Arc<BlockCache>) {
         self.cache = Some(cache);
     }
 
     /// Charges the buffers of huge values to `budget`.
     pub(crate) fn charge_to(&mut self, budget: &Arc<MemoryBudget>) {
-        self.charge = Some(budget.charge(Use::Jobs, 0));
+        self.charge = Some(budget.charge(MemoryCategory::Jobs, 0));
     }
 
     /// Appends an entry. User keys must ascend, and the tags of one user key must descend.
@@ -226,7 +226,7 @@ impl TableWriter {
             }
         }
         if let Some(length) = self.spec.prefix_bytes {
-            self.begin_prefix(key, usize::from(length));
+            self.add_prefix(key, usize::from(length));
         }
         self.last_key.clear();
         self.last_key.extend_from_slice(key);
@@ -240,11 +240,11 @@ impl TableWriter {
 
     /// Adds the key's prefix to the filter. Keys that share a prefix are consecutive, so comparing
     /// with the previous key removes duplicates.
-    fn begin_prefix(&mut self, key: &[u8], length: usize) {
-        let is_forgotten = planted(Bug::FilterForgetsPrefix) && self.info.entry_count == 0;
+    fn add_prefix(&mut self, key: &[u8], length: usize) {
+        let is_skipped = planted(Bug::FilterOmitsPrefix) && self.info.entry_count == 0;
         if let Some(prefix) = key.get(..length)
             && self.last_key.get(..length) != Some(prefix)
-            && !is_forgotten
+            && !is_skipped
         {
             self.hashes.push(prefix_hash(prefix));
         }
@@ -278,13 +278,13 @@ impl TableWriter {
         if let Some(cache) = &self.cache
             && cache.budget().is_cacheable(raw.len())
         {
-            let mut memory = cache.memory_for(raw.len());
+            let mut memory = cache.take_buffer(raw.len());
             raw.clone_into(&mut memory);
             // A block that was just built always parses. If it did not, a later read would report
             // the error.
             if let Ok(mut block) = Block::parse(memory) {
                 if is_large_block(raw.len(), self.spec.block_bytes) {
-                    block = block.reclaimed_by(Lease::new(cache.budget().charge(Use::Jobs, 0)));
+                    block = block.with_reclaim(Lease::new(cache.budget().charge(MemoryCategory::Jobs, 0)));
                 }
                 cache.insert(self.spec.table_id, offset as u32, Arc::new(block));
             }

@@ -253,7 +253,7 @@ impl BatchBuilder {
 
 /// Describes a malformed batch.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct BatchDamage {
+pub struct BatchDecodeError {
     /// Offset of the malformed operation within the batch.
     pub offset: usize,
     /// Description of the problem.
@@ -265,18 +265,18 @@ pub struct BatchDamage {
 pub struct BatchReader<'a> {
     rest: &'a [u8],
     length: usize,
-    left: u32,
+    remaining: u32,
 }
 
 impl<'a> BatchReader<'a> {
     /// Creates a reader of `bytes`, which must hold exactly `count` operations.
     pub fn new(bytes: &'a [u8], count: u32) -> BatchReader<'a> {
-        BatchReader { rest: bytes, length: bytes.len(), left: count }
+        BatchReader { rest: bytes, length: bytes.len(), remaining: count }
     }
 
     /// Returns the number of operations not yet read.
-    pub fn left(&self) -> u32 {
-        self.left
+    pub fn remaining(&self) -> u32 {
+        self.remaining
     }
 
     fn decode(&mut self) -> std::result::Result<Operation<'a>, &'static str> {
@@ -311,11 +311,11 @@ impl<'a> BatchReader<'a> {
 }
 
 impl<'a> Iterator for BatchReader<'a> {
-    type Item = std::result::Result<Operation<'a>, BatchDamage>;
+    type Item = std::result::Result<Operation<'a>, BatchDecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let offset = self.length - self.rest.len();
-        let result = if self.left > 0 {
+        let result = if self.remaining > 0 {
             self.decode()
         } else if self.rest.is_empty() {
             return None;
@@ -324,12 +324,12 @@ impl<'a> Iterator for BatchReader<'a> {
         };
         match result {
             Ok(operation) => {
-                self.left -= 1;
+                self.remaining -= 1;
                 Some(Ok(operation))
             }
             Err(detail) => {
-                (self.rest, self.length, self.left) = (&[], 0, 0);
-                Some(Err(BatchDamage { offset, detail }))
+                (self.rest, self.length, self.remaining) = (&[], 0, 0);
+                Some(Err(BatchDecodeError { offset, detail }))
             }
         }
     }
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_comes_back_in_order() {
+    fn batch_round_trips_in_order() {
         let mut random = Random::new(1);
         for count in 0..50 {
             let (builder, expected) = sample(&mut random, count);
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_put_on_the_stack_equals_a_batch_of_one() {
+    fn header_key_and_value_equal_a_batch_of_one_put() {
         let (key, value) = (b"key".as_slice(), vec![7; 200]);
         let header = OperationHeader::put(KeyspaceId(u32::MAX), key, &value).unwrap();
         let mut builder = BatchBuilder::new();
@@ -393,33 +393,33 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_refused_and_never_panics() {
+    fn malformed_batch_is_rejected_without_panic() {
         let mut random = Random::new(2);
         let (builder, _) = sample(&mut random, 20);
         let bytes = builder.bytes();
-        let damaged = |bytes: &[u8], count| {
+        let is_malformed = |bytes: &[u8], count| {
             BatchReader::new(bytes, count).any(|operation| operation.is_err())
         };
-        assert!(!damaged(bytes, 20));
+        assert!(!is_malformed(bytes, 20));
         for cut in 0..bytes.len() {
-            assert!(damaged(&bytes[..cut], 20), "truncated at {cut}");
+            assert!(is_malformed(&bytes[..cut], 20), "truncated at {cut}");
         }
-        assert!(damaged(bytes, 19) && damaged(bytes, 21) && damaged(bytes, 0));
-        assert!(damaged(&[bytes, &[0]].concat(), 20));
-        let mut seen = 0;
+        assert!(is_malformed(bytes, 19) && is_malformed(bytes, 21) && is_malformed(bytes, 0));
+        assert!(is_malformed(&[bytes, &[0]].concat(), 20));
+        let mut detected = 0;
         for _ in 0..20_000 {
             let mut copy = bytes.to_vec();
             let at = random.below(copy.len() as u64) as usize;
             copy[at] ^= 1 << random.below(8);
             // A bit flip in a key or value still decodes. Only the WAL checksum detects it.
             assert!(BatchReader::new(&copy, 20).count() <= 21);
-            seen += u32::from(damaged(&copy, 20));
+            detected += u32::from(is_malformed(&copy, 20));
         }
-        assert!(seen > 100, "only {seen} bit flips were detected");
+        assert!(detected > 100, "only {detected} bit flips were detected");
     }
 
     #[test]
-    fn a_refused_push_changes_nothing() {
+    fn rejected_push_leaves_batch_unchanged() {
         let mut builder = BatchBuilder::new();
         let id = KeyspaceId(0);
         builder.push_put(id, b"k", b"v").unwrap();

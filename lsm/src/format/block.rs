@@ -41,10 +41,10 @@
 
 pub mod builder;
 pub mod frame;
-mod walk;
+mod cursor;
 
 pub use builder::BlockBuilder;
-pub use walk::{BlockCursor, Walk};
+pub use cursor::{BlockCursor, BlockPosition};
 
 use crate::base::coding::take_varint32;
 use crate::base::key::{Kind, SEQUENCE_MAX, SequenceNumber, Tag, head};
@@ -176,14 +176,14 @@ impl Block {
             bytes,
             reclaim: None,
         };
-        block.place_entries()?;
+        block.validate_entries()?;
         Ok(block)
     }
 
     /// Checks in one pass that the entries are contiguous, in bounds and sorted, and share no more
     /// bytes than their restart key has. Also overwrites each length in the suffix column with the
     /// offset of that entry's header.
-    fn place_entries(&mut self) -> Result<(), String> {
+    fn validate_entries(&mut self) -> Result<(), String> {
         let restart_mask = (1u32 << self.restart_shift) - 1;
         let count = self.count;
         let mut end = 0u32;
@@ -191,44 +191,44 @@ impl Block {
         // The previous entry. A restart point is treated as sharing its whole key with itself.
         let (mut last, mut last_head) = (Entry::default(), 0);
         for index in 0..count {
-            let wrong = |what: &str| Err(format!("block entry {index} of {count}: {what}"));
+            let corrupt = |what: &str| Err(format!("block entry {index} of {count}: {what}"));
             let suffix_length = self.offset(index);
             let Some(at) = end.checked_add(suffix_length).filter(|&at| at < self.entries_bytes)
             else {
-                return wrong("key extends past the end of the block");
+                return corrupt("key extends past the end of the block");
             };
             // The footer follows the entries, so 4 bytes are always readable.
             let entry = match self.read_u32(at) {
                 word if word & 0x0080_8080 == 0 => short_entry(at, word),
                 _ => match checked_entry(self.entries(), at) {
                     Some(entry) => entry,
-                    None => return wrong("header extends past the end of the block"),
+                    None => return corrupt("header extends past the end of the block"),
                 },
             };
             if entry.suffix_length != suffix_length {
-                return wrong("suffix length in the header does not match the suffix column");
+                return corrupt("suffix length in the header does not match the suffix column");
             }
             let length = u64::from(entry.shared) + u64::from(suffix_length);
             let value_end = u64::from(entry.value_at) + u64::from(entry.value_length);
             if length > KEY_BYTES_MAX as u64 || value_end > u64::from(self.entries_bytes) {
-                return wrong("key is too long or value extends past the end of the block");
+                return corrupt("key is too long or value extends past the end of the block");
             }
             let is_after = if index & restart_mask == 0 {
                 let key = self.slice(end, suffix_length);
                 if entry.shared != 0 || self.prefix > suffix_length {
-                    return wrong("restart point does not store its whole key");
+                    return corrupt("restart point does not store its whole key");
                 }
                 if self.head(index >> self.restart_shift) != head(key, self.prefix as usize) {
-                    return wrong("stored head does not match the restart key");
+                    return corrupt("stored head does not match the restart key");
                 }
-                let is_after = index == 0 || self.restarts_after(index, key, restart_at, last);
+                let is_after = index == 0 || self.restart_is_after(index, key, restart_at, last);
                 (restart_at, restart_length) = (end, suffix_length);
                 last = Entry { shared: suffix_length, suffix_at: at, ..Entry::default() };
                 last_head = 0;
                 is_after
             } else {
                 if entry.shared > restart_length {
-                    return wrong("shared prefix is longer than the restart key");
+                    return corrupt("shared prefix is longer than the restart key");
                 }
                 let head = self.suffix_head(entry);
                 let is_after = if entry.shared == last.shared {
@@ -243,11 +243,11 @@ impl Block {
                 is_after
             };
             if !is_after {
-                return wrong("out of order with the previous entry");
+                return corrupt("out of order with the previous entry");
             }
             let tag = self.tag(index);
-            if Kind::of_entry(tag.kind_byte()).is_none() || tag.sequence() > SEQUENCE_MAX {
-                return wrong("unknown entry kind or invalid sequence number");
+            if Kind::from_entry_byte(tag.kind_byte()).is_none() || tag.sequence() > SEQUENCE_MAX {
+                return corrupt("unknown entry kind or invalid sequence number");
             }
             self.set_offset(index, at);
             end = value_end as u32;
@@ -283,7 +283,7 @@ impl Block {
 
     /// Returns true if the restart point with `key` sorts after the previous entry, `last`, whose
     /// restart key is at offset `restart_at`.
-    fn restarts_after(&self, index: u32, key: &[u8], restart_at: u32, last: Entry) -> bool {
+    fn restart_is_after(&self, index: u32, key: &[u8], restart_at: u32, last: Entry) -> bool {
         let (start, rest) = key.split_at(key.len().min(last.shared as usize));
         let order = start.cmp(self.slice(restart_at, last.shared));
         let order = order.then_with(|| rest.cmp(self.slice(last.suffix_at, last.suffix_length)));
@@ -294,7 +294,7 @@ impl Block {
     ///
     /// # Errors
     /// Fails if an entry's stored sequence number is not 0.
-    pub fn raised_to(mut self, sequence: SequenceNumber) -> Result<Block, String> {
+    pub fn with_global_sequence(mut self, sequence: SequenceNumber) -> Result<Block, String> {
         match (0..self.count).find(|&index| self.tag(index).sequence() != 0) {
             Some(index) => {
                 let found = self.tag(index).sequence();
@@ -338,7 +338,7 @@ impl Block {
     }
 
     /// Passes the buffer to `reclaim` when the block is dropped.
-    pub(crate) fn reclaimed_by(mut self, reclaim: impl Reclaim + 'static) -> Block {
+    pub(crate) fn with_reclaim(mut self, reclaim: impl Reclaim + 'static) -> Block {
         self.reclaim = Some(Box::new(Box::new(reclaim)));
         self
     }
@@ -348,18 +348,18 @@ impl Block {
     #[inline]
     pub fn find(&self, key: &[u8], hash: u64, sequence: u64) -> Option<(Tag, &[u8])> {
         if self.count as usize > FINGERPRINT_COUNT_MAX {
-            return self.find_by_order(key, sequence);
+            return self.find_by_binary_search(key, sequence);
         }
-        let wanted = fingerprint(hash);
+        let needle = fingerprint(hash);
         self.prefetch_columns();
         let mut base = 0;
         while base < self.count {
-            let mut candidates = self.match_fingerprints(base, wanted);
+            let mut candidates = self.match_fingerprints(base, needle);
             while candidates != 0 {
                 let index = base + candidates.trailing_zeros();
                 let entry = self.entry(index);
-                if self.key_is(index, entry, key) {
-                    return self.visible(index, entry, key, sequence);
+                if self.key_equals(index, entry, key) {
+                    return self.first_visible(index, entry, key, sequence);
                 }
                 candidates &= candidates - 1;
             }
@@ -369,14 +369,14 @@ impl Block {
     }
 
     #[cold]
-    fn find_by_order(&self, key: &[u8], sequence: u64) -> Option<(Tag, &[u8])> {
+    fn find_by_binary_search(&self, key: &[u8], sequence: u64) -> Option<(Tag, &[u8])> {
         let index = self.lower_bound(key);
         if index == self.count {
             return None;
         }
         let entry = self.entry(index);
-        if self.key_is(index, entry, key) {
-            self.visible(index, entry, key, sequence)
+        if self.key_equals(index, entry, key) {
+            self.first_visible(index, entry, key, sequence)
         } else {
             None
         }
@@ -385,7 +385,7 @@ impl Block {
     /// Returns the first version of `key` that is visible at `sequence`, starting from its newest
     /// version at `index`.
     #[inline]
-    fn visible(
+    fn first_visible(
         &self,
         mut index: u32,
         mut entry: Entry,
@@ -402,7 +402,7 @@ impl Block {
                 return None;
             }
             entry = self.entry(index);
-            if !self.key_is(index, entry, key) {
+            if !self.key_equals(index, entry, key) {
                 return None;
             }
         }
@@ -422,13 +422,13 @@ impl Block {
                 Ordering::Equal => {}
             }
         }
-        let wanted = head(key, prefix);
+        let needle = head(key, prefix);
         let restarts = ((self.count - 1) >> self.restart_shift) + 1;
         // Restart keys before `low` are less than `key`. Those from `high` onwards are not.
         let (mut low, mut high) = (0, restarts);
         while low < high {
             let middle = (low + high) / 2;
-            let order = self.head(middle).cmp(&wanted).then_with(|| {
+            let order = self.head(middle).cmp(&needle).then_with(|| {
                 let entry = self.entry(middle << self.restart_shift);
                 self.slice(entry.suffix_at, entry.suffix_length).cmp(key)
             });
@@ -478,7 +478,7 @@ impl Block {
         let mut index = self.lower_bound(key);
         while index < self.count
             && self.tag(index) > tag
-            && self.key_is(index, self.entry(index), key)
+            && self.key_equals(index, self.entry(index), key)
         {
             index += 1;
         }
@@ -486,7 +486,7 @@ impl Block {
     }
 
     #[inline]
-    fn key_is(&self, index: u32, entry: Entry, key: &[u8]) -> bool {
+    fn key_equals(&self, index: u32, entry: Entry, key: &[u8]) -> bool {
         let shared = entry.shared as usize;
         if key.len() != shared + entry.suffix_length as usize
             || self.slice(entry.suffix_at, entry.suffix_length) != &key[shared..]
@@ -518,7 +518,7 @@ impl Block {
 
     /// Returns a mask in which bit `i` is set if entry `base + i` has the fingerprint `needle`.
     #[inline]
-    fn match_fingerprints(&self, base: u32, wanted: u8) -> u32 {
+    fn match_fingerprints(&self, base: u32, needle: u8) -> u32 {
         let at = (self.fingerprints_at + base) as usize;
         let valid = (self.count - base).min(16);
         debug_assert!(at + 16 <= self.bytes.len());
@@ -531,13 +531,13 @@ impl Block {
             // makes 16 bytes readable (invariant 2). SSE2 is part of x86-64.
             unsafe {
                 let group = _mm_loadu_si128(self.bytes.as_ptr().add(at).cast());
-                _mm_movemask_epi8(_mm_cmpeq_epi8(group, _mm_set1_epi8(wanted as i8))) as u32
+                _mm_movemask_epi8(_mm_cmpeq_epi8(group, _mm_set1_epi8(needle as i8))) as u32
             }
         };
         #[cfg(not(target_arch = "x86_64"))]
         let equal = {
             let group = &self.bytes[at..at + 16];
-            (0..16).fold(0, |bits, i| bits | u32::from(group[i] == wanted) << i)
+            (0..16).fold(0, |bits, i| bits | u32::from(group[i] == needle) << i)
         };
         equal & ((1 << valid) - 1)
     }

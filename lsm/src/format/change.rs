@@ -61,7 +61,7 @@ impl FrameKind {
 
 /// The header of a frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct FrameHead {
+pub struct FrameHeader {
     /// The type of the frame.
     pub kind: FrameKind,
     /// First sequence number. In an end frame, the last sequence number in the file.
@@ -72,7 +72,7 @@ pub struct FrameHead {
     pub length: u32,
 }
 
-impl FrameHead {
+impl FrameHeader {
     /// Returns the last sequence number that the frame covers.
     pub fn last(&self) -> SequenceNumber {
         self.sequence + u64::from(self.count.max(1)) - 1
@@ -81,15 +81,15 @@ impl FrameHead {
 
 /// An error from decoding a change file header.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum ChangeDamage {
+pub enum ChangeFileError {
     /// The header is corrupt. Holds a description.
-    Damaged(String),
+    Corrupt(String),
     /// The file has this format version, which is newer than this release supports.
-    Newer(u32),
+    NewerFormat(u32),
 }
 
 /// Encodes the header of a file whose first sequence number is `first`.
-pub fn header(first: SequenceNumber) -> [u8; HEADER_BYTES] {
+pub fn encode_header(first: SequenceNumber) -> [u8; HEADER_BYTES] {
     let mut out = [0; HEADER_BYTES];
     out[..8].copy_from_slice(&MAGIC);
     out[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
@@ -103,27 +103,27 @@ pub fn header(first: SequenceNumber) -> [u8; HEADER_BYTES] {
 ///
 /// # Errors
 /// [`ChangeFileError`] if the header is corrupt or has a newer format version.
-pub fn read_header(bytes: &[u8; HEADER_BYTES]) -> Result<SequenceNumber, ChangeDamage> {
+pub fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<SequenceNumber, ChangeFileError> {
     let word =
         |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let first = u64::from(word(16)) | u64::from(word(20)) << 32;
     if bytes[..8] != MAGIC || word(24) != context_checksum(first, 0, &bytes[..24]) {
-        return Err(ChangeDamage::Damaged("change file header has an invalid magic number or checksum".to_owned()));
+        return Err(ChangeFileError::Corrupt("change file header has an invalid magic number or checksum".to_owned()));
     }
     match word(8) {
-        version if version > FORMAT_VERSION => Err(ChangeDamage::Newer(version)),
+        version if version > FORMAT_VERSION => Err(ChangeFileError::NewerFormat(version)),
         _ if bytes[12..16] != [0; 4] || bytes[28..] != [0; 4] => {
-            Err(ChangeDamage::Damaged("reserved bytes of the change file header are not zero".to_owned()))
+            Err(ChangeFileError::Corrupt("reserved bytes of the change file header are not zero".to_owned()))
         }
         _ => Ok(first),
     }
 }
 
 /// Encodes the header of a frame at `offset` in the file whose first sequence number is `first`.
-pub fn frame_head(
+pub fn encode_frame_header(
     first: SequenceNumber,
     offset: u64,
-    head: FrameHead,
+    head: FrameHeader,
     payload: &[u8],
 ) -> [u8; FRAME_HEADER_BYTES] {
     let mut out = [0; FRAME_HEADER_BYTES];
@@ -140,7 +140,7 @@ pub fn frame_head(
 ///
 /// # Errors
 /// Returns a description of the problem if the kind is unknown or a field is out of range.
-pub fn read_frame_head(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHead, String> {
+pub fn decode_frame_header(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHeader, String> {
     let word =
         |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let kind = match bytes[8] {
@@ -152,7 +152,7 @@ pub fn read_frame_head(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHead, St
         other => return Err(format!("unknown frame kind {other}")),
     };
     let sequence = u64::from(word(9)) | u64::from(word(13)) << 32;
-    let head = FrameHead { kind, sequence, count: word(17), length: word(4) };
+    let head = FrameHeader { kind, sequence, count: word(17), length: word(4) };
     let too_long = head.length as usize > PAYLOAD_BYTES_MAX;
     if too_long || sequence > SEQUENCE_MAX - u64::from(head.count) {
         return Err(format!("frame length {} or sequence number {sequence} is out of range", head.length));
@@ -190,29 +190,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heads_come_back_and_a_flipped_bit_is_seen() {
-        let head = header(77);
-        assert_eq!(read_header(&head), Ok(77));
+    fn headers_round_trip_and_bit_flips_are_detected() {
+        let head = encode_header(77);
+        assert_eq!(decode_header(&head), Ok(77));
         for bit in 0..HEADER_BYTES * 8 {
-            let mut damaged = head;
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(read_header(&damaged).is_err(), "bit {bit}");
+            let mut corrupt = head;
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode_header(&corrupt).is_err(), "bit {bit}");
         }
         let mut newer = head;
         newer[8..12].copy_from_slice(&9u32.to_le_bytes());
         let crc = context_checksum(77, 0, &newer[..24]);
         newer[24..28].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(read_header(&newer), Err(ChangeDamage::Newer(9)));
+        assert_eq!(decode_header(&newer), Err(ChangeFileError::NewerFormat(9)));
 
-        let told = FrameHead { kind: FrameKind::Batch, sequence: 80, count: 3, length: 4 };
-        let frame = frame_head(77, 32, told, b"abcd");
-        assert_eq!((read_frame_head(&frame), told.last()), (Ok(told), 82));
+        let frame_header = FrameHeader { kind: FrameKind::Batch, sequence: 80, count: 3, length: 4 };
+        let frame = encode_frame_header(77, 32, frame_header, b"abcd");
+        assert_eq!((decode_frame_header(&frame), frame_header.last()), (Ok(frame_header), 82));
         assert!(check_frame(77, 32, &frame, b"abcd"));
         assert!(!check_frame(78, 32, &frame, b"abcd") && !check_frame(77, 33, &frame, b"abcd"));
         for bit in 0..FRAME_HEADER_BYTES * 8 {
-            let mut damaged = frame;
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(!check_frame(77, 32, &damaged, b"abcd"), "bit {bit}");
+            let mut corrupt = frame;
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(!check_frame(77, 32, &corrupt, b"abcd"), "bit {bit}");
         }
     }
 }

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_in_comes_out_and_incompressible_bytes_stay_raw() {
+    fn round_trips_and_leaves_incompressible_data_uncompressed() {
         let mut random = Random::new(1);
         let noise: Vec<u8> = (0..4096).map(|_| random.next_u64() as u8).collect();
         let text: Vec<u8> = (0..4096u32).map(|i| (i / 16) as u8).collect();
@@ -239,7 +239,7 @@ mod tests {
     }
     /// A length can be wrong even under a valid checksum.
     #[test]
-    fn a_length_that_the_payload_cannot_hold_is_not_believed() {
+    fn impossible_uncompressed_length_is_rejected() {
         for kind in codecs() {
             let payload = [&(1u32 << 30).to_le_bytes()[..], &[0; 40]].concat();
             let mut out = Vec::new();

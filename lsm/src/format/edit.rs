@@ -54,7 +54,7 @@ pub struct KeyspaceRecord {
 
 /// The WAL position from which records have not been flushed to tables.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct LogMark {
+pub struct WalPosition {
     /// The WAL epoch.
     pub epoch: u64,
     /// LSN of the first live byte.
@@ -69,9 +69,9 @@ pub struct VersionEdit {
     /// Upper bound on the sequence numbers in tables.
     pub last_sequence: Option<u64>,
     /// The new start of the WAL.
-    pub log: Option<LogMark>,
+    pub wal_start: Option<WalPosition>,
     /// The WAL was durable below this LSN. A WAL that ends earlier is corrupt.
-    pub promised: Option<u64>,
+    pub durable_lsn: Option<u64>,
     /// Keyspaces that were created, or whose options changed.
     pub keyspaces: Vec<KeyspaceRecord>,
     /// Added tables, as (keyspace, level, table).
@@ -82,7 +82,7 @@ pub struct VersionEdit {
     pub range_deletes: Vec<(KeyspaceId, RangeDelete)>,
     /// Range deletes that are no longer needed. Each item removes the range deletes over its keys,
     /// up to its sequence number. Applied before `range_deletes`.
-    pub range_forgets: Vec<(KeyspaceId, RangeDelete)>,
+    pub removed_range_deletes: Vec<(KeyspaceId, RangeDelete)>,
     /// Sequence number of each keyspace's newest TTL expiry. Range deletes up to that number may
     /// have been added after newer ones.
     pub expired: Vec<(KeyspaceId, SequenceNumber)>,
@@ -109,14 +109,14 @@ pub struct TimeMark {
 
 const TAG_NEXT_FILE: u64 = 1;
 const TAG_LAST_SEQUENCE: u64 = 2;
-const TAG_LOG: u64 = 3;
+const TAG_WAL_START: u64 = 3;
 const TAG_KEYSPACE: u64 = 4;
 const TAG_ADDED: u64 = 5;
 const TAG_REMOVED: u64 = 6;
-const TAG_PROMISED: u64 = 7;
+const TAG_DURABLE_LSN: u64 = 7;
 const TAG_RANGE_DELETE: u64 = 8;
 const TAG_TIME_MARK: u64 = 9;
-const TAG_RANGE_FORGET: u64 = 10;
+const TAG_RANGE_DELETE_REMOVED: u64 = 10;
 const TAG_GUARDS: u64 = 11;
 const TAG_DROPPED: u64 = 12;
 const TAG_CHANGES: u64 = 13;
@@ -138,14 +138,14 @@ impl VersionEdit {
         if let Some(sequence) = self.last_sequence {
             item(TAG_LAST_SEQUENCE, &|out| put_varint(out, sequence));
         }
-        if let Some(log) = self.log {
-            item(TAG_LOG, &|out| {
+        if let Some(log) = self.wal_start {
+            item(TAG_WAL_START, &|out| {
                 put_varint(out, log.epoch);
                 put_varint(out, log.lsn);
             });
         }
-        if let Some(promised) = self.promised {
-            item(TAG_PROMISED, &|out| put_varint(out, promised));
+        if let Some(durable_lsn) = self.durable_lsn {
+            item(TAG_DURABLE_LSN, &|out| put_varint(out, durable_lsn));
         }
         if let Some(changes) = self.changes {
             item(TAG_CHANGES, &|out| put_varint(out, changes));
@@ -179,9 +179,9 @@ impl VersionEdit {
                 put_varint(out, mark.sequence);
             });
         }
-        let forgets = self.range_forgets.iter().map(|range| (TAG_RANGE_FORGET, range));
+        let removals = self.removed_range_deletes.iter().map(|range| (TAG_RANGE_DELETE_REMOVED, range));
         let deletes = self.range_deletes.iter().map(|range| (TAG_RANGE_DELETE, range));
-        for (tag, (keyspace, range)) in forgets.chain(deletes) {
+        for (tag, (keyspace, range)) in removals.chain(deletes) {
             item(tag, &|out| {
                 put_varint(out, u64::from(keyspace.0));
                 put_varint(out, range.sequence);
@@ -221,11 +221,11 @@ impl VersionEdit {
         match tag {
             TAG_NEXT_FILE => self.next_file = Some(take_up_to(input, NUMBER_MAX)?),
             TAG_LAST_SEQUENCE => self.last_sequence = Some(take_up_to(input, SEQUENCE_MAX)?),
-            TAG_LOG => {
+            TAG_WAL_START => {
                 let epoch = take_up_to(input, NUMBER_MAX)?;
-                self.log = Some(LogMark { epoch, lsn: take_up_to(input, LSN_MAX)? });
+                self.wal_start = Some(WalPosition { epoch, lsn: take_up_to(input, LSN_MAX)? });
             }
-            TAG_PROMISED => self.promised = Some(take_up_to(input, LSN_MAX)?),
+            TAG_DURABLE_LSN => self.durable_lsn = Some(take_up_to(input, LSN_MAX)?),
             TAG_KEYSPACE => {
                 let id = KeyspaceId(take_varint32(input)?);
                 let name = String::from_utf8(take_prefixed(input)?.to_vec()).ok()?;
@@ -259,7 +259,7 @@ impl VersionEdit {
                 }
                 self.guards.push((keyspace, GuardKeys::new(keys).ok()?));
             }
-            TAG_RANGE_DELETE | TAG_RANGE_FORGET => {
+            TAG_RANGE_DELETE | TAG_RANGE_DELETE_REMOVED => {
                 let keyspace = KeyspaceId(take_varint32(input)?);
                 let sequence = take_up_to(input, SEQUENCE_MAX)?;
                 let start = take_prefixed(input)?.to_vec();
@@ -271,7 +271,7 @@ impl VersionEdit {
                 }
                 let range = (keyspace, RangeDelete { start, end, sequence });
                 match tag {
-                    TAG_RANGE_FORGET => self.range_forgets.push(range),
+                    TAG_RANGE_DELETE_REMOVED => self.removed_range_deletes.push(range),
                     _ => self.range_deletes.push(range),
                 }
             }
@@ -406,8 +406,8 @@ mod tests {
         VersionEdit {
             next_file: Some(10),
             last_sequence: Some(7),
-            log: Some(LogMark { epoch: 2, lsn: 65_536 }),
-            promised: Some(70_000),
+            wal_start: Some(WalPosition { epoch: 2, lsn: 65_536 }),
+            durable_lsn: Some(70_000),
             keyspaces: vec![KeyspaceRecord {
                 id: KeyspaceId(3),
                 name: "users".into(),
@@ -425,7 +425,7 @@ mod tests {
                 (KeyspaceId(3), 2, info.ingested_as(8, 99)),
             ],
             removed: vec![(KeyspaceId(0), 6, FileNumber(4))],
-            range_forgets: vec![(KeyspaceId(3), range(b"c", b"d", 76))],
+            removed_range_deletes: vec![(KeyspaceId(3), range(b"c", b"d", 76))],
             expired: vec![(KeyspaceId(3), 75)],
             time_marks: vec![TimeMark { millis: 1 << 41, sequence: 5 }],
             changes: Some(70),
@@ -439,14 +439,14 @@ mod tests {
     }
 
     #[test]
-    fn an_edit_comes_back_whole() {
+    fn edit_round_trips() {
         let mut bytes = Vec::new();
         sample().encode(&mut bytes);
         assert_eq!(VersionEdit::decode(&bytes), Ok(sample()));
     }
 
     #[test]
-    fn options_say_no_more_than_they_must() {
+    fn unset_trailing_options_are_omitted() {
         // Manifests without the optional fields must decode, and options that do not use those
         // fields must encode without them.
         let encoded = |options: &KeyspaceOptions| {
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_edit_never_decodes_to_something_longer_than_a_prefix() {
+    fn truncated_edit_never_decodes_to_the_original() {
         let mut bytes = Vec::new();
         sample().encode(&mut bytes);
         for length in 0..bytes.len() {

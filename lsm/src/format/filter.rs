@@ -35,7 +35,7 @@ const STANDARD: u8 = 2;
 /// Builds a table's filter from the hashes of its distinct user keys. Returns `None` for
 /// [`FilterPolicy::None`].
 pub fn build(policy: FilterPolicy, hashes: &Hashes) -> Option<Vec<u8>> {
-    let count = hashes.len() - usize::from(planted(Bug::FilterForgetsKey));
+    let count = hashes.len() - usize::from(planted(Bug::FilterOmitsKey));
     let members = hashes.iter().take(count);
     let (id, bits, probes, mut out) = match policy {
         FilterPolicy::None => return None,
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_the_table_is_never_denied_and_others_mostly_are() {
+    fn no_false_negatives_and_bounded_false_positive_rate() {
         // (policy, maximum false positive rate). At 10 bits per key, theory gives 0.96% for blocked
         // and 0.82% for standard.
         let cases = [
@@ -169,16 +169,16 @@ mod tests {
                 if count < 50_000 {
                     continue;
                 }
-                let strangers = hashes(1 << 40..(1 << 40) + 200_000);
-                let positives = strangers.iter().filter(|hash| filter.may_contain(*hash)).count();
-                let rate = positives as f64 / strangers.len() as f64;
+                let absent = hashes(1 << 40..(1 << 40) + 200_000);
+                let positives = absent.iter().filter(|hash| filter.may_contain(*hash)).count();
+                let rate = positives as f64 / absent.len() as f64;
                 assert!(rate <= rate_max, "{policy:?}: {rate}");
             }
         }
     }
 
     #[test]
-    fn an_unknown_policy_is_no_filter_and_a_wrong_filter_never_panics() {
+    fn unknown_policy_matches_everything_and_corrupt_filter_never_panics() {
         for policy in [FilterPolicy::Blocked { bits: 10 }, FilterPolicy::Standard { bits: 10 }] {
             let good = build(policy, &hashes(0..100)).expect("the policy has a filter");
             let mut unknown = good.clone();
@@ -192,9 +192,9 @@ mod tests {
                 }
             }
             for bit in 0..good.len() * 8 {
-                let mut damaged = good.clone();
-                damaged[bit / 8] ^= 1 << (bit % 8);
-                if let Ok(filter) = parse(&damaged) {
+                let mut corrupt = good.clone();
+                corrupt[bit / 8] ^= 1 << (bit % 8);
+                if let Ok(filter) = parse(&corrupt) {
                     for hash in hashes(0..5).iter() {
                         filter.may_contain(hash);
                     }

@@ -58,9 +58,9 @@ pub struct Footer {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum FooterError {
     /// The bytes are not a valid footer. Holds a description.
-    Damaged(String),
+    Corrupt(String),
     /// The table has this format version, which is newer than this release supports.
-    Newer(u32),
+    NewerFormat(u32),
 }
 
 impl Footer {
@@ -87,7 +87,7 @@ impl Footer {
     }
 
     /// Returns true if `bytes` starts with the table magic number. Validates nothing else.
-    pub fn is_marked(bytes: &[u8; FOOTER_BYTES]) -> bool {
+    pub fn has_magic(bytes: &[u8; FOOTER_BYTES]) -> bool {
         bytes.starts_with(&MAGIC.to_le_bytes())
     }
 
@@ -97,24 +97,24 @@ impl Footer {
     /// # Errors
     /// [`FooterError`] if the footer is corrupt or has a newer format version.
     pub fn decode(bytes: &[u8], offset: u64) -> Result<Footer, FooterError> {
-        let damaged = |detail: String| Err(FooterError::Damaged(detail));
+        let corrupt = |detail: String| Err(FooterError::Corrupt(detail));
         let Some(bytes) = bytes.first_chunk::<FOOTER_BYTES>() else {
-            return damaged(format!("{} bytes are too few for a table footer", bytes.len()));
+            return corrupt(format!("{} bytes are too few for a table footer", bytes.len()));
         };
         let word = |at: usize| {
             u64::from(u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]))
         };
         if word(0) | word(4) << 32 != MAGIC {
-            return damaged("no table footer at the end of the file".into());
+            return corrupt("no table footer at the end of the file".into());
         }
         let table_id = word(16) | word(20) << 32;
         let crc = u64::from(context_checksum(table_id, offset, &bytes[..60]));
         if crc != word(60) {
-            return damaged(format!("footer checksum mismatch: computed {crc:08x}, stored {:08x}", word(60)));
+            return corrupt(format!("footer checksum mismatch: computed {crc:08x}, stored {:08x}", word(60)));
         }
         let version = word(8) as u32;
         if version > FORMAT_VERSION {
-            return Err(FooterError::Newer(version));
+            return Err(FooterError::NewerFormat(version));
         }
         let part = |at: usize| word(at)..word(at) + word(at + 4);
         let footer = Footer {
@@ -130,7 +130,7 @@ impl Footer {
             .iter()
             .all(|part| footer.tail_offset <= part.start && part.end <= offset);
         if !matches!(word(12), 1 | 2) || !inside || footer.data_end > footer.tail_offset {
-            return damaged(format!("footer describes an invalid table layout: {footer:?}"));
+            return corrupt(format!("footer describes an invalid table layout: {footer:?}"));
         }
         Ok(footer)
     }
@@ -153,14 +153,14 @@ mod tests {
     }
 
     #[test]
-    fn a_footer_comes_back_and_every_flipped_bit_is_seen() {
+    fn footer_round_trips_and_bit_flips_are_detected() {
         let bytes = footer().encode(6100);
         assert_eq!(Footer::decode(&bytes, 6100), Ok(footer()));
         assert!(Footer::decode(&bytes, 6101).is_err());
         for bit in 0..FOOTER_BYTES * 8 {
-            let mut damaged = bytes;
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(Footer::decode(&damaged, 6100), Err(FooterError::Damaged(_))));
+            let mut corrupt = bytes;
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(matches!(Footer::decode(&corrupt, 6100), Err(FooterError::Corrupt(_))));
         }
         for cut in 0..FOOTER_BYTES {
             assert!(Footer::decode(&bytes[..cut], 6100).is_err());
@@ -168,11 +168,11 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_table_is_told_from_a_damaged_one() {
+    fn newer_format_is_not_reported_as_corruption() {
         let mut bytes = footer().encode(6100);
         bytes[8..12].copy_from_slice(&7u32.to_le_bytes());
         let crc = context_checksum(9, 6100, &bytes[..60]);
         bytes[60..].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(Footer::decode(&bytes, 6100), Err(FooterError::Newer(7)));
+        assert_eq!(Footer::decode(&bytes, 6100), Err(FooterError::NewerFormat(7)));
     }
 }

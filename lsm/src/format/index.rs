@@ -42,7 +42,7 @@ pub const PARTITION_BYTES: usize = 64 << 10;
 
 const FOOTER_BYTES: usize = 8;
 /// A linear model whose maximum error exceeds this number of entries is not used.
-const LINE_ERROR_MAX: usize = 512;
+const MODEL_ERROR_MAX: usize = 512;
 
 /// Maximum number of cache lines of heads to prefetch. A wider window is searched from its middle
 /// and benefits less.
@@ -73,18 +73,18 @@ pub struct Index {
     prefix: Vec<u8>,
     separators_at: usize,
     separators_length: usize,
-    line: Option<Line>,
+    model: Option<LinearModel>,
 }
 
 /// Predicts an entry's position as `(head - origin) / 2 * slope`, to within `error` entries.
 #[derive(Debug)]
-struct Line {
+struct LinearModel {
     origin: u64,
     slope: f64,
     error: usize,
 }
 
-impl Line {
+impl LinearModel {
     #[inline]
     fn position(&self, head: u64) -> usize {
         // Half the distance fits in an `i64`, which converts to `f64` in one instruction.
@@ -124,11 +124,11 @@ impl Index {
             prefix: all[prefix_at..prefix_at + prefix].to_vec(),
             separators_at: range.start + fixed,
             separators_length,
-            line: None,
+            model: None,
             bytes,
         };
         index.check(blocks)?;
-        index.line = index.fit_line();
+        index.model = index.fit_model();
         Ok(index)
     }
 
@@ -159,17 +159,17 @@ impl Index {
         Ok(())
     }
 
-    fn fit_line(&self) -> Option<Line> {
+    fn fit_model(&self) -> Option<LinearModel> {
         let (first, last) = (self.head(0), self.head(self.count - 1));
         if self.count < 32 || last - first < 2 {
             return None;
         }
         let slope = (self.count - 1) as f64 / ((last - first) >> 1) as f64;
-        let mut line = Line { origin: first, slope, error: 0 };
+        let mut model = LinearModel { origin: first, slope, error: 0 };
         for i in 0..self.count {
-            line.error = line.error.max(line.position(self.head(i)).abs_diff(i));
+            model.error = model.error.max(model.position(self.head(i)).abs_diff(i));
         }
-        (line.error <= LINE_ERROR_MAX && line.error * 4 < self.count).then_some(line)
+        (model.error <= MODEL_ERROR_MAX && model.error * 4 < self.count).then_some(model)
     }
 
     /// Returns the number of entries, which is at least 1.
@@ -192,13 +192,13 @@ impl Index {
     #[inline]
     pub fn prefetch(&self, key: &[u8]) {
         let prefix = self.prefix.len();
-        let Some(line) = &self.line else { return };
+        let Some(model) = &self.model else { return };
         if !key.starts_with(&self.prefix) {
             return;
         }
-        let guess = line.position(head(key, prefix)).min(self.count.saturating_sub(1));
-        let low = guess.saturating_sub(line.error + 1);
-        let high = (guess + line.error + 2).min(self.count);
+        let guess = model.position(head(key, prefix)).min(self.count.saturating_sub(1));
+        let low = guess.saturating_sub(model.error + 1);
+        let high = (guess + model.error + 2).min(self.count);
         let end = self.start + high * 8;
         let mut at = self.start + low * 8;
         for _ in 0..PREFETCH_LINES_MAX {
@@ -224,18 +224,18 @@ impl Index {
                 Ordering::Equal => {}
             }
         }
-        let wanted = head(key, prefix);
+        let needle = head(key, prefix);
         let (mut low, mut high) = (0, self.count);
-        if let Some(line) = &self.line {
+        if let Some(model) = &self.model {
             // The model is monotonic, so the result is within its maximum error, plus 1, of the
             // prediction.
-            let guess = line.position(wanted);
-            low = guess.saturating_sub(line.error + 1).min(self.count);
-            high = guess.saturating_add(line.error + 2).min(self.count);
+            let guess = model.position(needle);
+            low = guess.saturating_sub(model.error + 1).min(self.count);
+            high = guess.saturating_add(model.error + 2).min(self.count);
         }
-        let mut found = self.lower_bound_of_head(low, high, wanted);
-        if found < self.count && self.head(found) == wanted {
-            found = self.search_equal_heads(found, wanted, &key[prefix..]);
+        let mut found = self.lower_bound_of_head(low, high, needle);
+        if found < self.count && self.head(found) == needle {
+            found = self.search_equal_heads(found, needle, &key[prefix..]);
         }
         (found < self.count).then_some(found)
     }
@@ -243,7 +243,7 @@ impl Index {
     /// Returns the first entry in `low..high` whose head is at least `needle`, or `high` if there
     /// is none.
     #[inline]
-    fn lower_bound_of_head(&self, low: usize, high: usize, wanted: u64) -> usize {
+    fn lower_bound_of_head(&self, low: usize, high: usize, needle: u64) -> usize {
         let (mut base, mut size) = (low, high - low);
         if size == 0 {
             return base;
@@ -251,21 +251,21 @@ impl Index {
         // Branchless binary search: a mispredicted branch costs more than the load.
         while size > 1 {
             let half = size / 2;
-            base = if self.head(base + half - 1) < wanted { base + half } else { base };
+            base = if self.head(base + half - 1) < needle { base + half } else { base };
             size -= half;
         }
-        base + usize::from(self.head(base) < wanted)
+        base + usize::from(self.head(base) < needle)
     }
 
     #[inline]
-    fn search_equal_heads(&self, first: usize, wanted: u64, rest: &[u8]) -> usize {
+    fn search_equal_heads(&self, first: usize, needle: u64, rest: &[u8]) -> usize {
         if self.separator(first) >= rest {
             return first;
         }
         let (mut low, mut high) = (first + 1, self.count);
         while low < high {
             let middle = (low + high) / 2;
-            let below = match self.head(middle).cmp(&wanted) {
+            let below = match self.head(middle).cmp(&needle) {
                 Ordering::Less => true,
                 Ordering::Equal => self.separator(middle) < rest,
                 Ordering::Greater => false,

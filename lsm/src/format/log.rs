@@ -66,11 +66,11 @@ pub const RECORD_BYTES_MAX: usize = RECORD_HEADER_BYTES + BATCH_BYTES_MAX;
 /// Payload size of a [`FragmentKind::SyncMark`].
 pub const SYNC_MARK_BYTES: usize = 8;
 /// Size of the header block of a segment or ring buffer file.
-pub const LOG_HEADER_BYTES: usize = IO_ALIGN;
+pub const WAL_HEADER_BYTES: usize = IO_ALIGN;
 /// Offset of the durable LSN in the header block of the ring buffer file.
-pub const PROMISE_OFFSET: usize = 512;
+pub const DURABLE_LSN_OFFSET: usize = 512;
 /// Size of the durable LSN and its checksum.
-pub const PROMISE_BYTES: usize = 12;
+pub const DURABLE_LSN_BYTES: usize = 12;
 
 const SEGMENT_MAGIC: &[u8; 8] = b"TRWALSEG";
 const RING_MAGIC: &[u8; 8] = b"TRWALRNG";
@@ -121,7 +121,7 @@ impl Fragment<'_> {
     }
 
     /// Returns the durable LSN if this is a sync mark.
-    pub fn promise(&self) -> Option<Lsn> {
+    pub fn durable_lsn(&self) -> Option<Lsn> {
         let mut payload = self.payload;
         let is_mark = self.kind == FragmentKind::SyncMark;
         take_u64(&mut payload).filter(|&durable| is_mark && durable <= LSN_MAX)
@@ -136,7 +136,7 @@ pub fn frame_ceil(lsn: Lsn) -> Lsn {
 
 /// Returns the number of bytes from `lsn` to the end of its frame, from 1 byte to 32 KiB.
 #[inline]
-pub fn frame_left(lsn: Lsn) -> usize {
+pub fn frame_remaining(lsn: Lsn) -> usize {
     FRAME_BYTES - (lsn % FRAME_BYTES as u64) as usize
 }
 
@@ -151,8 +151,8 @@ pub fn framed_bytes_max(length: usize) -> usize {
 /// Fills in the header of a fragment that will be stored at `lsn`. `bytes` is the space for the
 /// header, followed by the payload.
 #[inline]
-pub fn seal_fragment(epoch: u64, lsn: Lsn, kind: FragmentKind, bytes: &mut [u8]) {
-    debug_assert!(bytes.len() <= frame_left(lsn), "a fragment never crosses a frame");
+pub fn write_fragment_header(epoch: u64, lsn: Lsn, kind: FragmentKind, bytes: &mut [u8]) {
+    debug_assert!(bytes.len() <= frame_remaining(lsn), "a fragment never crosses a frame");
     let length = (bytes.len() - FRAGMENT_HEADER_BYTES) as u16;
     bytes[4..6].copy_from_slice(&length.to_le_bytes());
     bytes[6] = kind as u8;
@@ -172,12 +172,12 @@ pub fn decode_fragment(epoch: u64, lsn: Lsn, bytes: &[u8]) -> Option<Fragment<'_
         _ => length,
     };
     let end = FRAGMENT_HEADER_BYTES + length;
-    if length != expected || end > bytes.len().min(frame_left(lsn)) {
+    if length != expected || end > bytes.len().min(frame_remaining(lsn)) {
         return None;
     }
     let crc = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
-    let right = crc == context_checksum(epoch, lsn, &bytes[4..end]);
-    if !right && !planted(Bug::FragmentChecksumSkipped) {
+    let crc_matches = crc == context_checksum(epoch, lsn, &bytes[4..end]);
+    if !crc_matches && !planted(Bug::FragmentChecksumSkipped) {
         return None;
     }
     Some(Fragment { kind, payload: &bytes[FRAGMENT_HEADER_BYTES..end] })
@@ -226,7 +226,7 @@ impl Assembler {
     ///
     /// # Errors
     /// Fails if the record is too short for its header, which no writer produces.
-    pub fn settle(
+    pub fn take_record(
         &mut self,
         next: Option<FragmentKind>,
     ) -> Result<Option<Record<'_>>, &'static str> {
@@ -272,7 +272,7 @@ impl Assembler {
     }
 
     /// Returns true if a record has been started but is not complete.
-    pub fn is_open(&self) -> bool {
+    pub fn has_partial_record(&self) -> bool {
         self.state == State::Open
     }
 }
@@ -280,7 +280,7 @@ impl Assembler {
 /// Returns the largest durable LSN among the sync marks in `bytes`, which is all or part of a
 /// frame. Tries every byte offset, because the fragments before a mark may be corrupt. `valid`
 /// verifies the candidate at an offset and returns its durable LSN.
-pub fn find_promise(bytes: &[u8], valid: impl Fn(usize) -> Option<Lsn>) -> Option<Lsn> {
+pub fn find_durable_lsn(bytes: &[u8], valid: impl Fn(usize) -> Option<Lsn>) -> Option<Lsn> {
     const MARK_BYTES: usize = FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
     const CHUNK: usize = 64;
     let starts = (bytes.len() + 1).saturating_sub(MARK_BYTES);
@@ -321,7 +321,7 @@ pub struct SegmentHeader {
 
 impl SegmentHeader {
     /// Encodes the header block.
-    pub fn encode(&self) -> [u8; LOG_HEADER_BYTES] {
+    pub fn encode(&self) -> [u8; WAL_HEADER_BYTES] {
         let words = [self.epoch, self.slot, self.ordinal, self.base, self.capacity];
         encode_block(SEGMENT_MAGIC, self.slot, words)
     }
@@ -351,7 +351,7 @@ pub struct RingHeader {
 
 impl RingHeader {
     /// Encodes the header block, without a durable LSN.
-    pub fn encode(&self) -> [u8; LOG_HEADER_BYTES] {
+    pub fn encode(&self) -> [u8; WAL_HEADER_BYTES] {
         encode_block(RING_MAGIC, 0, [self.epoch, 0, 0, 0, self.capacity])
     }
 
@@ -369,8 +369,8 @@ impl RingHeader {
 }
 
 /// Encodes the durable LSN for the ring buffer's header block.
-pub fn encode_promise(epoch: u64, durable: Lsn) -> [u8; PROMISE_BYTES] {
-    let mut bytes = [0; PROMISE_BYTES];
+pub fn encode_durable_lsn(epoch: u64, durable: Lsn) -> [u8; DURABLE_LSN_BYTES] {
+    let mut bytes = [0; DURABLE_LSN_BYTES];
     bytes[..8].copy_from_slice(&durable.to_le_bytes());
     bytes[8..].copy_from_slice(&context_checksum(epoch, durable, &[]).to_le_bytes());
     bytes
@@ -378,8 +378,8 @@ pub fn encode_promise(epoch: u64, durable: Lsn) -> [u8; PROMISE_BYTES] {
 
 /// Decodes the durable LSN from the ring buffer's header block. Returns `None` if it is absent or
 /// torn.
-pub fn decode_promise(epoch: u64, block: &[u8]) -> Option<Lsn> {
-    let mut input = block.get(PROMISE_OFFSET..PROMISE_OFFSET + PROMISE_BYTES)?;
+pub fn decode_durable_lsn(epoch: u64, block: &[u8]) -> Option<Lsn> {
+    let mut input = block.get(DURABLE_LSN_OFFSET..DURABLE_LSN_OFFSET + DURABLE_LSN_BYTES)?;
     let durable = take_u64(&mut input)?;
     (take_u32(&mut input)? == context_checksum(epoch, durable, &[]) && durable <= LSN_MAX)
         .then_some(durable)
@@ -391,15 +391,15 @@ pub enum HeaderError {
     /// The block is zeroed, torn or corrupt. The file is treated as empty.
     Invalid,
     /// The block is intact, but has this newer format version.
-    Newer(u32),
+    NewerFormat(u32),
 }
 
 const VERSION_OFFSET: usize = 8;
 const CRC_OFFSET: usize = 12;
 const WORDS_OFFSET: usize = 16;
 
-fn encode_block(magic: &[u8; 8], owner: u64, words: [u64; 5]) -> [u8; LOG_HEADER_BYTES] {
-    let mut block = [0; LOG_HEADER_BYTES];
+fn encode_block(magic: &[u8; 8], owner: u64, words: [u64; 5]) -> [u8; WAL_HEADER_BYTES] {
+    let mut block = [0; WAL_HEADER_BYTES];
     block[..8].copy_from_slice(magic);
     block[VERSION_OFFSET..CRC_OFFSET].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
     for (place, word) in block[WORDS_OFFSET..].chunks_exact_mut(8).zip(words) {
@@ -411,15 +411,15 @@ fn encode_block(magic: &[u8; 8], owner: u64, words: [u64; 5]) -> [u8; LOG_HEADER
 }
 
 fn decode_block(magic: &[u8; 8], owner: u64, block: &[u8]) -> Result<[u64; 5], HeaderError> {
-    let mut copy: [u8; LOG_HEADER_BYTES] = block.try_into().map_err(|_| HeaderError::Invalid)?;
+    let mut copy: [u8; WAL_HEADER_BYTES] = block.try_into().map_err(|_| HeaderError::Invalid)?;
     let crc = [12, 13, 14, 15].map(|at: usize| std::mem::take(&mut copy[at]));
-    copy[PROMISE_OFFSET..PROMISE_OFFSET + PROMISE_BYTES].fill(0);
+    copy[DURABLE_LSN_OFFSET..DURABLE_LSN_OFFSET + DURABLE_LSN_BYTES].fill(0);
     if copy[..8] != magic[..] || crc != context_checksum(owner, 0, &copy).to_le_bytes() {
         return Err(HeaderError::Invalid);
     }
     let mut input = &copy[VERSION_OFFSET..CRC_OFFSET];
     match take_u32(&mut input) {
-        Some(version) if version > FORMAT_VERSION => return Err(HeaderError::Newer(version)),
+        Some(version) if version > FORMAT_VERSION => return Err(HeaderError::NewerFormat(version)),
         _ => {}
     }
     let mut input = &copy[WORDS_OFFSET..];
@@ -437,12 +437,12 @@ mod tests {
     fn fragment(epoch: u64, lsn: Lsn, kind: FragmentKind, payload: &[u8]) -> Vec<u8> {
         let mut bytes = vec![0; FRAGMENT_HEADER_BYTES];
         bytes.extend_from_slice(payload);
-        seal_fragment(epoch, lsn, kind, &mut bytes);
+        write_fragment_header(epoch, lsn, kind, &mut bytes);
         bytes
     }
 
     #[test]
-    fn a_fragment_of_another_lap_or_run_never_validates() {
+    fn fragment_from_another_lap_or_epoch_is_rejected() {
         let bytes = fragment(3, 4096, FragmentKind::Full, b"payload");
         let found = decode_fragment(3, 4096, &bytes).unwrap();
         assert_eq!((found.kind, found.payload), (FragmentKind::Full, &b"payload"[..]));
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_of_a_fragment_is_seen() {
+    fn fragment_bit_flips_and_truncation_are_detected() {
         let bytes = fragment(3, 4096, FragmentKind::Middle, &[0xa5; 100]);
         for bit in 0..bytes.len() * 8 {
             let mut copy = bytes.clone();
@@ -472,14 +472,14 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_a_header_is_seen() {
+    fn header_bit_flips_are_detected() {
         let header =
             SegmentHeader { epoch: 9, slot: 4, ordinal: 2, base: 1 << 20, capacity: 1 << 20 };
         let block = header.encode();
         assert_eq!(SegmentHeader::decode(4, &block), Ok(header));
         assert_eq!(SegmentHeader::decode(5, &block), Err(HeaderError::Invalid));
-        let promise = PROMISE_OFFSET * 8..(PROMISE_OFFSET + PROMISE_BYTES) * 8;
-        for bit in (0..LOG_HEADER_BYTES * 8).filter(|bit| !promise.contains(bit)) {
+        let durable_lsn = DURABLE_LSN_OFFSET * 8..(DURABLE_LSN_OFFSET + DURABLE_LSN_BYTES) * 8;
+        for bit in (0..WAL_HEADER_BYTES * 8).filter(|bit| !durable_lsn.contains(bit)) {
             let mut copy = block;
             copy[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(SegmentHeader::decode(4, &copy), Err(HeaderError::Invalid), "bit {bit}");
@@ -489,25 +489,25 @@ mod tests {
         newer[CRC_OFFSET..WORDS_OFFSET].fill(0);
         let crc = context_checksum(4, 0, &newer);
         newer[CRC_OFFSET..WORDS_OFFSET].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(SegmentHeader::decode(4, &newer), Err(HeaderError::Newer(77)));
+        assert_eq!(SegmentHeader::decode(4, &newer), Err(HeaderError::NewerFormat(77)));
     }
 
     #[test]
-    fn a_promise_leaves_the_ring_header_valid_and_half_of_one_does_not_count() {
+    fn durable_lsn_keeps_ring_header_valid_and_is_ignored_if_torn() {
         let header = RingHeader { epoch: 5, capacity: 128 << 10 };
         let mut block = header.encode();
-        assert_eq!(decode_promise(5, &block), None);
-        let promise = encode_promise(5, 777);
-        block[PROMISE_OFFSET..PROMISE_OFFSET + 5].copy_from_slice(&promise[..5]);
-        assert_eq!(decode_promise(5, &block), None);
-        block[PROMISE_OFFSET..PROMISE_OFFSET + PROMISE_BYTES].copy_from_slice(&promise);
-        assert_eq!(decode_promise(5, &block), Some(777));
-        assert_eq!(decode_promise(6, &block), None);
+        assert_eq!(decode_durable_lsn(5, &block), None);
+        let durable_lsn = encode_durable_lsn(5, 777);
+        block[DURABLE_LSN_OFFSET..DURABLE_LSN_OFFSET + 5].copy_from_slice(&durable_lsn[..5]);
+        assert_eq!(decode_durable_lsn(5, &block), None);
+        block[DURABLE_LSN_OFFSET..DURABLE_LSN_OFFSET + DURABLE_LSN_BYTES].copy_from_slice(&durable_lsn);
+        assert_eq!(decode_durable_lsn(5, &block), Some(777));
+        assert_eq!(decode_durable_lsn(6, &block), None);
         assert_eq!(RingHeader::decode(&block), Ok(header));
     }
 
     #[test]
-    fn a_cancelled_or_unfinished_record_never_comes_out() {
+    fn cancelled_and_incomplete_records_are_dropped() {
         use FragmentKind::{Cancel, First, Full, Last, Middle, SyncMark};
         let record = |text: &str| [&encode_record_header(1, 1)[..], text.as_bytes()].concat();
         let (one, two, three) = (record("one"), record("two"), record("three"));
@@ -524,28 +524,28 @@ mod tests {
         let mut assembler = Assembler::default();
         let mut found = Vec::new();
         for (kind, payload) in steps {
-            if let Some(record) = assembler.settle(Some(kind)).unwrap() {
+            if let Some(record) = assembler.take_record(Some(kind)).unwrap() {
                 found.push(record.batch.to_vec());
             }
             assembler.push(Fragment { kind, payload }).unwrap();
         }
-        assert_eq!(assembler.settle(None), Ok(None));
+        assert_eq!(assembler.take_record(None), Ok(None));
         assert_eq!(found, [b"one".to_vec(), b"three".to_vec()]);
         assert!(assembler.push(Fragment { kind: Last, payload: b"x" }).is_err());
         assembler.push(Fragment { kind: Full, payload: b"short" }).unwrap();
-        assert!(assembler.settle(None).is_err());
+        assert!(assembler.take_record(None).is_err());
     }
 
     #[test]
-    fn a_promise_behind_damage_is_found_at_any_byte() {
+    fn sync_mark_after_corruption_is_found_at_any_offset() {
         for at in [0, 1, 500, FRAME_BYTES - 15] {
             let mut frame = vec![0xee; FRAME_BYTES];
             let mark = fragment(1, at as u64, FragmentKind::SyncMark, &42u64.to_le_bytes());
             frame[at..at + mark.len()].copy_from_slice(&mark);
-            let valid = |at| decode_fragment(1, at as u64, &frame[at..])?.promise();
-            assert_eq!(find_promise(&frame, valid), Some(42));
-            let other = |at| decode_fragment(2, at as u64, &frame[at..])?.promise();
-            assert_eq!(find_promise(&frame, other), None);
+            let valid = |at| decode_fragment(1, at as u64, &frame[at..])?.durable_lsn();
+            assert_eq!(find_durable_lsn(&frame, valid), Some(42));
+            let other = |at| decode_fragment(2, at as u64, &frame[at..])?.durable_lsn();
+            assert_eq!(find_durable_lsn(&frame, other), None);
         }
     }
 }

@@ -159,14 +159,14 @@ impl Properties {
             if !(tag::CREATION_VERSION..=tag::PREFIX_BYTES).contains(&tag) {
                 continue;
             }
-            let wrong = || format!("table property {tag} has an invalid value");
-            let number = take_varint(&mut value).ok_or_else(wrong)?;
-            let word = u32::try_from(number).map_err(|_| wrong());
-            let byte = u8::try_from(number).map_err(|_| wrong());
+            let invalid = || format!("table property {tag} has an invalid value");
+            let number = take_varint(&mut value).ok_or_else(invalid)?;
+            let word = u32::try_from(number).map_err(|_| invalid());
+            let byte = u8::try_from(number).map_err(|_| invalid());
             match tag {
                 tag::CREATION_VERSION => properties.creation_version = word?,
                 tag::COMPRESSION => {
-                    properties.compression = compression::from_u8(byte?).ok_or_else(wrong)?;
+                    properties.compression = compression::from_u8(byte?).ok_or_else(invalid)?;
                 }
                 tag::FILTER => {
                     let bits = (number >> 8) as u8;
@@ -187,7 +187,7 @@ impl Properties {
                 tag::PREFIX_BYTES => {
                     let length = u16::try_from(number).ok();
                     let is_possible = |length: &u16| (1..=PREFIX_BYTES_MAX).contains(length);
-                    properties.prefix_bytes = Some(length.filter(is_possible).ok_or_else(wrong)?);
+                    properties.prefix_bytes = Some(length.filter(is_possible).ok_or_else(invalid)?);
                 }
                 _ => properties.data_bytes = number,
             }
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn properties_come_back_and_unknown_ones_are_skipped() {
+    fn properties_round_trip_and_unknown_tags_are_skipped() {
         let properties = Properties {
             info: TableInfo {
                 table_id: 4,

@@ -55,7 +55,7 @@ pub struct TableInfo {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Ingested {
     /// The table id that the file was written with. Seeds every checksum in the file.
-    pub made_as: u64,
+    pub original_id: u64,
     /// The global sequence number of all entries, which are stored with sequence number 0.
     pub sequence: SequenceNumber,
 }
@@ -64,7 +64,7 @@ impl TableInfo {
     /// Returns the table id that seeds the file's checksums.
     #[inline]
     pub fn checksum_context(&self) -> u64 {
-        self.ingested.map_or(self.table_id, |ingested| ingested.made_as)
+        self.ingested.map_or(self.table_id, |ingested| ingested.original_id)
     }
 
     /// Converts the info read from an external file into that of the ingested table `table_id`,
@@ -75,13 +75,13 @@ impl TableInfo {
             sequence_min: sequence,
             sequence_max: sequence,
             applied: sequence.saturating_sub(1),
-            ingested: Some(Ingested { made_as: self.table_id, sequence }),
+            ingested: Some(Ingested { original_id: self.table_id, sequence }),
             ..self
         }
     }
 
     /// Replaces the global sequence number of an ingested table.
-    pub fn written_at(self, sequence: SequenceNumber) -> TableInfo {
+    pub fn with_global_sequence(self, sequence: SequenceNumber) -> TableInfo {
         let ingested = self.ingested.map(|ingested| Ingested { sequence, ..ingested });
         // Stay below `sequence`, or TTL expiry would treat the table as already processed.
         let applied = sequence.saturating_sub(1);
@@ -108,8 +108,8 @@ impl TableInfo {
         put_prefixed(&mut body, &self.smallest);
         put_prefixed(&mut body, &self.largest);
         put_varint(&mut body, self.applied);
-        if let Some(Ingested { made_as, sequence }) = self.ingested {
-            put_varint(&mut body, made_as);
+        if let Some(Ingested { original_id, sequence }) = self.ingested {
+            put_varint(&mut body, original_id);
             put_varint(&mut body, sequence);
         }
         put_prefixed(out, &body);
@@ -134,11 +134,11 @@ impl TableInfo {
             ingested: None,
         };
         if !body.is_empty() {
-            let (made_as, sequence) = (take_varint(body)?, take_varint(body)?);
-            info.ingested = Some(Ingested { made_as, sequence });
+            let (original_id, sequence) = (take_varint(body)?, take_varint(body)?);
+            info.ingested = Some(Ingested { original_id, sequence });
         }
-        let one_number = |ingested: Ingested| {
-            ingested.made_as <= NUMBER_MAX
+        let is_consistent = |ingested: Ingested| {
+            ingested.original_id <= NUMBER_MAX
                 && (info.sequence_min, info.sequence_max) == (ingested.sequence, ingested.sequence)
         };
         let counts = [info.table_id, info.entry_count, info.raw_key_bytes, info.raw_value_bytes];
@@ -150,7 +150,7 @@ impl TableInfo {
             && info.smallest <= info.largest
             && info.sequence_min <= info.sequence_max
             && info.tombstone_count <= info.entry_count
-            && info.ingested.is_none_or(one_number);
+            && info.ingested.is_none_or(is_consistent);
         sane.then_some(info)
     }
 }
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_info_comes_back_and_a_cut_one_is_refused() {
+    fn table_info_round_trips_and_truncation_is_rejected() {
         let info = TableInfo {
             table_id: 12,
             file_bytes: 1 << 31,

@@ -21,7 +21,7 @@ pub struct AlignedBuffer {
 
 /// Buffers with at least this capacity get their own anonymous mapping. A page fault costs about as
 /// much as copying a page, which is small compared with the I/O.
-const MAPPED_FROM_BYTES: usize = 64 << 10;
+const MAPPED_BYTES_MIN: usize = 64 << 10;
 
 // SAFETY: the buffer owns its memory exclusively, like a `Vec<u8>`.
 unsafe impl Send for AlignedBuffer {}
@@ -34,7 +34,7 @@ impl AlignedBuffer {
     pub fn zeroed(length: usize) -> AlignedBuffer {
         let capacity = length.max(1).next_multiple_of(IO_ALIGN);
         // The kernel limits the number of mappings. If `mmap` fails, fall back to the allocator.
-        if capacity >= MAPPED_FROM_BYTES
+        if capacity >= MAPPED_BYTES_MIN
             && let Some(pointer) = system::map(capacity)
         {
             return AlignedBuffer { pointer, capacity, length, is_mapped: true };
@@ -73,7 +73,7 @@ impl AlignedBuffer {
     }
 
     /// Returns the start of the allocation, for callers that use it as raw memory.
-    pub(crate) fn start(&self) -> NonNull<u8> {
+    pub(crate) fn base_ptr(&self) -> NonNull<u8> {
         self.pointer
     }
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// The environment variable that overrides [`IoChoice::Auto`].
-const VARIABLE: &str = "TREERING_IO";
+const BACKEND_ENV_VAR: &str = "TREERING_IO";
 
 /// Returns the disk for `choice` and a description for logs and statistics. The description names
 /// the backend and, after a fallback, the reason for it.
@@ -22,7 +22,7 @@ const VARIABLE: &str = "TREERING_IO";
 /// - [`Error::Io`] if io_uring was requested explicitly and is unavailable. `Auto` falls back to
 ///   `posix` instead.
 pub fn choose(choice: IoChoice) -> Result<(Arc<dyn Disk>, String)> {
-    match effective(choice, std::env::var(VARIABLE))? {
+    match effective_choice(choice, std::env::var(BACKEND_ENV_VAR))? {
         IoChoice::Posix => Ok((Arc::new(PosixDisk::new()), "posix".to_owned())),
         IoChoice::Uring => match UringDisk::probe() {
             Ok(disk) => Ok((Arc::new(disk), "uring".to_owned())),
@@ -31,15 +31,15 @@ pub fn choose(choice: IoChoice) -> Result<(Arc<dyn Disk>, String)> {
         IoChoice::Auto => Ok(match UringDisk::probe() {
             Ok(disk) => (Arc::new(disk), "uring".to_owned()),
             Err(error) => {
-                let why = format!("posix: io_uring refused ({})", errno_name(&error));
-                (Arc::new(PosixDisk::new()), why)
+                let description = format!("posix: io_uring refused ({})", errno_name(&error));
+                (Arc::new(PosixDisk::new()), description)
             }
         }),
     }
 }
 
 /// Applies the environment override to `choice`.
-fn effective(
+fn effective_choice(
     choice: IoChoice,
     variable: std::result::Result<String, VarError>,
 ) -> Result<IoChoice> {
@@ -55,7 +55,7 @@ fn effective(
         "posix" => Ok(IoChoice::Posix),
         "uring" => Ok(IoChoice::Uring),
         _ => Err(Error::invalid_option(
-            VARIABLE,
+            BACKEND_ENV_VAR,
             format!("the environment variable is set to {value:?}; use \"posix\" or \"uring\""),
         )),
     }
@@ -79,21 +79,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_environment_overrides_auto_only_and_a_wrong_value_is_an_error() {
+    fn env_var_overrides_only_auto_and_rejects_invalid_values() {
         let set = |value: &str| Ok(value.to_owned());
-        assert_eq!(effective(IoChoice::Auto, set("posix")).unwrap(), IoChoice::Posix);
-        assert_eq!(effective(IoChoice::Auto, set("uring")).unwrap(), IoChoice::Uring);
-        assert_eq!(effective(IoChoice::Uring, set("posix")).unwrap(), IoChoice::Uring);
-        assert_eq!(effective(IoChoice::Auto, Err(VarError::NotPresent)).unwrap(), IoChoice::Auto);
+        assert_eq!(effective_choice(IoChoice::Auto, set("posix")).unwrap(), IoChoice::Posix);
+        assert_eq!(effective_choice(IoChoice::Auto, set("uring")).unwrap(), IoChoice::Uring);
+        assert_eq!(effective_choice(IoChoice::Uring, set("posix")).unwrap(), IoChoice::Uring);
+        assert_eq!(effective_choice(IoChoice::Auto, Err(VarError::NotPresent)).unwrap(), IoChoice::Auto);
         for wrong in ["", "Posix", "io_uring"] {
-            let error = effective(IoChoice::Auto, set(wrong)).unwrap_err();
-            assert!(matches!(error, Error::InvalidOption { option: VARIABLE, .. }), "{error}");
+            let error = effective_choice(IoChoice::Auto, set(wrong)).unwrap_err();
+            assert!(matches!(error, Error::InvalidOption { option: BACKEND_ENV_VAR, .. }), "{error}");
         }
     }
 
     #[test]
-    fn posix_is_always_there() {
-        let (disk, why) = choose(IoChoice::Posix).unwrap();
-        assert_eq!((disk.name(), why.as_str()), ("posix", "posix"));
+    fn posix_backend_is_always_available() {
+        let (disk, description) = choose(IoChoice::Posix).unwrap();
+        assert_eq!((disk.name(), description.as_str()), ("posix", "posix"));
     }
 }

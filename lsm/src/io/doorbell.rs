@@ -35,11 +35,11 @@ impl Doorbell {
 
     /// Wakes the current reader, or makes the next read return immediately.
     pub(crate) fn ring(&self) {
-        let _answered_or_already_rung = self.write_at(0, &1u64.to_ne_bytes(), false);
+        let _signalled_or_already_pending = self.write_at(0, &1u64.to_ne_bytes(), false);
     }
 }
 
-fn count(result: isize) -> io::Result<usize> {
+fn byte_count(result: isize) -> io::Result<usize> {
     usize::try_from(result).map_err(|_negative| io::Error::last_os_error())
 }
 
@@ -50,14 +50,14 @@ impl File for Doorbell {
 
     fn read_at(&self, _offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         // SAFETY: the pointer and length describe `buffer`, which is valid for writes.
-        count(unsafe {
+        byte_count(unsafe {
             libc::read(self.event.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len())
         })
     }
 
     fn write_at(&self, _offset: u64, bytes: &[u8], _durable: bool) -> io::Result<usize> {
         // SAFETY: the pointer and length describe `bytes`, which is valid for reads.
-        count(unsafe { libc::write(self.event.as_raw_fd(), bytes.as_ptr().cast(), bytes.len()) })
+        byte_count(unsafe { libc::write(self.event.as_raw_fd(), bytes.as_ptr().cast(), bytes.len()) })
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -127,11 +127,11 @@ impl CachedFile {
         if file.size()? != self.size {
             return Err(io::Error::other("the file was replaced or truncated while it was in use"));
         }
-        Ok(self.adopt(file))
+        Ok(self.install(file))
     }
 
     /// Caches `file` unless another thread reopened it first. Returns the cached file.
-    fn adopt(&self, file: Arc<dyn File>) -> Arc<dyn File> {
+    fn install(&self, file: Arc<dyn File>) -> Arc<dyn File> {
         {
             let mut open = self.open.write();
             if let Some(other) = &*open {
@@ -269,7 +269,7 @@ impl Disk for CachingDisk {
             is_used: AtomicBool::new(false),
         });
         self.cache.make_room();
-        cached.adopt(file);
+        cached.install(file);
         Ok(cached)
     }
 

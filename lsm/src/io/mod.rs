@@ -292,7 +292,7 @@ pub(crate) enum Progress {
 }
 
 /// Returns the alignment that `operation` on `file` requires.
-pub(crate) fn unit(file: &dyn File, operation: Operation) -> usize {
+pub(crate) fn transfer_unit(file: &dyn File, operation: Operation) -> usize {
     match operation {
         Operation::Read => file.read_unit(),
         Operation::Write if file.direct() => IO_ALIGN,
@@ -323,18 +323,18 @@ pub(crate) fn progress(
         Operation::Write if count == 0 => return Ok(Progress::Stalled),
         Operation::Write => {}
     }
-    let unit = unit(file, operation);
-    if total.is_multiple_of(unit) {
+    let transfer_unit = transfer_unit(file, operation);
+    if total.is_multiple_of(transfer_unit) {
         return Ok(Progress::More(total));
     }
     if operation == Operation::Read && offset + total as u64 >= file.size()? {
         return Ok(Progress::Done(total));
     }
-    let whole = total / unit * unit;
+    let whole = total / transfer_unit * transfer_unit;
     Ok(if whole > done { Progress::More(whole) } else { Progress::Stalled })
 }
 
-fn took_nothing() -> io::Error {
+fn no_progress_error() -> io::Error {
     io::Error::new(io::ErrorKind::WriteZero, "I/O made no progress after repeated attempts; check the storage device")
 }
 
@@ -360,7 +360,7 @@ fn transfer_all(
         match progress(file, operation, offset, length, done, count)? {
             Progress::More(total) => (done, stalls) = (total, 0),
             Progress::Stalled if stalls < STALL_COUNT_MAX => stalls += 1,
-            Progress::Stalled => return Err(took_nothing()),
+            Progress::Stalled => return Err(no_progress_error()),
             Progress::Done(total) => return Ok(total),
         }
     }
@@ -383,7 +383,7 @@ pub fn write_full(file: &dyn File, offset: u64, bytes: &[u8], durable: bool) -> 
 }
 
 /// Executes the rest of a request with blocking calls, skipping the first `done` bytes.
-pub(crate) fn carry_out(request: &mut Request, done: usize) -> io::Result<usize> {
+pub(crate) fn execute_blocking(request: &mut Request, done: usize) -> io::Result<usize> {
     let offset = request.offset + done as u64;
     match request.operation {
         Operation::Read => {
@@ -397,7 +397,7 @@ pub(crate) fn carry_out(request: &mut Request, done: usize) -> io::Result<usize>
 impl Completion {
     /// Builds the completion for `request`. Releases the request's file reference first, so that
     /// the receiver of the completion can hold the last one.
-    pub(crate) fn of(request: Request, result: io::Result<usize>) -> Completion {
+    pub(crate) fn from_request(request: Request, result: io::Result<usize>) -> Completion {
         let Request { token, file, buffer, .. } = request;
         drop(file);
         Completion { token, buffer, result }

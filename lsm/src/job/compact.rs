@@ -8,18 +8,18 @@
 
 use crate::base::compaction_filter::CompactionFilter;
 use crate::base::error::Result;
-use crate::base::guard_keys::GuardWalk;
+use crate::base::guard_keys::GuardTracker;
 use crate::base::key::SequenceNumber;
 use crate::base::limits::{IO_ALIGN, LEVEL_COUNT};
 use crate::base::range_deletes::RangeDeletes;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
 use crate::format::table_info::TableInfo;
-use crate::job::counters::LevelWork;
-use crate::job::filtering::Filtering;
+use crate::job::counters::JobStats;
+use crate::job::filter_runner::FilterRunner;
 use crate::job::output::{JobContext, Output};
 use crate::job::pick::Plan;
 use crate::job::retain::Retain;
-use crate::job::rewrite::{Hooks, Meaning, rewrite};
+use crate::job::rewrite::{Hooks, UserCallbacks, rewrite};
 use crate::version::level_cursor::LevelCursor;
 use crate::version::merge::MergeCursor;
 use crate::version::source::Source;
@@ -39,14 +39,14 @@ const SOURCE_BUFFERS: u64 = 3;
 
 /// The result of a compaction.
 #[derive(Debug)]
-pub struct Compacted {
+pub struct CompactionResult {
     /// The new tables for the output level.
     pub tables: Vec<TableInfo>,
     /// Statistics for the job.
-    pub work: LevelWork,
+    pub work: JobStats,
     /// Smallest sequence number of an entry that the compaction filter removed or changed. The
     /// caller must not install the output if a live snapshot can see that entry.
-    pub touched: Option<SequenceNumber>,
+    pub oldest_filtered: Option<SequenceNumber>,
 }
 
 /// Runs the merging compaction described by `plan`. `filter` is applied to the values that are not
@@ -60,8 +60,8 @@ pub fn compact(
     plan: &Plan,
     snapshots: Vec<SequenceNumber>,
     filter: Option<Arc<dyn CompactionFilter>>,
-) -> Result<Compacted> {
-    let mut work = LevelWork { jobs: 1, ..LevelWork::default() };
+) -> Result<CompactionResult> {
+    let mut work = JobStats { jobs: 1, ..JobStats::default() };
     for (level, table) in &plan.inputs {
         let bytes = table.info().file_bytes;
         if *level == plan.output_level {
@@ -70,37 +70,37 @@ pub fn compact(
             work.read_upper_bytes += bytes;
         }
     }
-    let ranges = RangeDeletes::clone(plan.shape.ranges());
-    let mut retain = Retain::new(snapshots, is_bottom(plan)).without(ranges);
+    let ranges = RangeDeletes::clone(plan.version.ranges());
+    let mut retain = Retain::new(snapshots, is_bottommost(plan)).with_range_deletes(ranges);
     if plan.options.ttl.is_some() {
-        retain = retain.keeping_numbers();
+        retain = retain.preserve_sequences();
     }
     let infos = plan.inputs.iter().map(|(_, table)| table.info());
     // TTL expiry adds range deletes with sequence numbers older than existing entries. With a TTL,
     // a table's newest entry therefore does not prove that all older range deletes are known.
-    let known = match plan.options.ttl {
+    let known_up_to = match plan.options.ttl {
         None => infos.map(|info| info.sequence_max.max(info.applied)).max().unwrap_or(0),
         Some(_) => infos.map(|info| info.applied).min().unwrap_or(0),
     };
     let output = Output::new(context, plan.keyspace, plan.output_level, &plan.options);
-    let mut output = output.warm(is_hot(plan)).applied(retain.applied(known));
-    let mut cuts = Cuts::new(plan);
+    let mut output = output.warm(is_hot(plan)).applied(retain.applied_up_to(known_up_to));
+    let mut splitter = OutputSplitter::new(plan);
     let mut cursor = MergeCursor::new(sources(plan, context.direct)?);
     let hooks = Hooks {
-        cut_before: |key: &[u8], table_bytes| cuts.due(key, table_bytes),
-        covers_below: |key: &[u8]| covered_below(plan, key),
+        split_before: |key: &[u8], table_bytes| splitter.should_split(key, table_bytes),
+        may_exist_below: |key: &[u8]| may_exist_below(plan, key),
         pause: || plan.inputs.iter().for_each(|(_, table)| table.recache_if_read()),
     };
-    let operator = plan.shape.operator().cloned();
-    let mut filtering = Filtering::new(filter, plan.output_level);
-    let meaning = Meaning { operator, filtering: &mut filtering };
-    rewrite(context, &mut cursor, &mut retain, meaning, &mut output, &mut work, hooks)?;
+    let operator = plan.version.operator().cloned();
+    let mut filtering = FilterRunner::new(filter, plan.output_level);
+    let callbacks = UserCallbacks { operator, filter: &mut filtering };
+    rewrite(context, &mut cursor, &mut retain, callbacks, &mut output, &mut work, hooks)?;
     let tables = output.finish()?;
-    work.wrote(&tables);
+    work.record_output(&tables);
     work.filter_removed = filtering.removed;
     work.filter_replaced = filtering.replaced;
     work.filter_failures = filtering.failed;
-    Ok(Compacted { tables, work, touched: filtering.touched })
+    Ok(CompactionResult { tables, work, oldest_filtered: filtering.oldest_filtered })
 }
 
 /// Creates one source per L0 table, newest first, followed by one source per sorted level.
@@ -142,65 +142,65 @@ fn is_hot(plan: &Plan) -> bool {
     for (_, table) in &plan.inputs {
         let size = table.info().file_bytes as f64;
         bytes += size;
-        cached += table.opened().map_or(0.0, |reader| reader.cached_share() * size);
+        cached += table.opened().map_or(0.0, |reader| reader.cached_fraction() * size);
     }
     cached * 2.0 >= bytes
 }
 
 /// Returns true if no table below the output level overlaps the plan's key range.
-fn is_bottom(plan: &Plan) -> bool {
+fn is_bottommost(plan: &Plan) -> bool {
     let Some((smallest, largest)) = plan.key_range() else { return true };
-    let below = &plan.shape.levels()[plan.output_level + 1..];
+    let below = &plan.version.levels()[plan.output_level + 1..];
     below.iter().all(|level| level.overlapping_tables(smallest, largest).next().is_none())
 }
 
 /// Returns true if a level below the output level may contain `key`.
-fn covered_below(plan: &Plan, key: &[u8]) -> bool {
-    plan.shape.levels()[plan.output_level + 1..].iter().any(|level| level.find(key).is_some())
+fn may_exist_below(plan: &Plan, key: &[u8]) -> bool {
+    plan.version.levels()[plan.output_level + 1..].iter().any(|level| level.find(key).is_some())
 }
 
 /// Decides where output tables end: at guard keys, at the target table size, and before a table
 /// overlaps too many bytes of the grandparent level (the level below the output level).
-struct Cuts<'a> {
-    guards: GuardWalk<'a>,
+struct OutputSplitter<'a> {
+    guards: GuardTracker<'a>,
     grandparents: &'a [Arc<Table>],
     index: usize,
-    met_bytes: u64,
-    met_bytes_max: u64,
+    overlap_bytes: u64,
+    overlap_bytes_max: u64,
     table_bytes: u64,
 }
 
-impl<'a> Cuts<'a> {
-    fn new(plan: &'a Plan) -> Cuts<'a> {
-        let below = plan.shape.levels().get(plan.output_level + 1);
+impl<'a> OutputSplitter<'a> {
+    fn new(plan: &'a Plan) -> OutputSplitter<'a> {
+        let below = plan.version.levels().get(plan.output_level + 1);
         let table_bytes = plan.options.table_bytes;
-        Cuts {
-            guards: plan.shape.guards().walk(),
+        OutputSplitter {
+            guards: plan.version.guards().tracker(),
             grandparents: below.map_or(&[], |level| level.tables()),
             index: 0,
-            met_bytes: 0,
-            met_bytes_max: table_bytes.saturating_mul(u64::from(plan.options.level_fanout)),
+            overlap_bytes: 0,
+            overlap_bytes_max: table_bytes.saturating_mul(u64::from(plan.options.level_fanout)),
             table_bytes,
         }
     }
 
     #[inline]
-    fn due(&mut self, key: &[u8], written_bytes: u64) -> bool {
+    fn should_split(&mut self, key: &[u8], written_bytes: u64) -> bool {
         while let Some(table) = self.grandparents.get(self.index) {
             if &table.info().largest[..] >= key {
                 break;
             }
             if written_bytes > 0 {
-                self.met_bytes += table.info().file_bytes;
+                self.overlap_bytes += table.info().file_bytes;
             }
             self.index += 1;
         }
-        let due = self.guards.passes(key)
+        let should_split = self.guards.crosses_guard(key)
             || written_bytes >= self.table_bytes
-            || (written_bytes > 0 && self.met_bytes > self.met_bytes_max);
-        if due {
-            self.met_bytes = 0;
+            || (written_bytes > 0 && self.overlap_bytes > self.overlap_bytes_max);
+        if should_split {
+            self.overlap_bytes = 0;
         }
-        due
+        should_split
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// Statistics for the jobs that wrote to one level.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LevelWork {
+pub struct JobStats {
     /// Number of flushes and compactions that wrote to this level.
     pub jobs: u64,
     /// Bytes read from the levels above.
@@ -47,20 +47,20 @@ pub struct LevelWork {
     pub filter_redone: u64,
 }
 
-impl LevelWork {
+impl JobStats {
     /// Adds the bytes and tombstones of a job's output tables.
-    pub fn wrote(&mut self, tables: &[TableInfo]) {
+    pub fn record_output(&mut self, tables: &[TableInfo]) {
         self.write_bytes += tables.iter().map(|info| info.file_bytes).sum::<u64>();
         self.tombstones_kept += tables.iter().map(|info| info.tombstone_count).sum::<u64>();
     }
 
     /// Subtracts `count` from the dropped entries. Merge operands are counted as dropped when they
     /// are read, and this corrects the count when they, or their merged value, are written.
-    pub fn keys_written(&mut self, count: u64) {
+    pub fn record_operands_written(&mut self, count: u64) {
         self.keys_dropped = self.keys_dropped.saturating_sub(count);
     }
 
-    fn add(&mut self, other: &LevelWork) {
+    fn add(&mut self, other: &JobStats) {
         self.jobs += other.jobs;
         self.read_upper_bytes += other.read_upper_bytes;
         self.read_lower_bytes += other.read_lower_bytes;
@@ -83,18 +83,18 @@ impl LevelWork {
 
 /// The flush and compaction statistics of a database.
 #[derive(Debug, Default)]
-pub struct Counters {
-    work: Mutex<BTreeMap<KeyspaceId, [LevelWork; LEVEL_COUNT]>>,
+pub struct JobCounters {
+    work: Mutex<BTreeMap<KeyspaceId, [JobStats; LEVEL_COUNT]>>,
 }
 
-impl Counters {
+impl JobCounters {
     /// Adds the statistics of a finished job.
-    pub fn add(&self, keyspace: KeyspaceId, level: usize, work: &LevelWork) {
+    pub fn add(&self, keyspace: KeyspaceId, level: usize, work: &JobStats) {
         self.work.lock().entry(keyspace).or_default()[level].add(work);
     }
 
     /// Returns the accumulated statistics for each level of `keyspace`.
-    pub fn of(&self, keyspace: KeyspaceId) -> [LevelWork; LEVEL_COUNT] {
+    pub fn for_keyspace(&self, keyspace: KeyspaceId) -> [JobStats; LEVEL_COUNT] {
         self.work.lock().get(&keyspace).copied().unwrap_or_default()
     }
 

@@ -8,25 +8,25 @@ use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::options::KeyspaceOptions;
 use crate::base::range_deletes::{RangeDelete, RangeDeletes};
 use crate::format::table_info::TableInfo;
-use crate::job::counters::LevelWork;
-use crate::job::filtering::Filtering;
+use crate::job::counters::JobStats;
+use crate::job::filter_runner::FilterRunner;
 use crate::job::output::{JobContext, Output};
 use crate::job::retain::Retain;
-use crate::job::rewrite::{Hooks, Meaning, rewrite};
+use crate::job::rewrite::{Hooks, UserCallbacks, rewrite};
 use crate::mem::memtable::Memtable;
-use crate::version::shape::Shape;
+use crate::version::tables::Version;
 use std::sync::Arc;
 
 /// The result of flushing one memtable.
 #[derive(Debug)]
-pub struct Flushed {
+pub struct FlushResult {
     /// The new L0 tables. There is exactly one, unless every entry was dropped or guard keys split
     /// the output.
     pub tables: Vec<TableInfo>,
     /// The memtable's range deletes, which the caller adds to the manifest.
     pub range_deletes: Vec<RangeDelete>,
     /// Statistics for the job.
-    pub work: LevelWork,
+    pub work: JobStats,
 }
 
 /// Writes `memtable` to L0 tables.
@@ -38,27 +38,27 @@ pub fn flush(
     context: &JobContext,
     keyspace: KeyspaceId,
     options: &KeyspaceOptions,
-    shape: &Shape,
+    version: &Version,
     memtable: &Arc<Memtable>,
     snapshots: Vec<SequenceNumber>,
-) -> Result<Flushed> {
-    let mut work = LevelWork { jobs: 1, ..LevelWork::default() };
+) -> Result<FlushResult> {
+    let mut work = JobStats { jobs: 1, ..JobStats::default() };
     let mut ranges = memtable.ranges();
-    let mut all = RangeDeletes::clone(shape.ranges());
-    ranges.ranges().for_each(|range| all.add(&range.start, &range.end, range.sequence));
-    let mut retain = Retain::new(snapshots.clone(), false).without(all);
-    let known = if options.ttl.is_some() { 0 } else { memtable.newest() };
-    let output = Output::new(context, keyspace, 0, options).warm(context.readers.are_about());
-    let mut output = output.applied(retain.applied(known));
+    let mut all_ranges = RangeDeletes::clone(version.ranges());
+    ranges.ranges().for_each(|range| all_ranges.add(&range.start, &range.end, range.sequence));
+    let mut retain = Retain::new(snapshots.clone(), false).with_range_deletes(all_ranges);
+    let known_up_to = if options.ttl.is_some() { 0 } else { memtable.newest_sequence() };
+    let output = Output::new(context, keyspace, 0, options).warm(context.read_activity.is_active());
+    let mut output = output.applied(retain.applied_up_to(known_up_to));
     let mut cursor = memtable.cursor();
-    let mut guards = shape.guards().walk();
-    let cut_before = |key: &[u8], _| guards.passes(key);
-    let hooks = Hooks { cut_before, covers_below: |_: &[u8]| true, pause: || () };
-    let operator = shape.operator().cloned();
-    let meaning = Meaning { operator, filtering: &mut Filtering::default() };
-    rewrite(context, &mut cursor, &mut retain, meaning, &mut output, &mut work, hooks)?;
+    let mut guards = version.guards().tracker();
+    let split_before = |key: &[u8], _| guards.crosses_guard(key);
+    let hooks = Hooks { split_before, may_exist_below: |_: &[u8]| true, pause: || () };
+    let operator = version.operator().cloned();
+    let callbacks = UserCallbacks { operator, filter: &mut FilterRunner::default() };
+    rewrite(context, &mut cursor, &mut retain, callbacks, &mut output, &mut work, hooks)?;
     let tables = output.finish()?;
-    work.wrote(&tables);
-    ranges.tidy(&snapshots, |_, _| true);
-    Ok(Flushed { tables, range_deletes: ranges.ranges().collect(), work })
+    work.record_output(&tables);
+    ranges.prune(&snapshots, |_, _| true);
+    Ok(FlushResult { tables, range_deletes: ranges.ranges().collect(), work })
 }

@@ -5,15 +5,15 @@
 
 pub mod compact;
 pub mod counters;
-pub mod filtering;
+pub mod filter_runner;
 pub mod flush;
-pub mod headroom;
+pub mod cpu_throttle;
 pub mod operands;
 pub mod output;
-pub mod pace;
+pub mod write_controller;
 pub mod pick;
-pub mod place;
+pub mod ingest_level;
 pub mod pool;
-pub mod readers;
+pub mod read_activity;
 pub mod retain;
 pub mod rewrite;

@@ -3,55 +3,55 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, Tag};
-use crate::base::merge::{MergeOperator, combined, merged};
+use crate::base::merge::{MergeOperator, partial_merge, full_merge};
 use crate::job::output::Output;
 use std::sync::Arc;
 
 /// Number of buffered operands at which a partial merge is attempted to limit memory usage.
-const HELD_MAX: usize = 4096;
+const COMBINE_THRESHOLD: usize = 4096;
 
 /// The merge operands of one key, newest first, in the order in which a job reads them.
 #[derive(Debug)]
-pub struct Operands {
+pub struct OperandBuffer {
     operator: Option<Arc<dyn MergeOperator>>,
-    held: Vec<(Tag, Vec<u8>)>,
+    buffered: Vec<(Tag, Vec<u8>)>,
     /// Operand count at which to attempt the next partial merge. It doubles if the attempt fails.
-    try_at: usize,
+    combine_at: usize,
 }
 
-impl Operands {
+impl OperandBuffer {
     /// Creates an empty buffer.
-    pub fn new(operator: Option<Arc<dyn MergeOperator>>) -> Operands {
-        Operands { operator, held: Vec::new(), try_at: HELD_MAX }
+    pub fn new(operator: Option<Arc<dyn MergeOperator>>) -> OperandBuffer {
+        OperandBuffer { operator, buffered: Vec::new(), combine_at: COMBINE_THRESHOLD }
     }
 
     /// Returns true if no operands are buffered.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.held.is_empty()
+        self.buffered.is_empty()
     }
 
     /// Adds an operand, which must be older than those already buffered.
     pub fn push(&mut self, key: &[u8], tag: Tag, operand: &[u8]) {
-        self.held.push((tag, operand.to_vec()));
-        if self.held.len() >= self.try_at {
+        self.buffered.push((tag, operand.to_vec()));
+        if self.buffered.len() >= self.combine_at {
             self.combine(key);
-            self.try_at = HELD_MAX.max(2 * self.held.len());
+            self.combine_at = COMBINE_THRESHOLD.max(2 * self.buffered.len());
         }
     }
 
     fn oldest_first(&self) -> Vec<&[u8]> {
-        self.held.iter().rev().map(|(_, operand)| &operand[..]).collect()
+        self.buffered.iter().rev().map(|(_, operand)| &operand[..]).collect()
     }
 
     fn combine(&mut self, key: &[u8]) {
         let Some(operator) = &self.operator else { return };
-        if self.held.len() > 1
-            && let Some(one) = combined(&**operator, key, &self.oldest_first())
+        if self.buffered.len() > 1
+            && let Some(one) = partial_merge(&**operator, key, &self.oldest_first())
         {
-            let newest = self.held[0].0;
-            self.held.clear();
-            self.held.push((newest, one));
+            let newest = self.buffered[0].0;
+            self.buffered.clear();
+            self.buffered.push((newest, one));
         }
     }
 
@@ -63,8 +63,8 @@ impl Operands {
         key: &[u8],
         base: Option<&[u8]>,
     ) -> Result<Option<(Tag, Vec<u8>)>> {
-        let newest = self.held[0].0;
-        match merged(self.operator.as_deref(), key, base, &self.oldest_first()) {
+        let newest = self.buffered[0].0;
+        match full_merge(self.operator.as_deref(), key, base, &self.oldest_first()) {
             Ok(value) => {
                 self.clear();
                 Ok(Some((Tag::new(newest.sequence(), Kind::Put), value)))
@@ -78,18 +78,18 @@ impl Operands {
 
     /// Writes the operands to `output` as operands, after a partial merge if the operator supports
     /// one. Clears the buffer and returns the number of entries written.
-    pub fn write_apart(&mut self, output: &mut Output<'_>, key: &[u8]) -> Result<u64> {
+    pub fn write_unmerged(&mut self, output: &mut Output<'_>, key: &[u8]) -> Result<u64> {
         self.combine(key);
-        for (tag, operand) in &self.held {
+        for (tag, operand) in &self.buffered {
             output.add(key, *tag, operand)?;
         }
-        let written = self.held.len() as u64;
+        let written = self.buffered.len() as u64;
         self.clear();
         Ok(written)
     }
 
     fn clear(&mut self) {
-        self.held.clear();
-        self.try_at = HELD_MAX;
+        self.buffered.clear();
+        self.combine_at = COMBINE_THRESHOLD;
     }
 }

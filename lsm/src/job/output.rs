@@ -10,8 +10,8 @@ use crate::file::name;
 use crate::file::table_writer::{TableSpec, TableWriter};
 use crate::format::table_info::TableInfo;
 use crate::io::Disk;
-use crate::job::headroom::Headroom;
-use crate::job::readers::Readers;
+use crate::job::cpu_throttle::CpuThrottle;
+use crate::job::read_activity::ReadActivity;
 use crate::mem::cache::BlockCache;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,9 +28,9 @@ pub struct JobContext {
     /// The block cache, which jobs warm with output that is likely to be read soon.
     pub cache: Arc<BlockCache>,
     /// Tracks whether the database is currently serving reads.
-    pub readers: Readers,
+    pub read_activity: ReadActivity,
     /// Limits the CPU usage of jobs.
-    pub headroom: Headroom,
+    pub cpu_throttle: CpuThrottle,
     /// The next unused file number.
     pub next_file: AtomicU64,
     /// Set when the database starts closing, so that long jobs abort.
@@ -58,8 +58,8 @@ pub struct Output<'a> {
     level: usize,
     options: &'a KeyspaceOptions,
     writer: Option<(PathBuf, TableWriter)>,
-    made: Vec<PathBuf>,
-    done: Vec<TableInfo>,
+    created_paths: Vec<PathBuf>,
+    tables: Vec<TableInfo>,
     finished: bool,
     warm: bool,
     applied: SequenceNumber,
@@ -79,8 +79,8 @@ impl<'a> Output<'a> {
             level,
             options,
             writer: None,
-            made: vec![],
-            done: vec![],
+            created_paths: vec![],
+            tables: vec![],
             finished: false,
             warm: false,
             applied: 0,
@@ -111,11 +111,11 @@ impl<'a> Output<'a> {
         if let Some((_, writer)) = &mut self.writer {
             return writer.add(key, tag, value);
         }
-        self.start()?.add(key, tag, value)
+        self.start_table()?.add(key, tag, value)
     }
 
     #[cold]
-    fn start(&mut self) -> Result<&mut TableWriter> {
+    fn start_table(&mut self) -> Result<&mut TableWriter> {
         let number = self.context.new_file();
         let path = name::table(&self.context.directory, number);
         let spec = TableSpec {
@@ -129,20 +129,20 @@ impl<'a> Output<'a> {
             direct: self.context.direct,
             applied: self.applied,
         };
-        self.made.push(path.clone());
+        self.created_paths.push(path.clone());
         let mut writer = TableWriter::create(&self.context.disk, &path, spec)?;
         writer.charge_to(self.context.cache.budget());
         if self.warm {
-            writer.keep_blocks_in(Arc::clone(&self.context.cache));
+            writer.cache_blocks_in(Arc::clone(&self.context.cache));
         }
         Ok(&mut self.writer.insert((path, writer)).1)
     }
 
     /// Finishes the current table, so that the next entry starts a new one. Must not be called
     /// between two versions of the same user key.
-    pub fn cut(&mut self) -> Result<()> {
+    pub fn finish_table(&mut self) -> Result<()> {
         if let Some((_, writer)) = self.writer.take() {
-            self.done.push(writer.finish()?);
+            self.tables.push(writer.finish()?);
         }
         Ok(())
     }
@@ -152,8 +152,8 @@ impl<'a> Output<'a> {
     /// # Errors
     /// Returns an I/O error if a write or sync fails. The tables are then deleted.
     pub fn finish(mut self) -> Result<Vec<TableInfo>> {
-        self.cut()?;
-        if !self.done.is_empty() && !planted(Bug::TableDirectorySyncSkipped) {
+        self.finish_table()?;
+        if !self.tables.is_empty() && !planted(Bug::TableDirectorySyncSkipped) {
             let directory = &self.context.directory;
             self.context
                 .disk
@@ -161,7 +161,7 @@ impl<'a> Output<'a> {
                 .map_err(|e| Error::io("sync", directory, e))?;
         }
         self.finished = true;
-        Ok(std::mem::take(&mut self.done))
+        Ok(std::mem::take(&mut self.tables))
     }
 }
 
@@ -169,7 +169,7 @@ impl Drop for Output<'_> {
     fn drop(&mut self) {
         self.writer = None;
         if !self.finished {
-            remove_all(&*self.context.disk, &self.made);
+            remove_all(&*self.context.disk, &self.created_paths);
         }
     }
 }

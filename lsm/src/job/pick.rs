@@ -15,7 +15,7 @@
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::options::KeyspaceOptions;
-use crate::version::shape::Shape;
+use crate::version::tables::Version;
 use crate::version::table::Table;
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ const DENSE_TOMBSTONES_MIN: u64 = 256;
 /// Multiplier for the L0 compaction trigger under a write-only workload. Compacting more tables at
 /// once reduces write amplification (puts were 25% faster with 21 MiB memtables), and a large L0
 /// hurts only reads.
-const UNREAD_TABLES: u32 = 4;
+const WRITE_ONLY_TRIGGER_FACTOR: u32 = 4;
 
 /// Score for dropping tables that are entirely covered by range deletes.
 const SCORE_DROP: f64 = 1000.0;
@@ -57,7 +57,7 @@ pub struct Plan {
     /// Whether the inputs are merged, moved or dropped.
     pub action: Action,
     /// The version from which the plan was picked.
-    pub shape: Arc<Shape>,
+    pub version: Arc<Version>,
     /// The keyspace's options.
     pub options: KeyspaceOptions,
 }
@@ -131,12 +131,12 @@ pub fn targets(level_bytes: &[u64; LEVEL_COUNT], options: &KeyspaceOptions) -> T
 
 /// Returns the compaction score of each level. A level needs compaction if its score is at least 1.
 /// The L0 score assumes that reads are active. Busy tables below L0 are not counted.
-pub fn scores(shape: &Shape, options: &KeyspaceOptions) -> [f64; LEVEL_COUNT] {
-    let targets = targets(&level_bytes(shape), options);
+pub fn scores(version: &Version, options: &KeyspaceOptions) -> [f64; LEVEL_COUNT] {
+    let targets = targets(&level_bytes(version), options);
     let mut scores = [0.0; LEVEL_COUNT];
-    scores[0] = level0_score(shape, options, options.level0_tables);
+    scores[0] = level0_score(version, options, options.level0_tables);
     for (level, score) in scores.iter_mut().enumerate().take(LEVEL_COUNT - 1).skip(1) {
-        let free: u64 = free_tables(shape, level).map(|table| table.info().file_bytes).sum();
+        let free: u64 = free_tables(version, level).map(|table| table.info().file_bytes).sum();
         *score = match level < targets.base_level {
             // These tables are left over from when the base level was higher, and must move down.
             true if free > 0 => 2.0,
@@ -147,28 +147,28 @@ pub fn scores(shape: &Shape, options: &KeyspaceOptions) -> [f64; LEVEL_COUNT] {
     scores
 }
 
-fn level0_score(shape: &Shape, options: &KeyspaceOptions, tables_max: u32) -> f64 {
-    let level0 = shape.level(0);
+fn level0_score(version: &Version, options: &KeyspaceOptions, tables_max: u32) -> f64 {
+    let level0 = version.level(0);
     let by_count = level0.tables().len() as f64 / f64::from(tables_max);
     by_count.max(level0.bytes() as f64 / options.level_base_bytes as f64)
 }
 
 /// Returns the size of each level in bytes.
-pub fn level_bytes(shape: &Shape) -> [u64; LEVEL_COUNT] {
-    std::array::from_fn(|level| shape.level(level).bytes())
+pub fn level_bytes(version: &Version) -> [u64; LEVEL_COUNT] {
+    std::array::from_fn(|level| version.level(level).bytes())
 }
 
 /// Estimates the compaction debt: the bytes that must be rewritten to bring every level within its
 /// target. Write throttling is based on it.
-pub fn debt(shape: &Shape, options: &KeyspaceOptions) -> u64 {
-    let bytes = level_bytes(shape);
+pub fn debt(version: &Version, options: &KeyspaceOptions) -> u64 {
+    let bytes = level_bytes(version);
     let targets = targets(&bytes, options);
-    let l0_due = level0_score(shape, options, options.level0_tables * UNREAD_TABLES) >= 1.0;
-    let mut coming = if l0_due { bytes[0] } else { 0 };
+    let l0_due = level0_score(version, options, options.level0_tables * WRITE_ONLY_TRIGGER_FACTOR) >= 1.0;
+    let mut incoming = if l0_due { bytes[0] } else { 0 };
     let mut debt = if l0_due { bytes[0] + bytes[targets.base_level] } else { 0 };
     for level in targets.base_level..LEVEL_COUNT - 1 {
-        let excess = (bytes[level] + coming).saturating_sub(targets.bytes[level]);
-        coming = excess;
+        let excess = (bytes[level] + incoming).saturating_sub(targets.bytes[level]);
+        incoming = excess;
         if excess > 0 && bytes[level] > 0 {
             let ratio = bytes[level + 1] as f64 / bytes[level] as f64;
             debt += (excess as f64 * (ratio.min(f64::from(options.level_fanout)) + 1.0)) as u64;
@@ -179,45 +179,45 @@ pub fn debt(shape: &Shape, options: &KeyspaceOptions) -> u64 {
 
 /// The inputs of the picker other than the version and the options.
 #[derive(Clone, Copy, Debug)]
-pub struct Circumstances {
+pub struct PickContext {
     /// Lower bound on the sequence numbers of all live snapshots.
-    pub oldest: SequenceNumber,
+    pub oldest_snapshot: SequenceNumber,
     /// True if scans have skipped long runs of deleted entries, which makes it worthwhile to
     /// compact just to remove them.
-    pub is_scanned: bool,
+    pub has_slow_scans: bool,
     /// True if tables are currently being read.
-    pub is_read: bool,
+    pub reads_active: bool,
     /// True if writes are idle, so there is no benefit in deferring compactions.
-    pub is_quiet: bool,
+    pub writes_idle: bool,
 }
 
 /// Returns true if the keyspace needs a compaction, even if the inputs are currently busy.
-pub fn is_due(shape: &Shape, options: &KeyspaceOptions, now: Circumstances) -> bool {
-    urgencies(shape, options, now).iter().any(|score| *score >= 1.0)
-        || shape.covered().iter().any(|covered| covered.since <= now.oldest)
-        || applies_ranges(shape, now)
-            && shape.cut_into().iter().any(|(_, table)| shape.has_to_apply(table, now.oldest))
+pub fn needs_compaction(version: &Version, options: &KeyspaceOptions, context: PickContext) -> bool {
+    adjusted_scores(version, options, context).iter().any(|score| *score >= 1.0)
+        || version.covered().iter().any(|covered| covered.since <= context.oldest_snapshot)
+        || should_apply_ranges(version, context)
+            && version.tables_with_unapplied_ranges().iter().any(|(_, table)| version.can_apply_ranges(table, context.oldest_snapshot))
 }
 
 /// Returns true if tables should be rewritten just to apply range deletes.
-fn applies_ranges(shape: &Shape, now: Circumstances) -> bool {
-    shape.ranges().bytes() > if now.is_scanned { 0 } else { RANGE_BYTES_SOFT }
+fn should_apply_ranges(version: &Version, context: PickContext) -> bool {
+    version.ranges().bytes() > if context.has_slow_scans { 0 } else { RANGE_BYTES_SOFT }
 }
 
 /// Returns the scores adjusted for the workload. A write-only workload raises the L0 trigger. A
 /// score is raised to 1 if the level has tombstone-dense tables that slow scans down, or if writes
 /// are idle and the level is oversized.
-fn urgencies(shape: &Shape, options: &KeyspaceOptions, now: Circumstances) -> [f64; LEVEL_COUNT] {
-    let mut scores = scores(shape, options);
+fn adjusted_scores(version: &Version, options: &KeyspaceOptions, context: PickContext) -> [f64; LEVEL_COUNT] {
+    let mut scores = scores(version, options);
     // Keep the lower trigger if there is a compaction filter, so that it sees new data promptly.
-    if !now.is_read && !now.is_quiet && shape.filter().is_none() {
-        scores[0] = level0_score(shape, options, options.level0_tables * UNREAD_TABLES);
+    if !context.reads_active && !context.writes_idle && version.filter().is_none() {
+        scores[0] = level0_score(version, options, options.level0_tables * WRITE_ONLY_TRIGGER_FACTOR);
     }
     for (level, score) in scores.iter_mut().enumerate().take(LEVEL_COUNT - 1) {
-        if now.is_scanned && shape.level(level).tables().iter().any(|table| is_dense(table)) {
+        if context.has_slow_scans && version.level(level).tables().iter().any(|table| is_tombstone_dense(table)) {
             *score = score.max(1.0);
         }
-        if now.is_quiet && is_large_for_next(shape, options, level) {
+        if context.writes_idle && is_oversized(version, options, level) {
             *score = score.max(1.0);
         }
     }
@@ -227,22 +227,22 @@ fn urgencies(shape: &Shape, options: &KeyspaceOptions, now: Circumstances) -> [f
 /// Returns true if `level` exceeds `1 / level_fanout` of the next level and has a table that
 /// overlaps other data. This happens in small databases under writes, because every level may grow
 /// to `level_base_bytes`.
-fn is_large_for_next(shape: &Shape, options: &KeyspaceOptions, level: usize) -> bool {
-    let bytes = level_bytes(shape);
+fn is_oversized(version: &Version, options: &KeyspaceOptions, level: usize) -> bool {
+    let bytes = level_bytes(version);
     let next = if level == 0 { targets(&bytes, options).base_level } else { level + 1 };
-    let meets = |other: usize, table: &Table| {
+    let overlaps_level = |other: usize, table: &Table| {
         let info = table.info();
-        let mut met = shape.level(other).overlapping_tables(&info.smallest, &info.largest);
-        met.any(|met| met.number() != table.number())
+        let mut overlapping = version.level(other).overlapping_tables(&info.smallest, &info.largest);
+        overlapping.any(|overlapping| overlapping.number() != table.number())
     };
     let from = if level == 0 { 0 } else { level + 1 };
     bytes[level].saturating_mul(options.level_fanout.into()) > bytes[next]
-        && shape.level(level).tables().iter().any(|it| (from..LEVEL_COUNT).any(|at| meets(at, it)))
+        && version.level(level).tables().iter().any(|it| (from..LEVEL_COUNT).any(|at| overlaps_level(at, it)))
 }
 
 /// Returns true if more than half of the table's entries are tombstones, and there are enough of
 /// them to matter.
-fn is_dense(table: &Table) -> bool {
+fn is_tombstone_dense(table: &Table) -> bool {
     let info = table.info();
     info.tombstone_count >= DENSE_TOMBSTONES_MIN && info.tombstone_count * 2 > info.entry_count
 }
@@ -251,19 +251,19 @@ fn is_dense(table: &Table) -> bool {
 /// is needed or the required inputs are busy.
 pub fn pick(
     keyspace: KeyspaceId,
-    shape: &Arc<Shape>,
+    version: &Arc<Version>,
     options: &KeyspaceOptions,
-    now: Circumstances,
+    context: PickContext,
 ) -> Option<(f64, Plan)> {
     let plan = |output_level, inputs, action| Plan {
         keyspace,
         output_level,
         inputs,
         action,
-        shape: Arc::clone(shape),
+        version: Arc::clone(version),
         options: options.clone(),
     };
-    let covered = shape.covered().iter().filter(|covered| covered.since <= now.oldest);
+    let covered = version.covered().iter().filter(|covered| covered.since <= context.oldest_snapshot);
     let covered: Inputs = covered
         .filter(|covered| !covered.table.is_busy())
         .map(|covered| (covered.level, Arc::clone(&covered.table)))
@@ -272,35 +272,35 @@ pub fn pick(
         // Dropping tables frees space at almost no cost, so it takes priority.
         return Some((SCORE_DROP, plan(*level, covered, Action::Drop)));
     }
-    let scores = urgencies(shape, options, now);
+    let scores = adjusted_scores(version, options, context);
     let mut order: Vec<usize> =
         (0..LEVEL_COUNT - 1).filter(|&level| scores[level] >= 1.0).collect();
     order.sort_by(|&a, &b| scores[b].total_cmp(&scores[a]));
-    let base_level = targets(&level_bytes(shape), options).base_level;
+    let base_level = targets(&level_bytes(version), options).base_level;
     for level in order {
         let inputs =
-            if level == 0 { pick_level0(shape, base_level) } else { pick_sorted(shape, level) };
+            if level == 0 { pick_level0(version, base_level) } else { pick_sorted(version, level) };
         if let Some((output_level, inputs)) = inputs {
-            let is_move = can_move(shape, level, output_level, &inputs, options);
+            let is_move = can_move(version, level, output_level, &inputs, options);
             let action = if is_move { Action::Move } else { Action::Merge };
             let (output_level, inputs) = match level == 0 && !is_move {
-                true => deepen(shape, output_level, &inputs).unwrap_or((output_level, inputs)),
+                true => extend_to_next_level(version, output_level, &inputs).unwrap_or((output_level, inputs)),
                 false => (output_level, inputs),
             };
             return Some((scores[level], plan(output_level, inputs, action)));
         }
     }
-    if applies_ranges(shape, now) {
-        let cut_into = shape
-            .cut_into()
+    if should_apply_ranges(version, context) {
+        let candidates = version
+            .tables_with_unapplied_ranges()
             .iter()
-            .filter(|(_, table)| !table.is_busy() && shape.has_to_apply(table, now.oldest));
-        for &(level, ref table) in cut_into {
+            .filter(|(_, table)| !table.is_busy() && version.can_apply_ranges(table, context.oldest_snapshot));
+        for &(level, ref table) in candidates {
             if level > 0 {
                 // The output stays in the same level, so the order of versions cannot change.
                 return Some((1.0, plan(level, vec![(level, Arc::clone(table))], Action::Merge)));
             }
-            if let Some((output_level, inputs)) = pick_level0(shape, base_level) {
+            if let Some((output_level, inputs)) = pick_level0(version, base_level) {
                 return Some((1.0, plan(output_level, inputs, Action::Merge)));
             }
         }
@@ -312,8 +312,8 @@ type Inputs = Vec<(usize, Arc<Table>)>;
 
 /// Picks all of L0 for compaction into the base level, or into a higher level that has leftover
 /// tables in the same key range. Returns the output level and the inputs.
-fn pick_level0(shape: &Shape, base_level: usize) -> Option<(usize, Inputs)> {
-    let upper = shape.level(0).tables();
+fn pick_level0(version: &Version, base_level: usize) -> Option<(usize, Inputs)> {
+    let upper = version.level(0).tables();
     if upper.iter().any(|table| table.is_busy()) {
         return None;
     }
@@ -321,19 +321,19 @@ fn pick_level0(shape: &Shape, base_level: usize) -> Option<(usize, Inputs)> {
     // Output to the first level that overlaps the range, so that newer data never moves below
     // older.
     let output_level = (1..base_level)
-        .find(|&level| shape.level(level).overlapping_tables(smallest, largest).next().is_some())
+        .find(|&level| version.level(level).overlapping_tables(smallest, largest).next().is_some())
         .unwrap_or(base_level);
     let inputs = upper.iter().map(|table| (0, Arc::clone(table))).collect();
-    with_lower(shape, output_level, smallest, largest, inputs)
+    add_output_level_inputs(version, output_level, smallest, largest, inputs)
 }
 
 /// Extends a compaction to the level below its output level, like Pebble's multilevel compactions,
 /// which saves rewriting the output a second time. Returns `None` unless that level overlaps the
 /// inputs and adding it at most doubles the size of the job.
-fn deepen(shape: &Shape, output_level: usize, inputs: &Inputs) -> Option<(usize, Inputs)> {
+fn extend_to_next_level(version: &Version, output_level: usize, inputs: &Inputs) -> Option<(usize, Inputs)> {
     let (smallest, largest) = range_of(inputs.iter().map(|(_, table)| table))?;
     let next = Some(output_level + 1).filter(|&next| next < LEVEL_COUNT)?;
-    let (_, deeper) = with_lower(shape, next, smallest, largest, inputs.clone())?;
+    let (_, deeper) = add_output_level_inputs(version, next, smallest, largest, inputs.clone())?;
     let bytes = bytes_of(inputs);
     (bytes + 1..=2 * bytes).contains(&bytes_of(&deeper)).then_some((next, deeper))
 }
@@ -344,33 +344,33 @@ fn bytes_of(inputs: &Inputs) -> u64 {
 
 /// Picks the table of a sorted level that overlaps the fewest bytes in the next level relative to
 /// its own size. Tombstone-dense tables take priority.
-fn pick_sorted(shape: &Shape, level: usize) -> Option<(usize, Inputs)> {
+fn pick_sorted(version: &Version, level: usize) -> Option<(usize, Inputs)> {
     let output_level = level + 1;
     let cost = |table: &Arc<Table>| {
         let info = table.info();
-        let below = shape.level(output_level).overlapping_tables(&info.smallest, &info.largest);
+        let below = version.level(output_level).overlapping_tables(&info.smallest, &info.largest);
         let below: u64 = below.map(|lower| lower.info().file_bytes).sum();
-        (!is_dense(table), below.saturating_mul(1024) / info.file_bytes.max(1), info.table_id)
+        (!is_tombstone_dense(table), below.saturating_mul(1024) / info.file_bytes.max(1), info.table_id)
     };
     let mut candidates: Vec<_> =
-        free_tables(shape, level).map(|table| (cost(table), table)).collect();
+        free_tables(version, level).map(|table| (cost(table), table)).collect();
     candidates.sort_by_key(|(cost, _)| *cost);
     candidates.into_iter().find_map(|(_, table)| {
         let info = table.info();
         let inputs = vec![(level, Arc::clone(table))];
-        with_lower(shape, output_level, &info.smallest, &info.largest, inputs)
+        add_output_level_inputs(version, output_level, &info.smallest, &info.largest, inputs)
     })
 }
 
 /// Adds the tables of the output level that overlap the key range. Returns `None` if one is busy.
-fn with_lower(
-    shape: &Shape,
+fn add_output_level_inputs(
+    version: &Version,
     output_level: usize,
     smallest: &[u8],
     largest: &[u8],
     mut inputs: Inputs,
 ) -> Option<(usize, Inputs)> {
-    for table in shape.level(output_level).overlapping_tables(smallest, largest) {
+    for table in version.level(output_level).overlapping_tables(smallest, largest) {
         if table.is_busy() {
             return None;
         }
@@ -382,7 +382,7 @@ fn with_lower(
 /// Returns true if a trivial move is possible. That requires disjoint inputs from one level, the
 /// same compression in both levels, and limited overlap with the grandparent level.
 fn can_move(
-    shape: &Shape,
+    version: &Version,
     level: usize,
     output: usize,
     inputs: &Inputs,
@@ -392,8 +392,8 @@ fn can_move(
         return false;
     }
     // The compaction filter must see the entries, and tables that span a guard key must be split.
-    let is_to_be_cut = inputs.iter().any(|(_, table)| is_to_be_cut(shape, table));
-    if shape.filter().is_some() || is_to_be_cut {
+    let spans_guard_key = inputs.iter().any(|(_, table)| spans_guard_key(version, table));
+    if version.filter().is_some() || spans_guard_key {
         return false;
     }
     // Flush outputs are the size of a memtable, not the target table size. Merge them if they are
@@ -403,7 +403,7 @@ fn can_move(
         return false;
     }
     // Merge tombstone-dense tables instead of moving them, because a merge may drop the tombstones.
-    if inputs.iter().any(|(at, table)| *at != level || is_dense(table)) {
+    if inputs.iter().any(|(at, table)| *at != level || is_tombstone_dense(table)) {
         return false;
     }
     let mut ranges: Vec<_> =
@@ -415,7 +415,7 @@ fn can_move(
     let Some((smallest, largest)) = range_of(inputs.iter().map(|(_, table)| table)) else {
         return false;
     };
-    let below: u64 = match shape.levels().get(output + 1) {
+    let below: u64 = match version.levels().get(output + 1) {
         Some(grandparents) => grandparents
             .overlapping_tables(smallest, largest)
             .map(|table| table.info().file_bytes)
@@ -426,8 +426,8 @@ fn can_move(
 }
 
 /// Returns true if the table spans a guard key.
-fn is_to_be_cut(shape: &Shape, table: &Table) -> bool {
-    shape.guards().cut(&table.info().smallest, &table.info().largest)
+fn spans_guard_key(version: &Version, table: &Table) -> bool {
+    version.guards().splits(&table.info().smallest, &table.info().largest)
 }
 
 /// Plans a manual compaction into the last level of all tables that overlap `range`, or of the
@@ -437,13 +437,13 @@ fn is_to_be_cut(shape: &Shape, table: &Table) -> bool {
 /// The range widens from level to level. Tables in deeper levels that overlap a chosen table are
 /// older and must be included, while tables in higher levels are newer and may stay. The caller
 /// must ensure that no table is busy.
-pub fn whole_range(
+pub fn pick_range(
     keyspace: KeyspaceId,
-    shape: &Arc<Shape>,
+    version: &Arc<Version>,
     options: &KeyspaceOptions,
     range: Option<(&[u8], &[u8])>,
 ) -> Option<Plan> {
-    let all = shape.levels().iter().flat_map(|level| level.tables());
+    let all = version.levels().iter().flat_map(|level| level.tables());
     let (mut smallest, mut largest) = match range {
         Some(range) => range,
         None => range_of(all)?,
@@ -451,50 +451,50 @@ pub fn whole_range(
     let mut inputs: Inputs = Vec::new();
     for level in 0..LEVEL_COUNT {
         loop {
-            let met = || shape.level(level).overlapping_tables(smallest, largest);
-            let Some((low, high)) = range_of(met()) else { break };
+            let overlapping = || version.level(level).overlapping_tables(smallest, largest);
+            let Some((low, high)) = range_of(overlapping()) else { break };
             let grown = low < smallest || high > largest;
             (smallest, largest) = (low.min(smallest), high.max(largest));
             // In L0 a wider range may overlap more tables. A sorted level needs only one pass.
             if !grown || level > 0 {
                 let chosen: Vec<_> =
-                    if level == 0 { met().collect() } else { exact(shape, level, low, high) };
+                    if level == 0 { overlapping().collect() } else { overlapping_in_level(version, level, low, high) };
                 inputs.extend(chosen.into_iter().map(|table| (level, Arc::clone(table))));
                 break;
             }
         }
     }
     let last = LEVEL_COUNT - 1;
-    let is_clean = |table: &Table| table.info().tombstone_count == 0 && !shape.is_cut_into(table);
+    let is_clean = |table: &Table| table.info().tombstone_count == 0 && !version.has_unapplied_ranges(table);
     // With a compaction filter, always rewrite: its decisions may have changed.
-    let is_settled = |(level, table): &(usize, Arc<Table>)| {
-        *level == last && is_clean(table) && !is_to_be_cut(shape, table) && shape.filter().is_none()
+    let is_fully_compacted = |(level, table): &(usize, Arc<Table>)| {
+        *level == last && is_clean(table) && !spans_guard_key(version, table) && version.filter().is_none()
     };
-    if inputs.iter().all(is_settled) {
+    if inputs.iter().all(is_fully_compacted) {
         return None;
     }
     let level = inputs.iter().map(|(level, _)| *level).min().unwrap_or(0);
     // L0 tables may hold several versions of a key for snapshots that no longer exist, so merge
     // them.
     let is_move = level > 0
-        && can_move(shape, level, last, &inputs, options)
+        && can_move(version, level, last, &inputs, options)
         && inputs.iter().all(|(_, table)| is_clean(table));
     let action = if is_move { Action::Move } else { Action::Merge };
-    let (shape, options) = (Arc::clone(shape), options.clone());
-    Some(Plan { keyspace, output_level: last, inputs, action, shape, options })
+    let (version, options) = (Arc::clone(version), options.clone());
+    Some(Plan { keyspace, output_level: last, inputs, action, version, options })
 }
 
-fn exact<'a>(
-    shape: &'a Shape,
+fn overlapping_in_level<'a>(
+    version: &'a Version,
     level: usize,
     smallest: &[u8],
     largest: &[u8],
 ) -> Vec<&'a Arc<Table>> {
-    shape.level(level).overlapping_tables(smallest, largest).collect()
+    version.level(level).overlapping_tables(smallest, largest).collect()
 }
 
-fn free_tables(shape: &Shape, level: usize) -> impl Iterator<Item = &Arc<Table>> {
-    shape.level(level).tables().iter().filter(|table| !table.is_busy())
+fn free_tables(version: &Version, level: usize) -> impl Iterator<Item = &Arc<Table>> {
+    version.level(level).tables().iter().filter(|table| !table.is_busy())
 }
 
 fn range_of<'a>(tables: impl Iterator<Item = &'a Arc<Table>>) -> Option<(&'a [u8], &'a [u8])> {
@@ -506,25 +506,25 @@ fn range_of<'a>(tables: impl Iterator<Item = &'a Arc<Table>>) -> Option<(&'a [u8
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::job::place::tests::shape_of;
+    use crate::job::ingest_level::tests::version_of;
 
     /// Picks a compaction with 2 L0 tables for "d" to "m" above the tables in `below`, while table
     /// number `busy` is reserved. Returns the output level and the input file numbers.
     fn picked(below: &[(usize, u64, &[u8], &[u8])], busy: u64) -> (usize, Vec<u64>) {
         let level0: [(usize, u64, &[u8], &[u8]); 2] = [(0, 101, b"d", b"m"), (0, 102, b"d", b"m")];
-        let shape = Arc::new(shape_of(&[&level0, below].concat()));
-        let tables = shape.levels().iter().flat_map(|level| level.tables());
+        let version = Arc::new(version_of(&[&level0, below].concat()));
+        let tables = version.levels().iter().flat_map(|level| level.tables());
         tables.filter(|it| it.number().0 == busy).for_each(|it| assert!(it.try_reserve()));
         let options = KeyspaceOptions { level0_tables: 1, ..KeyspaceOptions::default() };
-        let now = Circumstances { oldest: 0, is_scanned: false, is_read: true, is_quiet: false };
-        let (_, plan) = pick(KeyspaceId(0), &shape, &options, now).unwrap();
+        let context = PickContext { oldest_snapshot: 0, has_slow_scans: false, reads_active: true, writes_idle: false };
+        let (_, plan) = pick(KeyspaceId(0), &version, &options, context).unwrap();
         let mut numbers: Vec<u64> = plan.inputs.iter().map(|(_, it)| it.number().0).collect();
         numbers.sort_unstable();
         (plan.output_level, numbers)
     }
 
     #[test]
-    fn level0_takes_a_small_next_level_along_with_all_that_the_level_between_meets() {
+    fn level0_compaction_extends_to_small_next_level() {
         // The output must not overlap any table that remains in its level. Table 2 overlaps only
         // table 1, not the L0 tables.
         let below: [(usize, u64, &[u8], &[u8]); 4] =
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn level0_leaves_a_next_level_alone_that_is_larger_or_holds_nothing_of_its_keys() {
+    fn level0_compaction_excludes_large_or_disjoint_next_level() {
         let keys: [&[u8]; 4] = [b"e", b"f", b"g", b"h"];
         let mut below: Vec<_> = keys.iter().zip(2..).map(|(key, id)| (6, id, *key, *key)).collect();
         below.push((5, 1, b"b", b"e"));

@@ -11,25 +11,25 @@ use std::path::Path;
 /// background work runs at a lower priority. It cannot starve: when compaction falls behind, write
 /// throttling slows the writers down, which frees the cores.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Urgency {
+pub enum Priority {
     /// The priority of the caller's threads, for work that a caller is or will soon be waiting for.
-    Now = 0,
+    Normal = 0,
     /// For work that blocks writers only once all memtables are full, such as flushes.
-    Soon = 4,
+    Low = 4,
     /// For work that no caller waits for, such as compactions.
-    Later = 8,
+    Lowest = 8,
 }
 
-impl Urgency {
+impl Priority {
     /// Sets the priority of the calling thread. A failure is ignored, because it affects only the
     /// latency of other threads.
-    fn take(self) {
-        if self == Urgency::Now || cfg!(any(loom, shuttle, miri)) {
+    fn set_for_current_thread(self) {
+        if self == Priority::Normal || cfg!(any(loom, shuttle, miri)) {
             return;
         }
         // SAFETY: the call takes no pointers. On Linux, id 0 selects the calling thread, and nice
         // values are per thread.
-        let _may_be_refused = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, self as i32) };
+        let _best_effort = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, self as i32) };
     }
 }
 
@@ -47,11 +47,11 @@ impl Pool {
     pub fn start(
         &self,
         name: &str,
-        urgency: Urgency,
+        priority: Priority,
         body: impl FnOnce() + Send + 'static,
     ) -> Result<()> {
         let body = move || {
-            urgency.take();
+            priority.set_for_current_thread();
             body();
         };
         let builder = Builder::new().name(name.to_owned());

@@ -22,71 +22,71 @@ pub enum Verdict {
     Keep,
     /// Keep the entry with its sequence number set to 0, which takes less space. Every reader sees
     /// the entry, and no older version exists.
-    KeepOld,
+    KeepZeroSequence,
     /// Drop the entry, because a newer version or range delete shadows it for every reader.
-    DropHidden,
+    DropShadowed,
     /// Drop the entry, a tombstone that every reader sees and that has no older version to shadow.
     DropTombstone,
     /// The entry is a merge operand. The outcome depends on the older entries that follow.
     Operand,
     /// The entry is the put or tombstone that the preceding operands apply to. Drop it unless the
     /// merge fails.
-    Base,
+    MergeBase,
     /// The entry follows operands but is covered by a range delete. Drop it, and merge the operands
     /// without a base value.
-    DropUnderOperands,
+    DropCoveredBase,
 }
 
 /// Decides which entries of a sorted run to keep.
 #[derive(Debug)]
 pub struct Retain {
     snapshots: Vec<SequenceNumber>,
-    bottom: bool,
+    bottommost: bool,
     stripe: usize,
     ranges: RangeDeletes,
     /// Sequence numbers of the range deletes that cover the current key, newest first. They apply
     /// up to `covering_end` (exclusive).
-    over: Vec<SequenceNumber>,
-    over_to: Option<Vec<u8>>,
-    over_known: bool,
+    covering: Vec<SequenceNumber>,
+    covering_end: Option<Vec<u8>>,
+    is_covering_loaded: bool,
     /// True if the previous entry was a merge operand in the current stripe.
     in_operands: bool,
-    keeps_numbers: bool,
+    preserves_sequences: bool,
 }
 
 impl Retain {
     /// Creates the state for one job. `snapshots` are the live snapshots, in any order.
     /// `bottommost` is true if no level below the output overlaps the job's key range.
-    pub fn new(mut snapshots: Vec<SequenceNumber>, bottom: bool) -> Retain {
+    pub fn new(mut snapshots: Vec<SequenceNumber>, bottommost: bool) -> Retain {
         snapshots.sort_unstable();
         snapshots.dedup();
         Retain {
             snapshots,
-            bottom,
+            bottommost,
             stripe: 0,
             ranges: RangeDeletes::default(),
-            over: Vec::new(),
-            over_to: None,
-            over_known: false,
+            covering: Vec::new(),
+            covering_end: None,
+            is_covering_loaded: false,
             in_operands: false,
-            keeps_numbers: false,
+            preserves_sequences: false,
         }
     }
 
     /// Disables the zeroing of sequence numbers. TTL expiry needs them to determine an entry's age.
-    pub fn keeping_numbers(mut self) -> Retain {
-        self.keeps_numbers = true;
+    pub fn preserve_sequences(mut self) -> Retain {
+        self.preserves_sequences = true;
         self
     }
 
     /// Returns true if the sequence number of the current value can be set to 0.
-    fn drops_number(&self) -> bool {
+    fn can_zero_sequence(&self) -> bool {
         // A value that is newer than a range delete covering its key must remain newer.
-        self.bottom && self.stripe == 0 && self.over.is_empty() && !self.keeps_numbers
+        self.bottommost && self.stripe == 0 && self.covering.is_empty() && !self.preserves_sequences
     }
 
     /// Sets the range deletes to apply. Entries that they cover are dropped.
-    pub fn without(mut self, ranges: RangeDeletes) -> Retain {
+    pub fn with_range_deletes(mut self, ranges: RangeDeletes) -> Retain {
         self.ranges = ranges;
         self
     }
@@ -104,15 +104,15 @@ impl Retain {
     ///
     /// A range delete that is newer than the oldest snapshot implies nothing about earlier ones,
     /// because TTL expiry can add range deletes that are newer than some still held in a memtable.
-    pub fn applied(&self, known: SequenceNumber) -> SequenceNumber {
+    pub fn applied_up_to(&self, known_up_to: SequenceNumber) -> SequenceNumber {
         let oldest = self.snapshots.first().copied().unwrap_or(SEQUENCE_MAX);
-        self.ranges.newest(oldest).max(known).min(oldest)
+        self.ranges.newest(oldest).max(known_up_to).min(oldest)
     }
 
     /// Returns the tag to write for a value merged from operands, with the sequence number zeroed
     /// if possible.
-    pub fn tag_of_value(&self, tag: Tag) -> Tag {
-        if self.drops_number() { Tag(u64::from(tag.kind_byte())) } else { tag }
+    pub fn merged_value_tag(&self, tag: Tag) -> Tag {
+        if self.can_zero_sequence() { Tag(u64::from(tag.kind_byte())) } else { tag }
     }
 
     /// Returns the stripe of the most recent entry.
@@ -123,13 +123,13 @@ impl Retain {
 
     /// Returns true if no older version of the key can exist below the output level. See
     /// [`Retain::decide`] for `may_exist_below`.
-    pub fn nothing_below(&self, covers_below: impl FnOnce() -> bool) -> bool {
-        self.bottom || !covers_below()
+    pub fn nothing_below(&self, may_exist_below: impl FnOnce() -> bool) -> bool {
+        self.bottommost || !may_exist_below()
     }
 
     /// Returns true if the most recent entry is not visible to any snapshot.
     #[inline]
-    pub fn is_unseen(&self) -> bool {
+    pub fn is_newer_than_snapshots(&self) -> bool {
         self.stripe == self.snapshots.len() || planted(Bug::FilterIgnoresSnapshots)
     }
 
@@ -140,15 +140,15 @@ impl Retain {
     }
 
     /// Updates `covering` for `key`. Keys must be passed in ascending order.
-    fn look_over(&mut self, key: &[u8]) {
-        if self.over_known && self.over_to.as_ref().is_none_or(|to| key < &to[..]) {
+    fn load_covering_ranges(&mut self, key: &[u8]) {
+        if self.is_covering_loaded && self.covering_end.as_ref().is_none_or(|to| key < &to[..]) {
             return;
         }
-        let step = self.ranges.at(key);
-        self.over.clear();
-        self.over.extend_from_slice(step.sequences);
-        self.over_to = step.to.map(<[u8]>::to_vec);
-        self.over_known = true;
+        let fragment = self.ranges.fragment_at(key);
+        self.covering.clear();
+        self.covering.extend_from_slice(fragment.sequences);
+        self.covering_end = fragment.to.map(<[u8]>::to_vec);
+        self.is_covering_loaded = true;
     }
 
     /// Returns the decision for the next entry.
@@ -162,42 +162,42 @@ impl Retain {
         key: &[u8],
         same_key: bool,
         tag: Tag,
-        covers_below: impl FnOnce() -> bool,
+        may_exist_below: impl FnOnce() -> bool,
     ) -> Verdict {
         if !self.ranges.is_empty() && !same_key {
-            self.look_over(key);
+            self.load_covering_ranges(key);
         }
         let stripe = match self.snapshots.first() {
             None => 0,
             Some(_) => self.snapshots.partition_point(|&snapshot| snapshot < tag.sequence()),
         };
-        let is_under = same_key && stripe == self.stripe;
-        if is_under && !self.in_operands {
-            return Verdict::DropHidden;
+        let same_key_and_stripe = same_key && stripe == self.stripe;
+        if same_key_and_stripe && !self.in_operands {
+            return Verdict::DropShadowed;
         }
         self.stripe = stripe;
         // A range delete hides the entry from all readers if it is newer and in the same stripe.
         let next_snapshot = self.snapshots.get(stripe).copied().unwrap_or(SEQUENCE_MAX);
         let next_snapshot =
-            if planted(Bug::RangeCrossesSnapshot) { SEQUENCE_MAX } else { next_snapshot };
+            if planted(Bug::RangeDeleteIgnoresSnapshot) { SEQUENCE_MAX } else { next_snapshot };
         let hides = |&range: &SequenceNumber| range > tag.sequence() && range <= next_snapshot;
-        let is_hidden = self.over.iter().any(hides);
+        let is_hidden = self.covering.iter().any(hides);
         self.in_operands = tag.kind() == Kind::Merge && !is_hidden;
         match tag.kind() {
             Kind::Merge if !is_hidden => return Verdict::Operand,
-            _ if is_under && is_hidden => return Verdict::DropUnderOperands,
-            _ if is_under => return Verdict::Base,
-            _ if is_hidden => return Verdict::DropHidden,
+            _ if same_key_and_stripe && is_hidden => return Verdict::DropCoveredBase,
+            _ if same_key_and_stripe => return Verdict::MergeBase,
+            _ if is_hidden => return Verdict::DropShadowed,
             _ => {}
         }
         if stripe > 0 {
             return Verdict::Keep;
         }
         match tag.kind() {
-            Kind::Delete if self.bottom || !covers_below() => Verdict::DropTombstone,
+            Kind::Delete if self.bottommost || !may_exist_below() => Verdict::DropTombstone,
             Kind::Delete if planted(Bug::TombstoneDroppedEarly) => Verdict::DropTombstone,
-            Kind::Put if self.drops_number() => Verdict::KeepOld,
-            Kind::Put if self.bottom && planted(Bug::NumberLostUnderRange) => Verdict::KeepOld,
+            Kind::Put if self.can_zero_sequence() => Verdict::KeepZeroSequence,
+            Kind::Put if self.bottommost && planted(Bug::SequenceZeroedEarly) => Verdict::KeepZeroSequence,
             _ => Verdict::Keep,
         }
     }
@@ -209,11 +209,11 @@ mod tests {
 
     fn run(
         snapshots: &[u64],
-        bottom: bool,
+        bottommost: bool,
         below: bool,
         tags: &[(u64, Kind)],
     ) -> Vec<(u64, Verdict)> {
-        let mut retain = Retain::new(snapshots.to_vec(), bottom);
+        let mut retain = Retain::new(snapshots.to_vec(), bottommost);
         let decide = |(index, &(sequence, kind)): (usize, &(u64, Kind))| {
             (sequence, retain.decide(b"k", index > 0, Tag::new(sequence, kind), || below))
         };
@@ -221,55 +221,55 @@ mod tests {
     }
 
     #[test]
-    fn a_range_delete_hides_what_no_snapshot_sees_past_it() {
-        use Verdict::{DropHidden, Keep, KeepOld};
+    fn range_delete_drops_entries_unless_a_snapshot_sees_them() {
+        use Verdict::{DropShadowed, Keep, KeepZeroSequence};
         let decide = |snapshots: &[u64], key: &[u8], tags: &[u64]| -> Vec<Verdict> {
             let mut ranges = RangeDeletes::default();
             ranges.add(b"b", b"d", 6);
-            let mut retain = Retain::new(snapshots.to_vec(), true).without(ranges);
+            let mut retain = Retain::new(snapshots.to_vec(), true).with_range_deletes(ranges);
             let tags = tags.iter().enumerate();
             tags.map(|(i, &s)| retain.decide(key, i > 0, Tag::new(s, Kind::Put), || false))
                 .collect()
         };
-        assert_eq!(decide(&[], b"a", &[5]), [KeepOld]);
-        assert_eq!(decide(&[], b"b", &[5]), [DropHidden]);
-        assert_eq!(decide(&[], b"d", &[5]), [KeepOld]);
+        assert_eq!(decide(&[], b"a", &[5]), [KeepZeroSequence]);
+        assert_eq!(decide(&[], b"b", &[5]), [DropShadowed]);
+        assert_eq!(decide(&[], b"d", &[5]), [KeepZeroSequence]);
         // The entry is newer than the range delete, so it must keep its sequence number.
-        assert_eq!(decide(&[], b"c", &[8, 5, 3]), [Keep, DropHidden, DropHidden]);
+        assert_eq!(decide(&[], b"c", &[8, 5, 3]), [Keep, DropShadowed, DropShadowed]);
         // A snapshot older than the range delete still sees the deleted entry. A newer one does
         // not.
-        assert_eq!(decide(&[5], b"c", &[8, 5, 3]), [Keep, Keep, DropHidden]);
-        assert_eq!(decide(&[6], b"c", &[8, 5, 3]), [Keep, DropHidden, DropHidden]);
+        assert_eq!(decide(&[5], b"c", &[8, 5, 3]), [Keep, Keep, DropShadowed]);
+        assert_eq!(decide(&[6], b"c", &[8, 5, 3]), [Keep, DropShadowed, DropShadowed]);
         let mut ranges = RangeDeletes::default();
         ranges.add(b"b", b"d", 6);
         ranges.add(b"x", b"", 9);
-        assert_eq!(Retain::new(vec![], false).without(ranges.clone()).applied(0), 9);
-        assert_eq!(Retain::new(vec![], false).without(ranges.clone()).applied(12), 12);
-        assert_eq!(Retain::new(vec![8], false).without(ranges).applied(12), 8);
+        assert_eq!(Retain::new(vec![], false).with_range_deletes(ranges.clone()).applied_up_to(0), 9);
+        assert_eq!(Retain::new(vec![], false).with_range_deletes(ranges.clone()).applied_up_to(12), 12);
+        assert_eq!(Retain::new(vec![8], false).with_range_deletes(ranges).applied_up_to(12), 8);
     }
 
     #[test]
-    fn without_snapshots_only_the_newest_version_stays() {
-        use Verdict::{DropHidden, Keep};
+    fn only_newest_version_is_kept_without_snapshots() {
+        use Verdict::{DropShadowed, Keep};
         let tags = [(9, Kind::Put), (5, Kind::Delete), (1, Kind::Put)];
-        assert_eq!(run(&[], false, true, &tags), [(9, Keep), (5, DropHidden), (1, DropHidden)]);
+        assert_eq!(run(&[], false, true, &tags), [(9, Keep), (5, DropShadowed), (1, DropShadowed)]);
     }
 
     #[test]
-    fn a_version_that_a_snapshot_sees_is_never_dropped() {
-        use Verdict::{DropHidden, Keep, KeepOld};
+    fn version_visible_to_a_snapshot_is_kept() {
+        use Verdict::{DropShadowed, Keep, KeepZeroSequence};
         let tags = [(9, Kind::Put), (6, Kind::Put), (5, Kind::Put), (4, Kind::Put), (1, Kind::Put)];
-        let expected = [(9, Keep), (6, DropHidden), (5, Keep), (4, KeepOld), (1, DropHidden)];
+        let expected = [(9, Keep), (6, DropShadowed), (5, Keep), (4, KeepZeroSequence), (1, DropShadowed)];
         assert_eq!(run(&[4, 5], true, false, &tags), expected);
     }
 
     #[test]
-    fn a_tombstone_stays_while_something_older_lies_below_or_a_snapshot_looks_past_it() {
-        use Verdict::{DropHidden, DropTombstone, Keep};
+    fn tombstone_is_kept_while_an_older_version_may_exist() {
+        use Verdict::{DropShadowed, DropTombstone, Keep};
         let tags = [(7, Kind::Delete), (3, Kind::Put)];
-        assert_eq!(run(&[], false, true, &tags), [(7, Keep), (3, DropHidden)]);
-        assert_eq!(run(&[], false, false, &tags), [(7, DropTombstone), (3, DropHidden)]);
+        assert_eq!(run(&[], false, true, &tags), [(7, Keep), (3, DropShadowed)]);
+        assert_eq!(run(&[], false, false, &tags), [(7, DropTombstone), (3, DropShadowed)]);
         assert_eq!(run(&[5], false, false, &tags), [(7, Keep), (3, Keep)]);
-        assert_eq!(run(&[8], true, false, &tags), [(7, DropTombstone), (3, DropHidden)]);
+        assert_eq!(run(&[8], true, false, &tags), [(7, DropTombstone), (3, DropShadowed)]);
     }
 }

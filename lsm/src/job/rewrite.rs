@@ -6,9 +6,9 @@ use crate::base::cursor::EntryCursor;
 use crate::base::error::Result;
 use crate::base::key::{Kind, Tag};
 use crate::base::merge::MergeOperator;
-use crate::job::counters::LevelWork;
-use crate::job::filtering::Filtering;
-use crate::job::operands::Operands;
+use crate::job::counters::JobStats;
+use crate::job::filter_runner::FilterRunner;
+use crate::job::operands::OperandBuffer;
 use crate::job::output::{JobContext, Output};
 use crate::job::retain::{Retain, Verdict};
 use crate::mem::large::{BytePermit, HUGE_VALUE_BYTES};
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// Bytes of input to process between two pauses, which is about 1 ms of work.
 const PAUSE_EVERY_BYTES: usize = 1 << 20;
 /// Fixed processing cost of an entry, expressed in bytes of input.
-const ENTRY_BYTES: usize = 140;
+const ENTRY_COST_BYTES: usize = 140;
 
 /// Copies of a huge value in a compaction: input block, output block and compressed output.
 const HUGE_VALUE_COPIES: u64 = 3;
@@ -29,20 +29,20 @@ const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub struct Hooks<C, B, P> {
     /// Returns true if the current table should end before a key, given the table's size in bytes.
-    pub cut_before: C,
+    pub split_before: C,
     /// Returns true if an older version of a key may exist below the output level.
-    pub covers_below: B,
+    pub may_exist_below: B,
     /// Called about once per millisecond for periodic work.
     pub pause: P,
 }
 
 /// The user-supplied code that is applied to a keyspace's entries.
 #[derive(Debug)]
-pub struct Meaning<'a> {
+pub struct UserCallbacks<'a> {
     /// The merge operator.
     pub operator: Option<Arc<dyn MergeOperator>>,
     /// The compaction filter.
-    pub filtering: &'a mut Filtering,
+    pub filter: &'a mut FilterRunner,
 }
 
 /// Reads all entries from `cursor` and writes those that `retain` keeps to `output`. Merge operands
@@ -55,14 +55,14 @@ pub fn rewrite(
     context: &JobContext,
     cursor: &mut impl EntryCursor,
     retain: &mut Retain,
-    meaning: Meaning<'_>,
+    callbacks: UserCallbacks<'_>,
     output: &mut Output<'_>,
-    work: &mut LevelWork,
+    work: &mut JobStats,
     mut hooks: Hooks<impl FnMut(&[u8], u64) -> bool, impl Fn(&[u8]) -> bool, impl Fn()>,
 ) -> Result<()> {
     let mut last_key: Vec<u8> = Vec::new();
-    let Meaning { operator, filtering } = meaning;
-    let mut operands = Operands::new(operator);
+    let UserCallbacks { operator, filter } = callbacks;
+    let mut operands = OperandBuffer::new(operator);
     let mut since_pause = 0;
     let mut permit: Option<BytePermit<'_>> = None;
     cursor.seek_to_first()?;
@@ -80,57 +80,57 @@ pub fn rewrite(
         let same_key = work.keys_in > 0 && key == &last_key[..];
         if !same_key {
             if !operands.is_empty() {
-                let base = retain.nothing_below(|| (hooks.covers_below)(&last_key));
+                let base = retain.nothing_below(|| (hooks.may_exist_below)(&last_key));
                 let base = base.then_some(None);
-                end_operands(retain, output, work, &mut operands, filtering, &last_key, base)?;
+                finish_operands(retain, output, work, &mut operands, filter, &last_key, base)?;
             }
-            if (hooks.cut_before)(key, output.table_bytes()) {
-                output.cut()?;
+            if (hooks.split_before)(key, output.table_bytes()) {
+                output.finish_table()?;
             }
             last_key.clear();
             last_key.extend_from_slice(key);
         }
         let stripe = retain.stripe();
-        let verdict = retain.decide(key, same_key, tag, || (hooks.covers_below)(key));
+        let verdict = retain.decide(key, same_key, tag, || (hooks.may_exist_below)(key));
         if !operands.is_empty() && retain.stripe() != stripe {
             // A snapshot separates the buffered operands from this entry, so they cannot be merged.
-            work.keys_written(operands.write_apart(output, key)?);
+            work.record_operands_written(operands.write_unmerged(output, key)?);
         }
         let kept = match verdict {
             Verdict::Keep => Some(tag),
-            Verdict::KeepOld => Some(Tag(u64::from(tag.kind_byte()))),
-            Verdict::DropHidden | Verdict::DropTombstone => None,
+            Verdict::KeepZeroSequence => Some(Tag(u64::from(tag.kind_byte()))),
+            Verdict::DropShadowed | Verdict::DropTombstone => None,
             Verdict::Operand => {
                 operands.push(key, tag, value);
                 None
             }
-            Verdict::Base => {
+            Verdict::MergeBase => {
                 let base = (tag.kind() == Kind::Put).then_some(value);
                 let is_merged =
-                    end_operands(retain, output, work, &mut operands, filtering, key, Some(base))?;
+                    finish_operands(retain, output, work, &mut operands, filter, key, Some(base))?;
                 (!is_merged).then_some(tag)
             }
-            Verdict::DropUnderOperands => {
-                end_operands(retain, output, work, &mut operands, filtering, key, Some(None))?;
+            Verdict::DropCoveredBase => {
+                finish_operands(retain, output, work, &mut operands, filter, key, Some(None))?;
                 None
             }
         };
-        let is_asked = filtering.is_on()
-            && matches!(verdict, Verdict::Keep | Verdict::KeepOld)
+        let should_filter = filter.is_enabled()
+            && matches!(verdict, Verdict::Keep | Verdict::KeepZeroSequence)
             && tag.kind() == Kind::Put
-            && retain.is_unseen();
-        let said = match is_asked {
-            true => filtering.ask(key, tag, value),
+            && retain.is_newer_than_snapshots();
+        let filter_verdict = match should_filter {
+            true => filter.apply(key, tag, value),
             false => FilterVerdict::Keep,
         };
-        let kept = match said {
+        let kept = match filter_verdict {
             FilterVerdict::Keep => kept.map(|tag| (tag, None)),
             FilterVerdict::Replace(value) => kept.map(|tag| (tag, Some(value))),
             FilterVerdict::Remove => {
-                let leaves_nothing =
-                    retain.has_no_snapshots() && retain.nothing_below(|| (hooks.covers_below)(key));
+                let can_drop =
+                    retain.has_no_snapshots() && retain.nothing_below(|| (hooks.may_exist_below)(key));
                 let tombstone = Tag::new(tag.sequence(), Kind::Delete);
-                (!leaves_nothing).then_some((tombstone, Some(Vec::new())))
+                (!can_drop).then_some((tombstone, Some(Vec::new())))
             }
         };
         match kept {
@@ -144,7 +144,7 @@ pub fn rewrite(
             }
         }
         work.keys_in += 1;
-        since_pause += ENTRY_BYTES + key.len() + value.len();
+        since_pause += ENTRY_COST_BYTES + key.len() + value.len();
         if since_pause >= PAUSE_EVERY_BYTES {
             since_pause = 0;
             if value.len() < HUGE_VALUE_BYTES {
@@ -152,13 +152,13 @@ pub fn rewrite(
             }
             context.check_open()?;
             (hooks.pause)();
-            context.headroom.pause();
+            context.cpu_throttle.pause();
         }
         cursor.next()?;
     }
     if !operands.is_empty() {
-        let base = retain.nothing_below(|| (hooks.covers_below)(&last_key)).then_some(None);
-        end_operands(retain, output, work, &mut operands, filtering, &last_key, base)?;
+        let base = retain.nothing_below(|| (hooks.may_exist_below)(&last_key)).then_some(None);
+        finish_operands(retain, output, work, &mut operands, filter, &last_key, base)?;
     }
     Ok(())
 }
@@ -191,34 +191,34 @@ fn wait_for_memory<'a>(
 /// none. The merged value is passed to the compaction filter, which would otherwise never see a key
 /// that keeps receiving operands.
 #[cold]
-fn end_operands(
+fn finish_operands(
     retain: &Retain,
     output: &mut Output<'_>,
-    work: &mut LevelWork,
-    operands: &mut Operands,
-    filtering: &mut Filtering,
+    work: &mut JobStats,
+    operands: &mut OperandBuffer,
+    filter: &mut FilterRunner,
     key: &[u8],
     base: Option<Option<&[u8]>>,
 ) -> Result<bool> {
     if let Some(base) = base
         && let Some((tag, value)) = operands.take_value(key, base)?
     {
-        let said = match filtering.is_on() && retain.is_unseen() {
-            true => filtering.ask(key, tag, &value),
+        let filter_verdict = match filter.is_enabled() && retain.is_newer_than_snapshots() {
+            true => filter.apply(key, tag, &value),
             false => FilterVerdict::Keep,
         };
-        match said {
-            FilterVerdict::Keep => output.add(key, retain.tag_of_value(tag), &value)?,
-            FilterVerdict::Replace(value) => output.add(key, retain.tag_of_value(tag), &value)?,
+        match filter_verdict {
+            FilterVerdict::Keep => output.add(key, retain.merged_value_tag(tag), &value)?,
+            FilterVerdict::Replace(value) => output.add(key, retain.merged_value_tag(tag), &value)?,
             // An older version may exist below, so write a tombstone. If there is none, the next
             // compaction drops the tombstone.
             FilterVerdict::Remove => {
                 output.add(key, Tag::new(tag.sequence(), Kind::Delete), &[])?
             }
         }
-        work.keys_written(1);
+        work.record_operands_written(1);
         return Ok(true);
     }
-    work.keys_written(operands.write_apart(output, key)?);
+    work.record_operands_written(operands.write_unmerged(output, key)?);
     Ok(false)
 }

@@ -51,7 +51,7 @@ pub(super) const UNIT_BYTES: usize = 8;
 pub const ARENA_BYTES_MAX: usize = UNIT_BYTES << 32;
 
 /// Mappings of at least this size request huge pages.
-const HUGE_FROM_BYTES: usize = 4 << 20;
+const HUGE_MAPPING_BYTES_MIN: usize = 4 << 20;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 const PAGE_BYTES: usize = 4096;
 
@@ -59,7 +59,7 @@ const PAGE_BYTES: usize = 4096;
 #[derive(Debug)]
 pub struct ArenaPool {
     arena_bytes: usize,
-    keep: usize,
+    spares_max: usize,
     spares: Mutex<Vec<Region>>,
     resident: AtomicUsize,
 }
@@ -67,11 +67,11 @@ pub struct ArenaPool {
 impl ArenaPool {
     /// Creates a pool of arenas of `arena_bytes` each (rounded up to whole pages) that keeps up to
     /// `spares_max` spare mappings. No memory is mapped yet.
-    pub fn new(arena_bytes: usize, keep: usize) -> Arc<ArenaPool> {
+    pub fn new(arena_bytes: usize, spares_max: usize) -> Arc<ArenaPool> {
         let arena_bytes = arena_bytes.clamp(PAGE_BYTES, ARENA_BYTES_MAX);
         Arc::new(ArenaPool {
             arena_bytes: Region::round_up(arena_bytes),
-            keep,
+            spares_max,
             spares: Mutex::new(Vec::new()),
             resident: AtomicUsize::new(0),
         })
@@ -87,7 +87,7 @@ impl ArenaPool {
     /// is safe to retry.
     pub fn take(self: &Arc<Self>, bytes_min: usize) -> Result<Arc<Arena>> {
         let region = if bytes_min <= self.arena_bytes {
-            match take_warmest(&mut self.spares.lock()) {
+            match take_most_resident(&mut self.spares.lock()) {
                 Some(region) => region,
                 None => Region::map(self.arena_bytes)?,
             }
@@ -101,10 +101,10 @@ impl ArenaPool {
         Ok(Arc::new(Arena {
             pool: Arc::clone(self),
             region: ManuallyDrop::new(region),
-            writer: WriterLine {
+            writer: WriterState {
                 cursor: AtomicUsize::new(0),
                 reserved: AtomicUsize::new(0),
-                applying: AtomicBool::new(false),
+                is_guard_held: AtomicBool::new(false),
             },
         }))
     }
@@ -116,7 +116,7 @@ impl ArenaPool {
 
     /// Returns the pool's target size: the spares plus one arena in use.
     fn resident_max(&self) -> usize {
-        (self.keep + 1) * self.arena_bytes
+        (self.spares_max + 1) * self.arena_bytes
     }
 
     /// Pre-faults every page of one spare arena, mapping it first if needed, so that puts into it
@@ -128,10 +128,10 @@ impl ArenaPool {
     pub fn prepare(&self) {
         let taken = {
             let mut spares = self.spares.lock();
-            if self.keep == 0 || spares.iter().any(|spare| spare.touched() == spare.bytes) {
+            if self.spares_max == 0 || spares.iter().any(|spare| spare.touched() == spare.bytes) {
                 return;
             }
-            take_warmest(&mut spares)
+            take_most_resident(&mut spares)
         };
         // If the pool is at its target size, the next flush will free an arena to use as a spare.
         let is_full = self.resident_bytes() + self.arena_bytes > self.resident_max();
@@ -142,13 +142,13 @@ impl ArenaPool {
             return;
         };
         region.touch_all();
-        self.note_touched(&region, region.bytes);
-        self.give_back(region);
+        self.record_touched(&region, region.bytes);
+        self.recycle(region);
     }
 
     /// Raises the high-water mark of `region` to `end` bytes, rounded up to its page size.
     #[cold]
-    fn note_touched(&self, region: &Region, end: usize) {
+    fn record_touched(&self, region: &Region, end: usize) {
         let before = region.touched();
         let after = end.next_multiple_of(region.page_bytes).min(region.bytes);
         if after > before {
@@ -159,12 +159,12 @@ impl ArenaPool {
 
     /// Keeps a standard-size region as a spare, and unmaps the least resident spare if the pool is
     /// then too large. An oversized region is always unmapped.
-    fn give_back(&self, region: Region) {
+    fn recycle(&self, region: Region) {
         let surplus = if region.bytes == self.arena_bytes {
             let mut spares = self.spares.lock();
             spares.push(region);
-            let too_many = spares.len() > self.keep || self.resident_bytes() > self.resident_max();
-            if too_many { take_coldest(&mut spares) } else { None }
+            let too_many = spares.len() > self.spares_max || self.resident_bytes() > self.resident_max();
+            if too_many { take_least_resident(&mut spares) } else { None }
         } else {
             Some(region)
         };
@@ -174,12 +174,12 @@ impl ArenaPool {
     }
 }
 
-fn take_warmest(spares: &mut Vec<Region>) -> Option<Region> {
+fn take_most_resident(spares: &mut Vec<Region>) -> Option<Region> {
     let index = (0..spares.len()).max_by_key(|&index| spares[index].touched())?;
     Some(spares.swap_remove(index))
 }
 
-fn take_coldest(spares: &mut Vec<Region>) -> Option<Region> {
+fn take_least_resident(spares: &mut Vec<Region>) -> Option<Region> {
     let index = (0..spares.len()).min_by_key(|&index| spares[index].touched())?;
     Some(spares.swap_remove(index))
 }
@@ -189,16 +189,16 @@ fn take_coldest(spares: &mut Vec<Region>) -> Option<Region> {
 pub struct Arena {
     pool: Arc<ArenaPool>,
     region: ManuallyDrop<Region>,
-    writer: WriterLine,
+    writer: WriterState,
 }
 
 /// The fields that every insert modifies. They are aligned to avoid false sharing with readers.
 #[derive(Debug)]
 #[repr(align(128))]
-struct WriterLine {
+struct WriterState {
     cursor: AtomicUsize,
     reserved: AtomicUsize,
-    applying: AtomicBool,
+    is_guard_held: AtomicBool,
 }
 
 impl Arena {
@@ -219,10 +219,10 @@ impl Arena {
 
     /// Acquires the exclusive right to allocate. Panics if another guard exists.
     #[inline]
-    pub(super) fn applier(&self) -> Applier<'_> {
-        let others = self.writer.applying.swap(true, Ordering::Acquire);
-        assert!(!others, "two threads insert into one arena at once; the commit lock must be held");
-        Applier { arena: self }
+    pub(super) fn writer_guard(&self) -> WriterGuard<'_> {
+        let was_held = self.writer.is_guard_held.swap(true, Ordering::Acquire);
+        assert!(!was_held, "two threads insert into one arena at once; the commit lock must be held");
+        WriterGuard { arena: self }
     }
 
     /// Returns the page-aligned address of offset 0.
@@ -236,17 +236,17 @@ impl Drop for Arena {
     fn drop(&mut self) {
         // SAFETY: the region is taken once, here, and not used afterwards.
         let region = unsafe { ManuallyDrop::take(&mut self.region) };
-        self.pool.give_back(region);
+        self.pool.recycle(region);
     }
 }
 
 /// The exclusive right to allocate from an arena and to modify the structures in it.
 #[derive(Debug)]
-pub(super) struct Applier<'a> {
+pub(super) struct WriterGuard<'a> {
     arena: &'a Arena,
 }
 
-impl Deref for Applier<'_> {
+impl Deref for WriterGuard<'_> {
     type Target = Arena;
 
     #[inline]
@@ -255,7 +255,7 @@ impl Deref for Applier<'_> {
     }
 }
 
-impl Applier<'_> {
+impl WriterGuard<'_> {
     /// Allocates `bytes` (a multiple of 8) aligned to `align` (a power of two from 8 to 4096).
     /// Returns `None` if there is not enough unreserved space.
     #[inline]
@@ -270,7 +270,7 @@ impl Applier<'_> {
         }
         writer.cursor.store(end, Ordering::Relaxed);
         if end > region.touched() {
-            self.arena.pool.note_touched(region, end);
+            self.arena.pool.record_touched(region, end);
         }
         // SAFETY: `start <= end <= region.bytes`, so the pointer stays within the mapping.
         Some(unsafe { region.base.add(start) })
@@ -299,10 +299,10 @@ impl Applier<'_> {
     }
 }
 
-impl Drop for Applier<'_> {
+impl Drop for WriterGuard<'_> {
     #[inline]
     fn drop(&mut self) {
-        self.arena.writer.applying.store(false, Ordering::Release);
+        self.arena.writer.is_guard_held.store(false, Ordering::Release);
     }
 }
 
@@ -328,7 +328,7 @@ impl Region {
     }
 
     fn round_up(bytes: usize) -> usize {
-        let page = if bytes >= HUGE_FROM_BYTES { HUGE_PAGE_BYTES } else { PAGE_BYTES };
+        let page = if bytes >= HUGE_MAPPING_BYTES_MIN { HUGE_PAGE_BYTES } else { PAGE_BYTES };
         bytes.checked_next_multiple_of(page).unwrap_or(usize::MAX)
     }
 
@@ -337,7 +337,7 @@ impl Region {
         if bytes > ARENA_BYTES_MAX {
             return Err(failed(std::io::Error::from(std::io::ErrorKind::OutOfMemory)));
         }
-        let huge = bytes >= HUGE_FROM_BYTES;
+        let huge = bytes >= HUGE_MAPPING_BYTES_MIN;
         let (base, huge) = system::map(bytes, if huge { HUGE_PAGE_BYTES } else { PAGE_BYTES })
             .map(|base| (base, huge && system::advise_huge(base, bytes)))
             .map_err(failed)?;
@@ -370,13 +370,13 @@ mod system {
 
     /// Maps `bytes` of private anonymous memory aligned to `align`, a multiple of the page size.
     pub(super) fn map(bytes: usize, align: usize) -> io::Result<NonNull<u8>> {
-        let whole = bytes + align;
+        let padded_bytes = bytes + align;
         // SAFETY: an anonymous mapping at an address chosen by the kernel affects no existing
         // memory.
         let start = unsafe {
             libc::mmap(
                 ptr::null_mut(),
-                whole,
+                padded_bytes,
                 libc::PROT_READ | libc::PROT_WRITE,
                 libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE,
                 -1,
@@ -455,12 +455,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_database_does_not_pay_for_a_whole_arena() {
+    fn only_allocated_pages_are_resident() {
         // Invariant 2: only allocated memory is resident and counted.
         let pool = ArenaPool::new(64 << 10, 2);
         let arena = pool.take(1).unwrap();
         assert_eq!((arena.used(), arena.capacity(), pool.resident_bytes()), (0, 64 << 10, 0));
-        arena.applier().allocate(100 * 8, 8).unwrap();
+        arena.writer_guard().allocate(100 * 8, 8).unwrap();
         assert_eq!((arena.used(), pool.resident_bytes()), (800, 4096));
         drop(arena);
         assert_eq!(pool.resident_bytes(), 4096);
@@ -475,15 +475,15 @@ mod tests {
         // Invariant 1. Other tests rely on this to show that stale bytes are never read.
         let pool = ArenaPool::new(1 << 16, 1);
         let arena = pool.take(0).unwrap();
-        let place = arena.applier().allocate(8, 8).unwrap();
+        let pointer = arena.writer_guard().allocate(8, 8).unwrap();
         // SAFETY: these 8 bytes were just allocated.
-        unsafe { place.write_bytes(0xee, 8) };
+        unsafe { pointer.write_bytes(0xee, 8) };
         drop(arena);
         let arena = pool.take(0).unwrap();
         assert_eq!(arena.used(), 0);
-        let place = arena.applier().allocate(8, 8).unwrap();
+        let pointer = arena.writer_guard().allocate(8, 8).unwrap();
         // SAFETY: the recycled arena returns the same address, which was initialised above.
-        assert_eq!(unsafe { place.read() }, 0xee);
+        assert_eq!(unsafe { pointer.read() }, 0xee);
     }
 
     #[test]
@@ -491,7 +491,7 @@ mod tests {
         let pool = ArenaPool::new(1 << 16, 2);
         let arena = pool.take((1 << 16) + 1).unwrap();
         assert!(arena.capacity() > 1 << 16);
-        arena.applier().allocate(1 << 16, 4096).unwrap();
+        arena.writer_guard().allocate(1 << 16, 4096).unwrap();
         assert_eq!(pool.resident_bytes(), 1 << 16);
         drop(arena);
         assert_eq!(pool.resident_bytes(), 0);
@@ -508,11 +508,11 @@ mod tests {
     }
 
     #[test]
-    fn the_pool_keeps_no_more_than_it_was_told() {
+    fn pool_respects_its_spare_limit() {
         let pool = ArenaPool::new(1 << 16, 1);
         let (first, second) = (pool.take(0).unwrap(), pool.take(0).unwrap());
-        first.applier().allocate(8192, 8).unwrap();
-        second.applier().allocate(4096, 8).unwrap();
+        first.writer_guard().allocate(8192, 8).unwrap();
+        second.writer_guard().allocate(4096, 8).unwrap();
         drop(first);
         drop(second);
         assert_eq!(pool.resident_bytes(), 8192, "the less resident spare must be unmapped");
@@ -522,34 +522,34 @@ mod tests {
     fn reserved_bytes_cannot_be_allocated() {
         let pool = ArenaPool::new(4096, 0);
         let arena = pool.take(0).unwrap();
-        let applier = arena.applier();
-        applier.reserve(96);
+        let guard = arena.writer_guard();
+        guard.reserve(96);
         assert_eq!(arena.used(), 96);
-        assert!(applier.allocate(4096, 8).is_none());
-        assert!(!applier.has_room(4001) && applier.has_room(4000));
-        applier.allocate(4000, 8).unwrap();
-        assert!(applier.allocate(8, 8).is_none());
-        applier.release(96);
-        applier.allocate(96, 8).unwrap();
-        assert!(!applier.has_room(1));
+        assert!(guard.allocate(4096, 8).is_none());
+        assert!(!guard.has_room(4001) && guard.has_room(4000));
+        guard.allocate(4000, 8).unwrap();
+        assert!(guard.allocate(8, 8).is_none());
+        guard.release(96);
+        guard.allocate(96, 8).unwrap();
+        assert!(!guard.has_room(1));
     }
 
     #[test]
     #[cfg(not(miri))]
     fn a_large_arena_is_aligned_for_huge_pages() {
-        let pool = ArenaPool::new(HUGE_FROM_BYTES, 1);
+        let pool = ArenaPool::new(HUGE_MAPPING_BYTES_MIN, 1);
         let arena = pool.take(0).unwrap();
         assert_eq!(arena.base().addr().get() % HUGE_PAGE_BYTES, 0);
-        arena.applier().allocate(8, 8).unwrap();
+        arena.writer_guard().allocate(8, 8).unwrap();
         assert!(pool.resident_bytes() <= HUGE_PAGE_BYTES);
     }
 
     #[test]
     #[should_panic(expected = "two threads insert")]
-    fn a_second_applier_is_a_programmer_error() {
+    fn second_writer_guard_panics() {
         let pool = ArenaPool::new(4096, 0);
         let arena = pool.take(0).unwrap();
-        let _first = arena.applier();
-        let _second = arena.applier();
+        let _first = arena.writer_guard();
+        let _second = arena.writer_guard();
     }
 }

@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 
 /// A category of memory use other than the block cache.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Use {
+pub enum MemoryCategory {
     /// Memtables and their arenas.
     Memtables = 0,
     /// Filters and indexes of open tables.
@@ -25,15 +25,15 @@ pub enum Use {
     Jobs = 2,
 }
 
-const USE_COUNT: usize = 3;
+const CATEGORY_COUNT: usize = 3;
 /// The cache's minimum capacity is the limit divided by this.
-const CACHE_SHARE_MIN: u64 = 16;
+const CACHE_MIN_DIVISOR: u64 = 16;
 /// The cache is resized only for changes above the limit divided by this, because resizing takes
 /// all of its locks.
-const STEP_SHARE: u64 = 128;
+const RESIZE_STEP_DIVISOR: u64 = 128;
 /// Compactions of huge values run concurrently while their buffers fit in the limit divided by
 /// this.
-const HUGE_VALUE_SHARE: u64 = 4;
+const HUGE_VALUE_DIVISOR: u64 = 4;
 /// Blocks up to this size are cached under any limit.
 const CACHEABLE_BYTES_MIN: u64 = 1 << 20;
 
@@ -45,9 +45,9 @@ pub(crate) trait CapacityListener: Send + Sync {
 /// The memory limit of a database and the usage in each category.
 pub struct MemoryBudget {
     limit: u64,
-    used: [AtomicU64; USE_COUNT],
+    used: [AtomicU64; CATEGORY_COUNT],
     /// The capacity that was last reported to the listener.
-    told: AtomicU64,
+    reported_capacity: AtomicU64,
     listener: Mutex<Option<Weak<dyn CapacityListener>>>,
     huge_values: ByteSemaphore,
 }
@@ -57,23 +57,23 @@ impl MemoryBudget {
     pub fn new(limit: u64) -> Arc<MemoryBudget> {
         Arc::new(MemoryBudget {
             limit,
-            used: [const { AtomicU64::new(0) }; USE_COUNT],
-            told: AtomicU64::new(limit),
+            used: [const { AtomicU64::new(0) }; CATEGORY_COUNT],
+            reported_capacity: AtomicU64::new(limit),
             listener: Mutex::new(None),
-            huge_values: ByteSemaphore::new(limit / HUGE_VALUE_SHARE),
+            huge_values: ByteSemaphore::new(limit / HUGE_VALUE_DIVISOR),
         })
     }
 
     /// Charges `bytes` to a category. The returned charge can be resized later.
-    pub fn charge(self: &Arc<Self>, used_for: Use, bytes: u64) -> Charge {
-        let mut charge = Charge { budget: Arc::clone(self), used_for, bytes: 0 };
+    pub fn charge(self: &Arc<Self>, category: MemoryCategory, bytes: u64) -> Charge {
+        let mut charge = Charge { budget: Arc::clone(self), category, bytes: 0 };
         charge.set(bytes);
         charge
     }
 
     /// Returns the bytes charged to one category.
-    pub fn used(&self, used_for: Use) -> u64 {
-        self.used[used_for as usize].load(Ordering::Relaxed)
+    pub fn used(&self, category: MemoryCategory) -> u64 {
+        self.used[category as usize].load(Ordering::Relaxed)
     }
 
     /// Returns the limit in bytes.
@@ -84,12 +84,12 @@ impl MemoryBudget {
     /// Returns the bytes available to the block cache.
     pub fn cache_capacity(&self) -> u64 {
         let charged = self.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
-        self.limit.saturating_sub(charged).max(self.limit / CACHE_SHARE_MIN)
+        self.limit.saturating_sub(charged).max(self.limit / CACHE_MIN_DIVISOR)
     }
 
     /// Returns true if a block of `bytes` may be cached. A larger one would evict too many others.
     pub(crate) fn is_cacheable(&self, bytes: usize) -> bool {
-        bytes as u64 <= (self.limit / CACHE_SHARE_MIN).max(CACHEABLE_BYTES_MIN)
+        bytes as u64 <= (self.limit / CACHE_MIN_DIVISOR).max(CACHEABLE_BYTES_MIN)
     }
 
     /// Returns the semaphore that a compaction holds while it rewrites huge values.
@@ -99,18 +99,18 @@ impl MemoryBudget {
 
     pub(crate) fn set_listener(&self, listener: Weak<dyn CapacityListener>) {
         *self.listener.lock() = Some(listener);
-        self.told.store(self.cache_capacity(), Ordering::Relaxed);
+        self.reported_capacity.store(self.cache_capacity(), Ordering::Relaxed);
     }
 
-    fn tell(&self) {
-        let step = self.limit / STEP_SHARE;
-        if self.cache_capacity().abs_diff(self.told.load(Ordering::Relaxed)) <= step {
+    fn notify_listener(&self) {
+        let step = self.limit / RESIZE_STEP_DIVISOR;
+        if self.cache_capacity().abs_diff(self.reported_capacity.load(Ordering::Relaxed)) <= step {
             return;
         }
         let listener = self.listener.lock();
         // Read the capacity under the lock, so that concurrent changes are reported in order.
         let capacity = self.cache_capacity();
-        self.told.store(capacity, Ordering::Relaxed);
+        self.reported_capacity.store(capacity, Ordering::Relaxed);
         if let Some(listener) = listener.as_ref().and_then(Weak::upgrade) {
             listener.capacity_changed(capacity);
         }
@@ -132,7 +132,7 @@ impl std::fmt::Debug for MemoryBudget {
 #[derive(Debug)]
 pub struct Charge {
     budget: Arc<MemoryBudget>,
-    used_for: Use,
+    category: MemoryCategory,
     bytes: u64,
 }
 
@@ -149,14 +149,14 @@ impl Charge {
         if bytes == self.bytes {
             return;
         }
-        let used = &self.budget.used[self.used_for as usize];
+        let used = &self.budget.used[self.category as usize];
         if bytes >= self.bytes {
             used.fetch_add(bytes - self.bytes, Ordering::Relaxed);
         } else {
             used.fetch_sub(self.bytes - bytes, Ordering::Relaxed);
         }
         self.bytes = bytes;
-        self.budget.tell();
+        self.budget.notify_listener();
     }
 }
 
@@ -171,17 +171,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dropped_charge_leaves_nothing_behind() {
+    fn dropped_charge_releases_its_bytes() {
         let budget = MemoryBudget::new(1000);
-        let mut first = budget.charge(Use::Memtables, 300);
-        let second = budget.charge(Use::TableMetadata, 100);
+        let mut first = budget.charge(MemoryCategory::Memtables, 300);
+        let second = budget.charge(MemoryCategory::TableMetadata, 100);
         assert_eq!(budget.cache_capacity(), 600);
         first.set(900);
-        assert_eq!((budget.used(Use::Memtables), budget.cache_capacity()), (900, 62));
+        assert_eq!((budget.used(MemoryCategory::Memtables), budget.cache_capacity()), (900, 62));
         first.set(10);
         drop(second);
         assert_eq!(budget.cache_capacity(), 990);
         drop(first);
-        assert_eq!((budget.used(Use::Memtables), budget.cache_capacity()), (0, 1000));
+        assert_eq!((budget.used(MemoryCategory::Memtables), budget.cache_capacity()), (0, 1000));
     }
 }

@@ -18,14 +18,14 @@ use std::ptr::NonNull;
 use crate::base::key::Tag;
 use crate::base::prefetch::prefetch;
 use crate::base::sync::Access;
-use crate::mem::arena::{Applier, Arena, UNIT_BYTES};
+use crate::mem::arena::{WriterGuard, Arena, UNIT_BYTES};
 
 /// The offset of the `Access` race detector, which is zero-sized except under loom.
-const ACCESS_AT: usize = 16;
-const HEADER_BYTES: usize = ACCESS_AT + size_of::<Access>();
+const ACCESS_OFFSET: usize = 16;
+const HEADER_BYTES: usize = ACCESS_OFFSET + size_of::<Access>();
 
 /// The offset of an entry in its arena, in units of 8 bytes.
-pub(super) type EntryUnit = u32;
+pub(super) type EntryOffset = u32;
 
 /// A reference to an entry, valid while its arena is borrowed.
 #[derive(Clone, Copy)]
@@ -46,51 +46,51 @@ impl<'a> Entry<'a> {
     /// `write` must have returned `offset` for the arena at `base`. That arena must live for `'a`,
     /// and the write must happen-before this call.
     #[inline]
-    pub(super) unsafe fn at(base: NonNull<u8>, unit: EntryUnit) -> Entry<'a> {
+    pub(super) unsafe fn at(base: NonNull<u8>, offset: EntryOffset) -> Entry<'a> {
         // SAFETY: the caller guarantees that the offset refers to a fully written entry in a live
         // arena.
-        unsafe { base.add(unit as usize * UNIT_BYTES + ACCESS_AT).cast::<Access>().as_ref() }
+        unsafe { base.add(offset as usize * UNIT_BYTES + ACCESS_OFFSET).cast::<Access>().as_ref() }
             .read();
         // SAFETY: the caller guarantees that the offset is within the arena.
-        Entry { at: unsafe { base.add(unit as usize * UNIT_BYTES) }, arena: PhantomData }
+        Entry { at: unsafe { base.add(offset as usize * UNIT_BYTES) }, arena: PhantomData }
     }
 
     /// Writes an entry and returns its offset, or `None` if the arena is full. The key and value
     /// lengths must be within the crate's limits.
     #[inline]
     pub(super) fn write(
-        applier: &Applier<'_>,
+        guard: &WriterGuard<'_>,
         key: &[u8],
         tag: Tag,
         value: &[u8],
-    ) -> Option<EntryUnit> {
-        let at = applier.allocate(Self::bytes(key.len(), value.len()), UNIT_BYTES)?;
+    ) -> Option<EntryOffset> {
+        let at = guard.allocate(Self::bytes(key.len(), value.len()), UNIT_BYTES)?;
         // SAFETY: `allocate` returned 8-byte-aligned space for the header, key and value, and the
         // entry is not yet visible to readers.
         unsafe {
             at.cast::<u64>().write(tag.0);
             at.add(8).cast::<u32>().write(key.len() as u32);
             at.add(12).cast::<u32>().write(value.len() as u32);
-            at.add(ACCESS_AT).cast::<Access>().write(Access::written());
+            at.add(ACCESS_OFFSET).cast::<Access>().write(Access::written());
             let key_at = at.add(HEADER_BYTES).as_ptr();
             key_at.copy_from_nonoverlapping(key.as_ptr(), key.len());
             key_at.add(key.len()).copy_from_nonoverlapping(value.as_ptr(), value.len());
         }
-        Some(((at.addr().get() - applier.base().addr().get()) / UNIT_BYTES) as EntryUnit)
+        Some(((at.addr().get() - guard.base().addr().get()) / UNIT_BYTES) as EntryOffset)
     }
 
     /// Prefetches the first 3 cache lines of an entry, which cover all of it if the value is 100
     /// bytes.
     #[inline]
-    pub(super) fn prefetch(base: NonNull<u8>, unit: EntryUnit) {
-        let at = base.as_ptr().wrapping_add(unit as usize * UNIT_BYTES);
+    pub(super) fn prefetch(base: NonNull<u8>, offset: EntryOffset) {
+        let at = base.as_ptr().wrapping_add(offset as usize * UNIT_BYTES);
         (0..3).for_each(|line| prefetch(at.wrapping_add(64 * line)));
     }
 
     /// Prefetches the first 4 cache lines of an entry, for a caller that will read a small value.
     #[inline]
-    pub(super) fn prefetch_with_value(base: NonNull<u8>, unit: EntryUnit) {
-        let at = base.as_ptr().wrapping_add(unit as usize * UNIT_BYTES);
+    pub(super) fn prefetch_with_value(base: NonNull<u8>, offset: EntryOffset) {
+        let at = base.as_ptr().wrapping_add(offset as usize * UNIT_BYTES);
         (0..4).for_each(|line| prefetch(at.wrapping_add(64 * line)));
     }
 

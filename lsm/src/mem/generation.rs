@@ -30,7 +30,7 @@ pub struct Generation {
 }
 
 /// A generation is full when its range deletes exceed its capacity divided by this.
-const RANGE_SHARE: u64 = 8;
+const RANGE_DELETE_DIVISOR: u64 = 8;
 
 /// Mixes the keyspace into a key's hash, because all keyspaces share one filter.
 #[inline]
@@ -73,7 +73,7 @@ impl Generation {
         value: &[u8],
     ) -> Option<bool> {
         let memtable = self.memtable(keyspace)?;
-        self.prefetch(keyspace, hash);
+        self.prefetch_filter(keyspace, hash);
         // A merge operand cannot satisfy a read by itself. It is indexed only to displace an older
         // version of its key, which is unnecessary if the memtable holds only operands.
         let is_indexed = tag.kind() != Kind::Merge || !memtable.has_only_operands();
@@ -101,13 +101,13 @@ impl Generation {
         hash: u64,
         sequence: SequenceNumber,
     ) -> Option<(Tag, &[u8])> {
-        let unit = self.index.get(keyspace, hash)?;
+        let offset = self.index.get(keyspace, hash)?;
         // SAFETY: the index holds only offsets of entries in this arena. They are stored with
         // Release after the entry is written, and loaded with Acquire. The loom models of the `db`
         // module check this.
-        let entry = unsafe { Entry::at(self.arena.base(), unit) };
-        let is_it = entry.tag().sequence() <= sequence && entry.key() == key;
-        is_it.then(|| (entry.tag(), entry.value()))
+        let entry = unsafe { Entry::at(self.arena.base(), offset) };
+        let is_match = entry.tag().sequence() <= sequence && entry.key() == key;
+        is_match.then(|| (entry.tag(), entry.value()))
     }
 
     /// Prefetches the index bucket, the first memory that [`get_indexed`](Self::get_indexed) reads.
@@ -120,8 +120,8 @@ impl Generation {
     /// bucket.
     #[inline]
     pub fn prefetch_entry(&self, keyspace: KeyspaceId, hash: u64) {
-        if let Some(unit) = self.index.get(keyspace, hash) {
-            Entry::prefetch_with_value(self.arena.base(), unit);
+        if let Some(offset) = self.index.get(keyspace, hash) {
+            Entry::prefetch_with_value(self.arena.base(), offset);
         }
     }
 
@@ -133,11 +133,11 @@ impl Generation {
         start: &[u8],
         end: &[u8],
         sequence: SequenceNumber,
-        unseen_from: SequenceNumber,
+        coalesce_from: SequenceNumber,
     ) -> Option<()> {
         let memtable = self.memtable(keyspace)?;
         let before = memtable.range_bytes();
-        memtable.delete_range(start, end, sequence, unseen_from);
+        memtable.delete_range(start, end, sequence, coalesce_from);
         let others = self.range_bytes() - before;
         // Relaxed is enough: there is one writer, and publishing the sequence number also publishes
         // this store.
@@ -155,20 +155,20 @@ impl Generation {
     #[inline]
     pub fn has_room(&self, cost: usize) -> bool {
         self.capacity() - self.used() >= cost
-            && self.range_bytes() <= self.capacity() as u64 / RANGE_SHARE
+            && self.range_bytes() <= self.capacity() as u64 / RANGE_DELETE_DIVISOR
     }
 
     /// Prefetches the filter word that [`may_contain`](Self::may_contain) reads.
     #[inline]
-    pub fn prefetch(&self, keyspace: KeyspaceId, hash: u64) {
+    pub fn prefetch_filter(&self, keyspace: KeyspaceId, hash: u64) {
         self.filter.prefetch(filter_hash(keyspace, hash));
     }
 
     /// Checks the Bloom filter. Returns false only if the keyspace's memtable has no published
     /// version of a key with this hash.
     #[inline]
-    pub fn may_hold(&self, keyspace: KeyspaceId, hash: u64) -> bool {
-        self.filter.may_hold(filter_hash(keyspace, hash))
+    pub fn may_contain(&self, keyspace: KeyspaceId, hash: u64) -> bool {
+        self.filter.may_contain(filter_hash(keyspace, hash))
     }
 
     /// Iterates over all keyspaces and their memtables.
@@ -229,30 +229,30 @@ mod tests {
     use crate::mem::arena::ArenaPool;
 
     #[test]
-    fn the_index_shows_no_other_key_keyspace_or_version_than_a_search() {
+    fn index_hits_agree_with_skiplist_search() {
         let arena = ArenaPool::new(256 << 10, 0).take(0).expect("failed to allocate an arena");
         let generation = Generation::new(1, arena, &[const { Vec::new() }; 3]);
         let mut random = Random::new(1);
         // These hashes collide within and across keyspaces, and some map past the last bucket.
-        let draw = |random: &mut Random| {
+        let random_key = |random: &mut Random| {
             let (keyspace, number) = (KeyspaceId(random.below(3) as u32), random.below(12));
             (keyspace, number.to_be_bytes(), u64::MAX - (number << 52) - ((number % 3) << 30))
         };
-        let mut known_count = 0;
+        let mut hit_count = 0;
         for sequence in 1..1000_u64 {
-            let (keyspace, key, hash) = draw(&mut random);
+            let (keyspace, key, hash) = random_key(&mut random);
             let kind = if sequence < 50 || random.one_in(3) { Kind::Merge } else { Kind::Put };
             let (tag, value) = (Tag::new(sequence, kind), sequence.to_le_bytes());
             assert_eq!(generation.insert(keyspace, &key, hash, tag, &value), Some(true));
-            let (keyspace, key, hash) = draw(&mut random);
+            let (keyspace, key, hash) = random_key(&mut random);
             for bound in [sequence, sequence.saturating_sub(5)] {
-                let Some(known) = generation.get_indexed(keyspace, &key, hash, bound) else {
+                let Some(hit) = generation.get_indexed(keyspace, &key, hash, bound) else {
                     continue;
                 };
-                assert_eq!(Some(known), generation.memtables[keyspace.0 as usize].get(&key, bound));
-                known_count += 1;
+                assert_eq!(Some(hit), generation.memtables[keyspace.0 as usize].get(&key, bound));
+                hit_count += 1;
             }
         }
-        assert!(known_count > 100, "only {known_count} index hits");
+        assert!(hit_count > 100, "only {hit_count} index hits");
     }
 }

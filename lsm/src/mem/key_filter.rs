@@ -65,7 +65,7 @@ impl KeyFilter {
 
     /// Returns false only if the key was never added.
     #[inline]
-    pub(super) fn may_hold(&self, hash: u64) -> bool {
+    pub(super) fn may_contain(&self, hash: u64) -> bool {
         let bits = Self::bits(hash);
         self.word(hash).load(Ordering::Relaxed) & bits == bits
     }
@@ -77,14 +77,14 @@ mod tests {
     use crate::base::hash::key_hash;
 
     #[test]
-    fn every_added_key_may_be_there_and_few_others() {
+    fn no_false_negatives_and_few_false_positives() {
         let filter = KeyFilter::new(1 << 20);
         // Fill the filter to its design load. A 100-byte entry uses about 175 arena bytes.
         let hashes: Vec<u64> = (0..6000_u64).map(|i| key_hash(&i.to_be_bytes())).collect();
         hashes.iter().for_each(|&hash| filter.add(hash));
-        assert!(hashes.iter().all(|&hash| filter.may_hold(hash)));
+        assert!(hashes.iter().all(|&hash| filter.may_contain(hash)));
         let others = (6000..106_000_u64).map(|i| key_hash(&i.to_be_bytes()));
-        let wrong = others.filter(|&hash| filter.may_hold(hash)).count();
-        assert!(wrong < 3000, "{wrong} false positives in 100,000 lookups");
+        let false_positives = others.filter(|&hash| filter.may_contain(hash)).count();
+        assert!(false_positives < 3000, "{false_positives} false positives in 100,000 lookups");
     }
 }

@@ -19,7 +19,7 @@ use crate::base::key::KeyspaceId;
 use crate::base::prefetch::prefetch;
 use crate::base::sync::fine::{AtomicU32, Ordering};
 use crate::mem::arena::UNIT_BYTES;
-use crate::mem::entry::EntryUnit;
+use crate::mem::entry::EntryOffset;
 use std::hint::select_unpredictable;
 
 /// The number of slots per bucket. It is smaller under loom, where every load multiplies the
@@ -85,24 +85,24 @@ impl KeyIndex {
     /// Records `entry` as the newest version of a key. Must be called after the entry is written
     /// and before its sequence number is published. Calls must not be concurrent.
     #[inline]
-    pub(super) fn set(&self, keyspace: KeyspaceId, hash: u64, entry: EntryUnit) {
+    pub(super) fn set(&self, keyspace: KeyspaceId, hash: u64, entry: EntryOffset) {
         debug_assert!(entry < self.entry_mask);
         let Some(Bucket(slots)) = self.bucket(keyspace, hash) else { return };
         // Choose the key's own slot, else an empty one, else the oldest. Slots fill from the front
         // and are never cleared, so the key's own slot precedes any empty one.
-        let first = (0..WAYS).fold(u64::MAX, |first, way| {
+        let best = (0..WAYS).fold(u64::MAX, |best, way| {
             let slot = slots[way].load(Ordering::Relaxed);
             let rank =
                 select_unpredictable(self.has_fingerprint(slot, hash), 0, slot & self.entry_mask);
-            first.min(u64::from(rank) << 8 | way as u64)
+            best.min(u64::from(rank) << 8 | way as u64)
         });
-        slots[usize::from(first as u8)]
+        slots[usize::from(best as u8)]
             .store(hash as u32 & !self.entry_mask | (entry + 1), Ordering::Release);
     }
 
     /// Returns the entry in the key's slot. It may belong to another key with the same fingerprint.
     #[inline]
-    pub(super) fn get(&self, keyspace: KeyspaceId, hash: u64) -> Option<EntryUnit> {
+    pub(super) fn get(&self, keyspace: KeyspaceId, hash: u64) -> Option<EntryOffset> {
         let slots = self.bucket(keyspace, hash)?.0.iter().map(|slot| slot.load(Ordering::Acquire));
         // XOR removes the fingerprint, so only a matching slot yields a value below `entry_mask`.
         let entry =
@@ -116,21 +116,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_keeps_the_four_keys_that_were_written_last() {
+    fn bucket_keeps_the_four_most_recent_keys() {
         // All hashes map to one bucket. The first has the same fingerprint as an empty slot (0),
         // and the second has fingerprint 1.
         let hashes = [0, (4 << 10) / UNIT_BYTES as u64, 1 << 29, 1 << 30, u64::from(u32::MAX)];
         for order in 0..if cfg!(miri) { 30 } else { 5_usize.pow(7) } {
             let (index, keyspace) = (KeyIndex::new(4 << 10), KeyspaceId(0));
-            let mut kept: Vec<(u64, EntryUnit)> = Vec::new();
+            let mut kept: Vec<(u64, EntryOffset)> = Vec::new();
             for entry in 0..7 {
                 let hash = hashes[order / 5_usize.pow(entry) % 5];
                 index.set(keyspace, hash, entry);
                 kept.retain(|it| it.0 != hash);
                 kept.insert(0, (hash, entry));
                 kept.truncate(WAYS);
-                let wanted = |hash| kept.iter().find(|it| it.0 == hash).map(|it| it.1);
-                assert_eq!(hashes.map(|hash| index.get(keyspace, hash)), hashes.map(wanted));
+                let expected = |hash| kept.iter().find(|it| it.0 == hash).map(|it| it.1);
+                assert_eq!(hashes.map(|hash| index.get(keyspace, hash)), hashes.map(expected));
             }
         }
     }
@@ -144,16 +144,16 @@ mod loom_models {
     use std::sync::Arc;
 
     #[test]
-    fn loom_a_key_that_changes_its_slot_is_never_older_than_was_published() {
+    fn loom_key_that_changes_slot_is_never_stale() {
         check("a key that changes its slot", 3, || {
             let (keyspace, [key, second, third]) = (KeyspaceId(0), [1 << 28, 2 << 28, 3 << 28]);
             let shared = Arc::new((KeyIndex::new(ARENA_BYTES_PER_BUCKET), AtomicU32::new(0)));
             let (index, published) = &*shared;
             index.set(keyspace, key, 0);
             index.set(keyspace, second, 1);
-            let of_writer = Arc::clone(&shared);
+            let writer_shared = Arc::clone(&shared);
             let writer = loom::thread::spawn(move || {
-                let (index, published) = &*of_writer;
+                let (index, published) = &*writer_shared;
                 index.set(keyspace, third, 2);
                 index.set(keyspace, key, 3);
                 published.store(3, Ordering::Release);

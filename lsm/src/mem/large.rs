@@ -14,11 +14,11 @@ use std::time::Duration;
 pub(crate) const HUGE_VALUE_BYTES: usize = 1 << 20;
 
 /// When a buffer of at least this size is freed, its pages are returned to the kernel.
-const RELEASED_FROM_BYTES: usize = 256 << 10;
+const RELEASE_BYTES_MIN: usize = 256 << 10;
 
 /// Frees a buffer. If it is large, its pages leave the resident set immediately.
 pub(crate) fn free(mut buffer: Vec<u8>) {
-    if buffer.capacity() < RELEASED_FROM_BYTES || cfg!(miri) {
+    if buffer.capacity() < RELEASE_BYTES_MIN || cfg!(miri) {
         return;
     }
     // SAFETY: sysconf has no preconditions.

@@ -30,13 +30,13 @@ use crate::base::key;
 use crate::base::prefetch::prefetch;
 use crate::base::sync::Access;
 use crate::base::sync::fine::{AtomicBool, AtomicU32, Ordering};
-use crate::mem::entry::EntryUnit;
+use crate::mem::entry::EntryOffset;
 
 /// The number of slots per leaf. It is small under loom, so that a model can reach a split.
 pub(super) const LEAF_SLOTS: usize = if cfg!(loom) { 4 } else { 128 };
 
 /// The number of entries in each half after a split.
-pub(super) const HALF: usize = LEAF_SLOTS / 2;
+pub(super) const HALF_LEAF_SLOTS: usize = LEAF_SLOTS / 2;
 
 /// The value of `skip` for a leaf whose heads start after the memtable's common prefix.
 pub(super) const SKIP_PREFIX: u32 = u32::MAX;
@@ -52,7 +52,7 @@ pub(super) struct Leaf {
     /// of splitting it. Only the writer uses this flag.
     extended: AtomicBool,
     heads: Heads,
-    entries: UnsafeCell<[MaybeUninit<EntryUnit>; LEAF_SLOTS]>,
+    entries: UnsafeCell<[MaybeUninit<EntryOffset>; LEAF_SLOTS]>,
     accesses: [Access; LEAF_SLOTS],
 }
 
@@ -74,7 +74,7 @@ impl Leaf {
     pub(super) unsafe fn create<'a>(
         at: *mut Leaf,
         skip: u32,
-        pairs: impl ExactSizeIterator<Item = (u64, EntryUnit)>,
+        pairs: impl ExactSizeIterator<Item = (u64, EntryOffset)>,
     ) -> &'a Leaf {
         let count = pairs.len();
         assert!(count <= LEAF_SLOTS);
@@ -101,13 +101,13 @@ impl Leaf {
     /// # Safety
     /// `slot` must be below [`LEAF_SLOTS`] and unpublished, and the caller must be the only writer.
     #[inline]
-    unsafe fn write_slot(&self, slot: usize, head: u64, entry: EntryUnit) {
+    unsafe fn write_slot(&self, slot: usize, head: u64, entry: EntryOffset) {
         self.accesses[slot].write();
         // SAFETY: the caller guarantees that the slot is in bounds and unpublished, and readers
         // never access unpublished slots.
         unsafe {
             self.heads.0.get().cast::<u64>().add(slot).write(head);
-            self.entries.get().cast::<EntryUnit>().add(slot).write(entry);
+            self.entries.get().cast::<EntryOffset>().add(slot).write(entry);
         }
     }
 
@@ -118,7 +118,7 @@ impl Leaf {
     /// The caller must be the only writer. `count` must be the current count and below
     /// [`LEAF_SLOTS`].
     #[inline]
-    pub(super) unsafe fn append(&self, count: usize, head: u64, entry: EntryUnit, ascending: bool) {
+    pub(super) unsafe fn append(&self, count: usize, head: u64, entry: EntryOffset, ascending: bool) {
         debug_assert!(count < LEAF_SLOTS && count == self.count());
         // SAFETY: slot `count` is in bounds and unpublished, and the caller is the only writer.
         unsafe { self.write_slot(count, head, entry) };
@@ -177,7 +177,7 @@ impl Leaf {
     /// [`count`](Self::count) has returned.
     #[inline]
     pub(super) fn heads(&self, count: usize) -> &[u64] {
-        self.look_at(count);
+        self.track_reads(count);
         // SAFETY: the first `count` slots are published, so they are initialised and immutable
         // (invariant 1).
         unsafe { std::slice::from_raw_parts(self.heads.0.get().cast(), count) }
@@ -186,15 +186,15 @@ impl Leaf {
     /// Returns the entry offsets of the first `count` slots. `count` must not exceed a value that
     /// [`count`](Self::count) has returned.
     #[inline]
-    pub(super) fn entries(&self, count: usize) -> &[EntryUnit] {
-        self.look_at(count);
+    pub(super) fn entries(&self, count: usize) -> &[EntryOffset] {
+        self.track_reads(count);
         // SAFETY: the first `count` slots are published, so they are initialised and immutable
         // (invariant 1).
         unsafe { std::slice::from_raw_parts(self.entries.get().cast(), count) }
     }
 
     #[inline]
-    fn look_at(&self, count: usize) {
+    fn track_reads(&self, count: usize) {
         debug_assert!(count <= self.count());
         self.accesses[..count].iter().for_each(Access::read);
     }
@@ -262,7 +262,7 @@ mod tests {
     use treering_random::Random;
 
     #[test]
-    fn the_scan_finds_every_equal_head_and_reads_no_slot_past_the_count() {
+    fn simd_scan_matches_scalar_scan_for_every_count() {
         let mut random = Random::new(3);
         for count in 0..=LEAF_SLOTS {
             // Heads that match in only one 32-bit half would expose a faulty SIMD comparison.

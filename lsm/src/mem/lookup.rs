@@ -10,7 +10,7 @@ use crate::mem::entry::Entry;
 use crate::mem::skiplist::{Position, Skiplist, Target};
 
 /// If more slots than this match the head, a binary search is faster than checking each one.
-const MANY: u32 = 8;
+const LINEAR_MATCHES_MAX: u32 = 8;
 
 /// A lookup that has found its leaf. Call [`scan_leaf`](Lookup::scan_leaf) and then
 /// [`finish`](Lookup::finish).
@@ -38,7 +38,7 @@ impl<'a, 'k> Lookup<'a, 'k> {
     /// Finds the slots that may hold the key, and prefetches the most recently inserted one's
     /// entry.
     #[inline]
-    pub(crate) fn narrow(&mut self) {
+    pub(crate) fn scan_leaf(&mut self) {
         let leaf = self.position.leaf;
         self.count = leaf.count();
         self.matches = leaf.matches(self.count, leaf.head(self.target.key, self.target.head));
@@ -50,14 +50,14 @@ impl<'a, 'k> Lookup<'a, 'k> {
     /// Returns the tag and value of the version found, which may be a tombstone.
     #[inline]
     pub(crate) fn finish(&self) -> Option<(Tag, &'a [u8])> {
-        let entry = self.find_in_leaf().or_else(|| self.find_behind_leaf())?;
+        let entry = self.find_in_leaf().or_else(|| self.find_in_next_separator())?;
         Some((entry.tag(), entry.value()))
     }
 
     #[inline]
     fn find_in_leaf(&self) -> Option<Entry<'a>> {
         let mut matches = self.matches;
-        if matches.count_ones() > MANY {
+        if matches.count_ones() > LINEAR_MATCHES_MAX {
             return self.find_among_many();
         }
         let entries = self.position.leaf.entries(self.count);
@@ -65,7 +65,7 @@ impl<'a, 'k> Lookup<'a, 'k> {
         while matches != 0 {
             let entry = self.list.entry(entries[matches.trailing_zeros() as usize]);
             matches &= matches - 1;
-            best = better(best, entry, &self.target);
+            best = newest_visible(best, entry, &self.target);
         }
         best
     }
@@ -84,15 +84,15 @@ impl<'a, 'k> Lookup<'a, 'k> {
         let disordered = list.is_disordered();
         let mut best = None;
         for slot in (sorted..count).rev().filter(|&slot| matches >> slot & 1 == 1) {
-            best = better(best, list.entry(entries[slot]), target);
+            best = newest_visible(best, list.entry(entries[slot]), target);
             if best.is_some() && !disordered {
                 return best;
             }
         }
         let at = entries[..sorted]
-            .partition_point(|&unit| list.entry(unit).compare(target.key, target.tag).is_lt());
+            .partition_point(|&offset| list.entry(offset).compare(target.key, target.tag).is_lt());
         match entries[..sorted].get(at) {
-            Some(&unit) => better(best, list.entry(unit), target),
+            Some(&offset) => newest_visible(best, list.entry(offset), target),
             None => best,
         }
     }
@@ -100,19 +100,19 @@ impl<'a, 'k> Lookup<'a, 'k> {
     /// Checks the next tower's separator. If every version in this leaf is too new, that is the
     /// only place where the next older version can be.
     #[inline]
-    fn find_behind_leaf(&self) -> Option<Entry<'a>> {
+    fn find_in_next_separator(&self) -> Option<Entry<'a>> {
         let next = self.position.next.filter(|next| next.head() == self.target.head)?;
-        better(None, self.list.entry(next.entry()), &self.target)
+        newest_visible(None, self.list.entry(next.entry()), &self.target)
     }
 }
 
 /// Returns the newer of `best` and `entry`. Ignores `entry` unless it is a version of the target's
 /// key with a tag at most the target's.
 #[inline]
-fn better<'a>(best: Option<Entry<'a>>, entry: Entry<'a>, target: &Target<'_>) -> Option<Entry<'a>> {
-    let fits = entry.key() == target.key && entry.tag() <= target.tag;
+fn newest_visible<'a>(best: Option<Entry<'a>>, entry: Entry<'a>, target: &Target<'_>) -> Option<Entry<'a>> {
+    let is_visible = entry.key() == target.key && entry.tag() <= target.tag;
     match best {
-        _ if !fits => best,
+        _ if !is_visible => best,
         Some(other) if other.tag() >= entry.tag() => best,
         _ => Some(entry),
     }

@@ -13,20 +13,20 @@ use loom::thread;
 use std::sync::Arc;
 
 /// A memtable, the keys to insert, and the number of keys published so far.
-struct World {
+struct Fixture {
     memtable: Arc<Memtable>,
     published: AtomicU64,
     keys: Vec<&'static [u8]>,
 }
 
-impl World {
+impl Fixture {
     /// Creates a fixture with the first `preloaded` keys already inserted.
-    fn new(prefix: &[u8], keys: &[&'static [u8]], before: usize) -> Arc<World> {
+    fn new(prefix: &[u8], keys: &[&'static [u8]], preloaded: usize) -> Arc<Fixture> {
         let arena = ArenaPool::new(16 << 10, 0).take(0).expect("failed to allocate an arena");
         let memtable = Arc::new(Memtable::new(arena, prefix));
-        let world = World { memtable, published: AtomicU64::new(0), keys: keys.to_vec() };
-        (0..before).for_each(|at| world.insert(at));
-        Arc::new(world)
+        let fixture = Fixture { memtable, published: AtomicU64::new(0), keys: keys.to_vec() };
+        (0..preloaded).for_each(|at| fixture.insert(at));
+        Arc::new(fixture)
     }
 
     fn insert(&self, at: usize) {
@@ -36,7 +36,7 @@ impl World {
     }
 
     /// Checks that a lookup returns the inserted value, and finds the key if it was published.
-    fn look_up(&self, at: usize) {
+    fn check_get(&self, at: usize) {
         let published = self.published.load(Ordering::Acquire) as usize;
         match self.memtable.get(self.keys[at], u64::MAX >> 8) {
             Some((tag, value)) => {
@@ -47,34 +47,34 @@ impl World {
     }
 
     /// Checks that a cursor visits keys in order, without duplicates, including all published keys.
-    fn walk(&self) {
+    fn check_scan(&self) {
         let published = self.published.load(Ordering::Acquire) as usize;
         let mut cursor = self.memtable.cursor();
         cursor.seek_to_first().expect("a memtable cursor does not fail");
-        let mut met: Vec<Vec<u8>> = Vec::new();
+        let mut visited: Vec<Vec<u8>> = Vec::new();
         while cursor.valid() {
-            assert!(met.last().is_none_or(|last| &last[..] < cursor.key()), "keys are out of order");
-            met.push(cursor.key().to_vec());
+            assert!(visited.last().is_none_or(|last| &last[..] < cursor.key()), "keys are out of order");
+            visited.push(cursor.key().to_vec());
             cursor.next().expect("a memtable cursor does not fail");
         }
         for key in &self.keys[..published] {
-            assert!(met.iter().any(|other| other == key), "the cursor skipped a published key");
+            assert!(visited.iter().any(|other| other == key), "the cursor skipped a published key");
         }
     }
 }
 
-fn run(world: &Arc<World>, before: usize, look: fn(&World), other_look: Option<fn(&World)>) {
-    let applier = Arc::clone(world);
-    let applier =
-        thread::spawn(move || (before..applier.keys.len()).for_each(|at| applier.insert(at)));
-    let other = other_look.map(|look| {
-        let world = Arc::clone(world);
-        thread::spawn(move || look(&world))
+fn run(fixture: &Arc<Fixture>, preloaded: usize, read: fn(&Fixture), second_read: Option<fn(&Fixture)>) {
+    let writer = Arc::clone(fixture);
+    let writer =
+        thread::spawn(move || (preloaded..writer.keys.len()).for_each(|at| writer.insert(at)));
+    let other = second_read.map(|read| {
+        let fixture = Arc::clone(fixture);
+        thread::spawn(move || read(&fixture))
     });
-    look(world);
+    read(fixture);
     other.into_iter().for_each(|other| other.join().expect("the second reader thread panicked"));
-    applier.join().expect("the writer thread panicked");
-    (0..world.keys.len()).for_each(|at| world.look_up(at));
+    writer.join().expect("the writer thread panicked");
+    (0..fixture.keys.len()).for_each(|at| fixture.check_get(at));
 }
 
 /// Fails if any of these bugs is introduced:
@@ -82,41 +82,41 @@ fn run(world: &Arc<World>, before: usize, look: fn(&World), other_look: Option<f
 /// - `Skiplist::split` installs the left leaf before it links the right tower.
 /// - `set_leaf`, `publish` or `publish_root` stores with Relaxed.
 #[test]
-fn loom_a_reader_finds_what_is_published_while_its_leaf_splits() {
+fn loom_get_finds_published_keys_during_split() {
     check("search", 3, || {
         // Insert out of key order, so that the full leaf is split rather than extended.
-        let world = World::new(b"", &[b"d", b"a", b"c", b"b", b"e"], LEAF_SLOTS - 1);
-        let look = |world: &World| {
-            world.look_up(3);
-            world.look_up(0);
-            world.look_up(4);
+        let fixture = Fixture::new(b"", &[b"d", b"a", b"c", b"b", b"e"], LEAF_SLOTS - 1);
+        let read = |fixture: &Fixture| {
+            fixture.check_get(3);
+            fixture.check_get(0);
+            fixture.check_get(4);
         };
-        run(&world, LEAF_SLOTS - 1, look, Some(|world| world.look_up(4)));
+        run(&fixture, LEAF_SLOTS - 1, read, Some(|fixture| fixture.check_get(4)));
     });
 }
 
 /// Fails if the cursor loads the next tower before the leaf, or does not truncate its copy of the
 /// leaf at that tower.
 #[test]
-fn loom_a_cursor_meets_every_key_once_while_a_leaf_splits() {
+fn loom_cursor_visits_each_key_once_during_split() {
     check("walk", 5, || {
-        let world = World::new(b"", &[b"d", b"a", b"c", b"b", b"e"], LEAF_SLOTS - 1);
-        run(&world, LEAF_SLOTS - 1, |world| world.walk(), None);
+        let fixture = Fixture::new(b"", &[b"d", b"a", b"c", b"b", b"e"], LEAF_SLOTS - 1);
+        run(&fixture, LEAF_SLOTS - 1, |fixture| fixture.check_scan(), None);
     });
 }
 
 /// Fails if `publish_root` stores with Relaxed, or if `rebuild` publishes the root before it has
 /// added the last leaf.
 #[test]
-fn loom_a_reader_finds_what_is_published_while_the_index_is_rebuilt() {
+fn loom_get_finds_published_keys_during_rebuild() {
     check("rebuild", 3, || {
         // Three of the keys do not match the expected prefix, which triggers a rebuild.
-        let world = World::new(b"user", &[b"user1", b"b", b"user0", b"a", b"c"], LEAF_SLOTS);
-        let look = |world: &World| {
-            world.look_up(1);
-            world.look_up(4);
-            world.look_up(0);
+        let fixture = Fixture::new(b"user", &[b"user1", b"b", b"user0", b"a", b"c"], LEAF_SLOTS);
+        let read = |fixture: &Fixture| {
+            fixture.check_get(1);
+            fixture.check_get(4);
+            fixture.check_get(0);
         };
-        run(&world, LEAF_SLOTS, look, Some(|world| world.look_up(1)));
+        run(&fixture, LEAF_SLOTS, read, Some(|fixture| fixture.check_get(1)));
     });
 }

@@ -25,11 +25,11 @@
 use std::sync::Arc;
 
 use crate::base::key::{Kind, SequenceNumber, Tag};
-use crate::base::range_deletes::{RangeDeletes, Step};
+use crate::base::range_deletes::{RangeDeletes, Fragment};
 use crate::base::sync::RwLock;
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::mem::arena::Arena;
-use crate::mem::entry::EntryUnit;
+use crate::mem::entry::EntryOffset;
 use crate::mem::lookup::Lookup;
 use crate::mem::memtable_cursor::MemtableCursor;
 use crate::mem::prefix::Prefix;
@@ -42,8 +42,8 @@ pub struct Memtable {
     /// must find it.
     ranges: RwLock<RangeDeletes>,
     range_bytes: AtomicU64,
-    newest: AtomicU64,
-    hint: Prefix,
+    newest_sequence: AtomicU64,
+    prefix_hint: Prefix,
     tombstones: AtomicU64,
     operands: AtomicU64,
     data_bytes: AtomicU64,
@@ -55,13 +55,13 @@ impl Memtable {
     /// `prefix_hint` is the prefix that the keys are expected to share: the previous memtable's
     /// [`common_prefix`](Memtable::common_prefix), or empty. A wrong hint affects only performance.
     pub fn new(arena: Arc<Arena>, prefix_hint: &[u8]) -> Memtable {
-        let hint = Prefix::new(prefix_hint);
+        let prefix_hint = Prefix::new(prefix_hint);
         Memtable {
-            list: Skiplist::new(arena, hint.clone()),
+            list: Skiplist::new(arena, prefix_hint.clone()),
             ranges: RwLock::default(),
             range_bytes: AtomicU64::new(0),
-            newest: AtomicU64::new(0),
-            hint,
+            newest_sequence: AtomicU64::new(0),
+            prefix_hint,
             tombstones: AtomicU64::new(0),
             operands: AtomicU64::new(0),
             data_bytes: AtomicU64::new(0),
@@ -87,15 +87,15 @@ impl Memtable {
 
     /// Like `insert`, but returns the entry's offset, or `None` if the arena is full.
     #[inline]
-    pub(super) fn insert_entry(&self, key: &[u8], tag: Tag, value: &[u8]) -> Option<EntryUnit> {
+    pub(super) fn insert_entry(&self, key: &[u8], tag: Tag, value: &[u8]) -> Option<EntryOffset> {
         let inserted = self.list.insert(key, tag, value);
         if inserted.is_some() {
             let bytes = (key.len() + value.len()) as u64;
-            add(&self.data_bytes, bytes);
-            self.newest.store(tag.sequence(), Ordering::Relaxed);
+            add_to_counter(&self.data_bytes, bytes);
+            self.newest_sequence.store(tag.sequence(), Ordering::Relaxed);
             match tag.kind() {
-                Kind::Delete => add(&self.tombstones, 1),
-                Kind::Merge => add(&self.operands, 1),
+                Kind::Delete => add_to_counter(&self.tombstones, 1),
+                Kind::Merge => add_to_counter(&self.operands, 1),
                 _ => {}
             }
         }
@@ -116,11 +116,11 @@ impl Memtable {
         start: &[u8],
         end: &[u8],
         sequence: SequenceNumber,
-        unseen_from: SequenceNumber,
+        coalesce_from: SequenceNumber,
     ) {
         let mut ranges = self.ranges.write();
-        ranges.add_superseding(start, end, sequence, unseen_from);
-        add(&self.data_bytes, (start.len() + end.len()) as u64);
+        ranges.add_superseding(start, end, sequence, coalesce_from);
+        add_to_counter(&self.data_bytes, (start.len() + end.len()) as u64);
         self.range_bytes.store(ranges.bytes() as u64, Ordering::Relaxed);
     }
 
@@ -132,8 +132,8 @@ impl Memtable {
 
     /// Calls `visit` with the range deletes that cover `key`. They include all that were published
     /// before the call, and possibly later ones.
-    pub fn range_at<T>(&self, key: &[u8], look: impl FnOnce(Step<'_>) -> T) -> T {
-        look(self.ranges.read().at(key))
+    pub fn range_at<T>(&self, key: &[u8], visit: impl FnOnce(Fragment<'_>) -> T) -> T {
+        visit(self.ranges.read().fragment_at(key))
     }
 
     /// Returns the first key in `lower..upper` that is covered by a range delete with a sequence
@@ -142,9 +142,9 @@ impl Memtable {
         &self,
         lower: Option<&[u8]>,
         upper: Option<&[u8]>,
-        than: SequenceNumber,
+        newer_than: SequenceNumber,
     ) -> Option<Vec<u8>> {
-        self.ranges.read().first_newer(lower, upper, than)
+        self.ranges.read().first_newer(lower, upper, newer_than)
     }
 
     /// Returns a copy of the current range deletes.
@@ -155,8 +155,8 @@ impl Memtable {
     /// Returns the sequence number of the newest entry, or 0 if there is none. Range deletes are
     /// not considered.
     #[inline]
-    pub fn newest(&self) -> SequenceNumber {
-        self.newest.load(Ordering::Relaxed)
+    pub fn newest_sequence(&self) -> SequenceNumber {
+        self.newest_sequence.load(Ordering::Relaxed)
     }
 
     /// Returns the newest version of `key` with a sequence number of at most `sequence`. It may be
@@ -164,7 +164,7 @@ impl Memtable {
     #[inline]
     pub fn get(&self, key: &[u8], sequence: SequenceNumber) -> Option<(Tag, &[u8])> {
         let mut lookup = self.lookup(key, sequence)?;
-        lookup.narrow();
+        lookup.scan_leaf();
         lookup.finish()
     }
 
@@ -212,7 +212,7 @@ impl Memtable {
     /// Returns the common key prefix that comparisons skip. Pass it as the hint for the keyspace's
     /// next memtable.
     pub fn common_prefix(&self) -> Vec<u8> {
-        self.list.prefix().unwrap_or(&self.hint).bytes().to_vec()
+        self.list.prefix().unwrap_or(&self.prefix_hint).bytes().to_vec()
     }
 
     /// Returns a cursor over all entries inserted before this call. Later entries may or may not
@@ -237,6 +237,6 @@ impl std::fmt::Debug for Memtable {
 
 /// Adds to a counter without an atomic read-modify-write. Only the single writer may call this.
 #[inline]
-fn add(counter: &AtomicU64, amount: u64) {
+fn add_to_counter(counter: &AtomicU64, amount: u64) {
     counter.store(counter.load(Ordering::Relaxed) + amount, Ordering::Relaxed);
 }

@@ -22,12 +22,12 @@ use crate::mem::skiplist::{Pair, Position, Root, pair_entry, pair_head};
 use crate::mem::tower::Tower;
 
 /// The number of entries to prefetch ahead of the cursor.
-const AHEAD: usize = 12;
+const PREFETCH_DISTANCE: usize = 12;
 
 /// A cursor over a [`Memtable`]; see [`Memtable::cursor`].
 pub struct MemtableCursor {
     memtable: Arc<Memtable>,
-    place: Option<Place>,
+    leaf_position: Option<LeafPosition>,
     /// The sorted slots of the current leaf. Only the first `count` are valid.
     pairs: Box<[Pair; LEAF_SLOTS]>,
     count: usize,
@@ -37,7 +37,7 @@ pub struct MemtableCursor {
 
 /// The position of the copied leaf in the skiplist. The pointers are valid as long as the memtable.
 #[derive(Clone, Copy)]
-struct Place {
+struct LeafPosition {
     root: *const Root,
     tower: Tower,
     next: Option<Tower>,
@@ -53,7 +53,7 @@ impl MemtableCursor {
     pub(super) fn new(memtable: Arc<Memtable>) -> MemtableCursor {
         MemtableCursor {
             memtable,
-            place: None,
+            leaf_position: None,
             pairs: Box::new([0; LEAF_SLOTS]),
             count: 0,
             index: 0,
@@ -61,8 +61,8 @@ impl MemtableCursor {
     }
 
     /// Returns the sequence number of the memtable's newest entry.
-    pub fn newest(&self) -> SequenceNumber {
-        self.memtable.newest()
+    pub fn newest_sequence(&self) -> SequenceNumber {
+        self.memtable.newest_sequence()
     }
 
     fn invalidate(&mut self) {
@@ -90,20 +90,20 @@ impl MemtableCursor {
                 self.count = self.pairs[..self.count].partition_point(is_below);
             }
         }
-        self.place = Some(Place { root, tower, next });
+        self.leaf_position = Some(LeafPosition { root, tower, next });
     }
 
-    fn load_of(&mut self, tower: Tower) {
+    fn load_tower(&mut self, tower: Tower) {
         let memtable = Arc::clone(&self.memtable);
-        if let Some(place) = self.place {
-            self.load(place.root, memtable.list().at(tower));
+        if let Some(leaf_position) = self.leaf_position {
+            self.load(leaf_position.root, memtable.list().position_of(tower));
         }
     }
 
     /// Moves to the first entry after the current leaf.
     fn load_next(&mut self) {
-        while let Some(Place { next: Some(next), .. }) = self.place {
-            self.load_of(next);
+        while let Some(LeafPosition { next: Some(next), .. }) = self.leaf_position {
+            self.load_tower(next);
             if self.count > 0 {
                 self.index = 0;
                 self.prefetch_from(0);
@@ -117,16 +117,16 @@ impl MemtableCursor {
     fn load_previous(&mut self) {
         let memtable = Arc::clone(&self.memtable);
         let list = memtable.list();
-        let Some(Place { root, tower, .. }) = self.place else { return self.invalidate() };
+        let Some(LeafPosition { root, tower, .. }) = self.leaf_position else { return self.invalidate() };
         // SAFETY: roots are freed only with the memtable, which the cursor keeps alive.
-        let index = unsafe { &*root };
-        if tower == list.first(index).tower {
+        let root_ref = unsafe { &*root };
+        if tower == list.first(root_ref).tower {
             return self.invalidate();
         }
         let end = list.entry(tower.entry());
         // Find the previous tower by searching for the position just before this tower's separator.
         let before = Tag(end.tag().0.saturating_add(1));
-        let position = list.descend(index, end.key(), before);
+        let position = list.descend(root_ref, end.key(), before);
         self.load(root, Position { next: Some(tower), ..position });
         if self.count == 0 {
             return self.invalidate();
@@ -137,7 +137,7 @@ impl MemtableCursor {
     #[inline]
     fn prefetch_from(&self, index: usize) {
         let base = self.memtable.list().base();
-        for &pair in self.pairs[..self.count].iter().skip(index).take(AHEAD) {
+        for &pair in self.pairs[..self.count].iter().skip(index).take(PREFETCH_DISTANCE) {
             Entry::prefetch(base, pair_entry(pair));
         }
     }
@@ -250,7 +250,7 @@ impl EntryCursor for MemtableCursor {
         self.index += 1;
         if self.index == self.count {
             self.load_next();
-        } else if let Some(&pair) = self.pairs[..self.count].get(self.index + AHEAD) {
+        } else if let Some(&pair) = self.pairs[..self.count].get(self.index + PREFETCH_DISTANCE) {
             Entry::prefetch(self.memtable.list().base(), pair_entry(pair));
         }
         Ok(())
@@ -280,7 +280,7 @@ mod tests {
     use crate::mem::arena::ArenaPool;
 
     #[test]
-    fn a_leaf_that_splits_under_the_cursor_is_not_met_twice() {
+    fn concurrent_split_does_not_repeat_entries() {
         // Guarantee 2, in an interleaving that stress tests rarely hit: the leaf is loaded before
         // the split, and the next tower after it.
         let memtable = Arc::new(Memtable::new(ArenaPool::new(1 << 20, 0).take(0).unwrap(), b""));
@@ -299,13 +299,13 @@ mod tests {
         cursor.load(root, Position { next, ..before });
         assert!((1..=LEAF_SLOTS / 2).contains(&cursor.count));
         let mut last = Vec::new();
-        let mut met = 0;
+        let mut visited = 0;
         while cursor.valid() {
-            assert!(met == 0 || cursor.key() > &last[..]);
+            assert!(visited == 0 || cursor.key() > &last[..]);
             last = cursor.key().to_vec();
-            met += 1;
+            visited += 1;
             cursor.next().unwrap();
         }
-        assert!(met >= LEAF_SLOTS);
+        assert!(visited >= LEAF_SLOTS);
     }
 }

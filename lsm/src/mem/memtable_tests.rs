@@ -18,7 +18,7 @@ fn model_key(key: &[u8], tag: Tag) -> (Vec<u8>, std::cmp::Reverse<Tag>) {
     (key.to_vec(), std::cmp::Reverse(tag))
 }
 
-fn size(full: u64) -> u64 {
+fn scaled_count(full: u64) -> u64 {
     if cfg!(miri) { full / 100 + 300 } else { full }
 }
 
@@ -26,9 +26,9 @@ fn size(full: u64) -> u64 {
 fn stale_pool(bytes: usize) -> Arc<ArenaPool> {
     let pool = ArenaPool::new(bytes, 1);
     let arena = pool.take(0).unwrap();
-    let place = arena.applier().allocate(bytes, 8).unwrap();
+    let pointer = arena.writer_guard().allocate(bytes, 8).unwrap();
     // SAFETY: all `bytes` were just allocated.
-    unsafe { place.write_bytes(0xa5, bytes) };
+    unsafe { pointer.write_bytes(0xa5, bytes) };
     drop(arena);
     pool
 }
@@ -119,16 +119,16 @@ fn run(seed: u64, count: u64, hint: &[u8], next_key: &mut dyn FnMut(&mut Random)
 }
 
 #[test]
-fn random_keys_of_every_shape_stand_as_in_the_model() {
+fn random_keys_match_model() {
     for seed in 0..8 {
-        run(seed, size(6000), b"", &mut |random| random.below(1 << 40).to_string().into_bytes());
+        run(seed, scaled_count(6000), b"", &mut |random| random.below(1 << 40).to_string().into_bytes());
         // Short keys over a small alphabet give keys that are prefixes of each other, the empty
         // key, and many versions.
-        run(seed, size(4000), b"", &mut |random| {
+        run(seed, scaled_count(4000), b"", &mut |random| {
             (0..random.below(6)).map(|_| [0, b'a', b'b', 0xff][random.below(4) as usize]).collect()
         });
         // These keys differ beyond the 8 bytes that a head covers, so their heads are equal.
-        run(seed, size(4000), b"", &mut |random| {
+        run(seed, scaled_count(4000), b"", &mut |random| {
             let (tenant, user) = (random.below(20), random.below(1000));
             format!("tenant-{tenant:06}/account-of-user-{user:06}").into_bytes()
         });
@@ -136,12 +136,12 @@ fn random_keys_of_every_shape_stand_as_in_the_model() {
 }
 
 #[test]
-fn a_wrong_prefix_is_only_slow() {
+fn wrong_prefix_hint_does_not_affect_results() {
     // The hints sort below or above the keys, match some or none of them, and can be longer than
     // the keys.
     for seed in 0..4 {
         for hint in [&b"m"[..], b"mmmmmmmmmmmmmmmmmmmm", b"\xff\xff", b"\0"] {
-            run(seed, size(3000), hint, &mut |random| {
+            run(seed, scaled_count(3000), hint, &mut |random| {
                 let start = [&b""[..], b"a", b"m", b"mm", b"mmmmmmmmmmmmmmmmmmmmm", b"z\xff"]
                     [random.below(6) as usize];
                 [start, random.below(500).to_string().as_bytes()].concat()
@@ -149,7 +149,7 @@ fn a_wrong_prefix_is_only_slow() {
         }
         // Keys diverge from the prefix learned from the first leaf, gradually and then completely.
         let mut step = 0;
-        run(seed, size(8000), b"", &mut |random| {
+        run(seed, scaled_count(8000), b"", &mut |random| {
             step += 1;
             let family = if step < 200 || random.below(6000) > step { "user" } else { "item" };
             format!("{family}{:09}", random.below(1_000_000_000)).into_bytes()
@@ -158,21 +158,21 @@ fn a_wrong_prefix_is_only_slow() {
 }
 
 #[test]
-fn ascending_and_descending_loads_stand_as_in_the_model() {
+fn ascending_and_descending_inserts_match_model() {
     for width in [1, 4, 20] {
         let mut step = 0u32;
-        run(1, size(20_000), b"", &mut |_| {
+        run(1, scaled_count(20_000), b"", &mut |_| {
             step += 1;
             format!("{:0width$}", step * 7).into_bytes()
         });
         let mut step = 1 << 30;
-        run(2, size(20_000), b"", &mut |_| {
+        run(2, scaled_count(20_000), b"", &mut |_| {
             step -= 3;
             format!("{step:0width$}").into_bytes()
         });
         // Several interleaved ascending streams, with some out-of-order inserts into full leaves.
         let mut step = 0u32;
-        run(3, size(20_000), b"", &mut |random| {
+        run(3, scaled_count(20_000), b"", &mut |random| {
             step += 1;
             let at = if random.one_in(10) { random.below(u64::from(step)) as u32 } else { step };
             format!("stream-{}/{at:0width$}", step % 5).into_bytes()
@@ -194,12 +194,12 @@ fn ascending_load_fills_its_leaves() {
 }
 
 #[test]
-fn long_keys_and_values_stand_as_in_the_model() {
+fn long_keys_and_values_match_model() {
     let value = vec![3; 1 << 20];
     let memtable =
         Arc::new(Memtable::new(ArenaPool::new(64 << 20, 0).take(0).unwrap(), b"kkkkkkkkk"));
     let mut model = Model::new();
-    for n in 0..size(300) {
+    for n in 0..scaled_count(300) {
         let mut key = vec![b'k'; crate::base::limits::KEY_BYTES_MAX - (n % 2) as usize];
         let end = key.len() - 4;
         key[end..].copy_from_slice(&((n / 3) as u32).to_be_bytes());
@@ -212,10 +212,10 @@ fn long_keys_and_values_stand_as_in_the_model() {
 }
 
 #[test]
-fn a_hot_key_with_leaves_full_of_its_versions_stays_correct() {
+fn hot_key_spanning_many_leaves_matches_model() {
     for neighbours in [0, 1, 50] {
         let mut step = 0;
-        run(4, size(20_000), b"", &mut |_| {
+        run(4, scaled_count(20_000), b"", &mut |_| {
             step += 1;
             match step {
                 n if n <= neighbours => format!("hot{n}").into_bytes(),
@@ -227,12 +227,12 @@ fn a_hot_key_with_leaves_full_of_its_versions_stays_correct() {
 }
 
 #[test]
-fn a_hot_key_costs_no_more_work_per_version_as_it_grows() {
+fn hot_key_has_constant_cost_per_version() {
     // Work is measured in arena bytes: there must be at most one split per 64 versions.
     let pool = ArenaPool::new(64 << 20, 0);
     let arena = pool.take(0).unwrap();
     let memtable = Memtable::new(Arc::clone(&arena), b"");
-    let count = size(300_000);
+    let count = scaled_count(300_000);
     for n in 0..count {
         assert!(memtable.insert(b"counter", Tag::new(n, Kind::Put), b"12345678"));
     }
@@ -245,15 +245,15 @@ fn a_hot_key_costs_no_more_work_per_version_as_it_grows() {
 }
 
 #[test]
-fn a_full_arena_answers_false_and_changes_nothing() {
+fn insert_into_full_arena_fails_without_changes() {
     for bytes in [4096, 64 << 10, 1 << 20] {
         let arena = stale_pool(bytes).take(0).unwrap();
         let tables: Vec<_> =
             (0..3).map(|_| Arc::new(Memtable::new(Arc::clone(&arena), b""))).collect();
         let (mut models, mut keys) = (vec![Model::new(); 3], vec![b"x".to_vec()]);
         let mut random = Random::new(bytes as u64);
-        let (mut step, mut refused) = (0, 0);
-        while refused < 50 {
+        let (mut step, mut rejected) = (0, 0);
+        while rejected < 50 {
             step += 1;
             let key = random.below(1 << 30).to_string().into_bytes();
             let value = vec![1; random.below(200) as usize];
@@ -266,7 +266,7 @@ fn a_full_arena_answers_false_and_changes_nothing() {
                 models[index].insert(model_key(&key, tag), value);
                 keys.push(key);
             } else {
-                refused += 1;
+                rejected += 1;
                 let after = (arena.used(), tables[index].len(), tables[index].data_bytes());
                 assert_eq!(before, after);
             }
@@ -278,7 +278,7 @@ fn a_full_arena_answers_false_and_changes_nothing() {
 }
 
 #[test]
-fn a_batch_whose_costs_fit_never_meets_a_full_arena() {
+fn batch_within_its_cost_always_fits() {
     // Guarantee 2, with a workload that splits every leaf: ascending keys, then out-of-order
     // inserts into the full leaves until the arena's budget is used up.
     for seed in 0..6 {
@@ -289,16 +289,16 @@ fn a_batch_whose_costs_fit_never_meets_a_full_arena() {
         let room = arena.capacity() / Memtable::cost(12, 4);
         let ascending = room as u64 * (seed + 1) / 8;
         for step in 0..room as u64 {
-            let stray = step >= ascending;
-            let at = if stray { random.below(ascending.max(1)) } else { step };
-            let key = format!("{at:08}{:04}", if stray { step } else { 0 });
+            let is_out_of_order = step >= ascending;
+            let at = if is_out_of_order { random.below(ascending.max(1)) } else { step };
+            let key = format!("{at:08}{:04}", if is_out_of_order { step } else { 0 });
             assert!(memtable.insert(key.as_bytes(), Tag::new(step, Kind::Put), b"1234"));
         }
     }
 }
 
 #[test]
-fn the_prefix_learned_is_the_next_hint() {
+fn learned_prefix_becomes_the_next_hint() {
     let pool = ArenaPool::new(8 << 20, 1);
     let memtable = Memtable::new(pool.take(0).unwrap(), b"");
     assert_eq!(memtable.common_prefix(), b"");
@@ -335,7 +335,7 @@ fn a_pinned_value_outlives_the_memtable_and_its_generation() {
 
 /// Runs one writer and two readers. A shared counter gives the readers the number of published
 /// entries.
-fn readers_beside_a_writer(next_key: &(dyn Fn(u64) -> Vec<u8> + Sync)) {
+fn run_readers_with_writer(next_key: &(dyn Fn(u64) -> Vec<u8> + Sync)) {
     // Miri is slow, and a few splits are enough for it to detect a data race.
     let (count, gets) = if cfg!(miri) { (220, 3) } else { (30_000, 50) };
     let memtable = Arc::new(Memtable::new(stale_pool(count as usize * 500).take(0).unwrap(), b""));
@@ -346,9 +346,9 @@ fn readers_beside_a_writer(next_key: &(dyn Fn(u64) -> Vec<u8> + Sync)) {
             scope.spawn(move || {
                 let mut random = Random::new(reader);
                 loop {
-                    let known = published.load(Ordering::Acquire);
-                    for _ in 0..if known == 0 { 0 } else { gets } {
-                        let n = random.below(known);
+                    let published_count = published.load(Ordering::Acquire);
+                    for _ in 0..if published_count == 0 { 0 } else { gets } {
+                        let n = random.below(published_count);
                         let key = next_key(n);
                         let (tag, value) = memtable.get(&key, n).unwrap();
                         assert_eq!((tag.sequence(), value), (n, &n.to_le_bytes()[..]));
@@ -359,7 +359,7 @@ fn readers_beside_a_writer(next_key: &(dyn Fn(u64) -> Vec<u8> + Sync)) {
                         assert_eq!(value, tag.sequence().to_le_bytes());
                     }
                     let mut cursor = memtable.cursor();
-                    let mut met = 0;
+                    let mut visited = 0;
                     let mut last: Option<(Vec<u8>, std::cmp::Reverse<Tag>)> = None;
                     let forward = random.one_in(2);
                     if forward {
@@ -373,7 +373,7 @@ fn readers_beside_a_writer(next_key: &(dyn Fn(u64) -> Vec<u8> + Sync)) {
                         if let Some(last) = last {
                             assert!(if forward { last < here } else { last > here });
                         }
-                        met += u64::from(cursor.tag().sequence() < known);
+                        visited += u64::from(cursor.tag().sequence() < published_count);
                         last = Some(here);
                         if forward {
                             cursor.next().unwrap();
@@ -381,8 +381,8 @@ fn readers_beside_a_writer(next_key: &(dyn Fn(u64) -> Vec<u8> + Sync)) {
                             cursor.prev().unwrap();
                         }
                     }
-                    assert_eq!(met, known);
-                    if known == count {
+                    assert_eq!(visited, published_count);
+                    if published_count == count {
                         break;
                     }
                 }
@@ -396,14 +396,14 @@ fn readers_beside_a_writer(next_key: &(dyn Fn(u64) -> Vec<u8> + Sync)) {
 }
 
 #[test]
-fn readers_find_everything_that_they_know_is_published() {
+fn concurrent_readers_see_all_published_entries() {
     let scatter = |n: u64| n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    readers_beside_a_writer(&|n| scatter(n).to_be_bytes().to_vec());
-    readers_beside_a_writer(&|n| format!("{n:020}").into_bytes());
+    run_readers_with_writer(&|n| scatter(n).to_be_bytes().to_vec());
+    run_readers_with_writer(&|n| format!("{n:020}").into_bytes());
     // Few keys with many versions. Then keys that diverge from the first prefix, so that the index
     // is rebuilt while readers are active.
-    readers_beside_a_writer(&|n| format!("a-prefix-shared-by-all/{}", n % 50).into_bytes());
-    readers_beside_a_writer(&|n| {
+    run_readers_with_writer(&|n| format!("a-prefix-shared-by-all/{}", n % 50).into_bytes());
+    run_readers_with_writer(&|n| {
         format!("{}{}", ["user", "unit", "item"][(n / 1000).min(2) as usize], scatter(n))
             .into_bytes()
     });

@@ -39,7 +39,7 @@ impl Prefix {
 
     /// Returns true if `key` starts with the prefix.
     #[inline]
-    pub(crate) fn fits(&self, key: &[u8]) -> bool {
+    pub(crate) fn matches(&self, key: &[u8]) -> bool {
         // Skip the comparison for an empty prefix. An empty box has a dangling address, and a
         // vectorised memcmp on it costs 60 ns, because a masked load from an unmapped page needs a
         // microcode assist.
@@ -49,7 +49,7 @@ impl Prefix {
     /// Returns the order-preserving head of `key` (invariant 1).
     #[inline]
     pub(crate) fn head(&self, key: &[u8]) -> u64 {
-        if self.fits(key) { key::head(key, self.bytes.len()) } else { self.clamped(key) }
+        if self.matches(key) { key::head(key, self.bytes.len()) } else { self.clamped(key) }
     }
 
     #[cold]
@@ -59,14 +59,14 @@ impl Prefix {
 
     /// Returns true if the prefix works well for the sorted `sample`: at least 7/8 of the keys
     /// match it, and at least 7/8 of adjacent distinct keys have different heads.
-    pub(crate) fn serves(&self, sample: &[&[u8]]) -> bool {
-        let fit = sample.iter().filter(|key| self.fits(key)).count();
-        let (mut distinct, mut told_apart) = (0, 0);
+    pub(crate) fn is_effective(&self, sample: &[&[u8]]) -> bool {
+        let match_count = sample.iter().filter(|key| self.matches(key)).count();
+        let (mut distinct, mut distinguished) = (0, 0);
         for pair in sample.windows(2).filter(|pair| pair[0] != pair[1]) {
             distinct += 1;
-            told_apart += usize::from(self.head(pair[0]) != self.head(pair[1]));
+            distinguished += usize::from(self.head(pair[0]) != self.head(pair[1]));
         }
-        fit * 8 >= sample.len() * 7 && told_apart * 8 >= distinct * 7
+        match_count * 8 >= sample.len() * 7 && distinguished * 8 >= distinct * 7
     }
 
     /// Learns a prefix from `sample`, the sorted keys of a full leaf. `smallest` and `largest`
@@ -93,9 +93,9 @@ impl Prefix {
         let index = depths.len() * 7 / 8;
         let (_, depth, _) = depths.select_nth_unstable(index);
         let margin = if arrived_ascending { 0 } else { MARGIN_BYTES };
-        let wanted = (*depth + 1 + margin).saturating_sub(8);
+        let useful_length = (*depth + 1 + margin).saturating_sub(8);
         let shared = key::common_prefix(smallest, largest);
-        Some(Prefix::new(&smallest[..wanted.min(shared)]))
+        Some(Prefix::new(&smallest[..useful_length.min(shared)]))
     }
 }
 
@@ -119,36 +119,36 @@ mod tests {
         }
     }
 
-    fn learned(keys: &mut [Vec<u8>], ascending: bool) -> usize {
+    fn learned_length(keys: &mut [Vec<u8>], ascending: bool) -> usize {
         keys.sort();
         let sample: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         let prefix = Prefix::learn(&sample, sample[0], sample[127], ascending).unwrap();
-        assert!(prefix.serves(&sample));
+        assert!(prefix.is_effective(&sample));
         prefix.bytes().len()
     }
 
     #[test]
-    fn ascending_keys_are_not_trusted_to_keep_their_leading_zeros() {
+    fn ascending_keys_get_the_shortest_useful_prefix() {
         // The 128 keys share 13 of their 16 digits, but the head only needs to reach the last
         // digit.
         let mut keys: Vec<_> = (0..128).map(|n| format!("{n:016}").into_bytes()).collect();
-        assert_eq!(learned(&mut keys, true), 8);
+        assert_eq!(learned_length(&mut keys, true), 8);
     }
 
     #[test]
-    fn random_keys_get_their_whole_prefix_skipped_but_no_more_than_helps() {
+    fn random_keys_skip_only_the_useful_common_prefix() {
         let mut random = Random::new(5);
         let mut keys: Vec<_> =
             (0..128).map(|_| format!("user{:012}", random.below(1e12 as u64)).into()).collect();
-        assert_eq!(learned(&mut keys, false), 4);
+        assert_eq!(learned_length(&mut keys, false), 4);
         let mut keys: Vec<_> = (0..128)
             .map(|_| [&random.below(5_000_000).to_be_bytes()[..], b"00000000"].concat())
             .collect();
-        assert!((2..=5).contains(&learned(&mut keys, false)));
+        assert!((2..=5).contains(&learned_length(&mut keys, false)));
     }
 
     #[test]
-    fn many_versions_of_few_keys_teach_nothing() {
+    fn no_prefix_is_learned_from_few_distinct_keys() {
         let keys: Vec<&[u8]> = [vec![&b"aa"[..]; 100], vec![&b"ab"[..]; 28]].concat();
         assert_eq!(Prefix::learn(&keys, b"aa", b"ab", false), None);
     }

@@ -9,11 +9,11 @@
 use crate::base::key;
 use treering_random::Random;
 use crate::base::sync::fine::AtomicUsize;
-use crate::mem::arena::Applier;
-use crate::mem::entry::EntryUnit;
-use crate::mem::leaf::{HALF, LEAF_SLOTS, Leaf, SKIP_PREFIX};
+use crate::mem::arena::WriterGuard;
+use crate::mem::entry::EntryOffset;
+use crate::mem::leaf::{HALF_LEAF_SLOTS, LEAF_SLOTS, Leaf, SKIP_PREFIX};
 use crate::mem::prefix::Prefix;
-use crate::mem::skiplist::{Position, Root, Skiplist, Writer, pair_entry, random_height};
+use crate::mem::skiplist::{Position, Root, Skiplist, WriterState, pair_entry, random_height};
 use crate::mem::tower::{HEIGHT_MAX, Tower, TowerMemory};
 
 impl Skiplist {
@@ -22,31 +22,31 @@ impl Skiplist {
     #[cold]
     pub(super) fn improve_prefix(
         &self,
-        applier: &Applier<'_>,
-        writer: &mut Writer,
+        guard: &WriterGuard<'_>,
+        writer: &mut WriterState,
         root: &Root,
         leaf: &Leaf,
     ) -> Option<&Root> {
         let len = self.len();
-        let left_behind = writer.strangers >= HALF as u64 && writer.strangers * 16 > len;
-        if writer.settled && !left_behind || len < writer.learn_at {
+        let too_many_mismatches = writer.prefix_mismatches >= HALF_LEAF_SLOTS as u64 && writer.prefix_mismatches * 16 > len;
+        if writer.is_prefix_confirmed && !too_many_mismatches || len < writer.learn_at {
             return None;
         }
         let mut pairs = [0; LEAF_SLOTS];
         self.sort_leaf(leaf, LEAF_SLOTS, &mut pairs);
         let sample = pairs.map(|pair| self.entry(pair_entry(pair)).key());
-        if !writer.settled && !root.prefix.bytes().is_empty() && root.prefix.serves(&sample) {
-            writer.settled = true;
+        if !writer.is_prefix_confirmed && !root.prefix.bytes().is_empty() && root.prefix.is_effective(&sample) {
+            writer.is_prefix_confirmed = true;
             return None;
         }
-        let (smallest, largest) = self.ends(root);
+        let (smallest, largest) = self.key_bounds(root);
         let ascending = leaf.sorted(LEAF_SLOTS) == LEAF_SLOTS;
         let prefix = match Prefix::learn(&sample, smallest, largest, ascending) {
             Some(prefix) => {
-                writer.settled = true;
+                writer.is_prefix_confirmed = true;
                 prefix
             }
-            None if left_behind => {
+            None if too_many_mismatches => {
                 let shared = key::common_prefix(smallest, largest);
                 Prefix::new(&root.prefix.bytes()[..shared.min(root.prefix.bytes().len())])
             }
@@ -55,13 +55,13 @@ impl Skiplist {
                 return None;
             }
         };
-        (prefix != root.prefix).then(|| self.rebuild(applier, writer, root, prefix))
+        (prefix != root.prefix).then(|| self.rebuild(guard, writer, root, prefix))
     }
 
     /// Returns the smallest and the largest key.
-    fn ends<'a>(&'a self, root: &'a Root) -> (&'a [u8], &'a [u8]) {
+    fn key_bounds<'a>(&'a self, root: &'a Root) -> (&'a [u8], &'a [u8]) {
         let keys =
-            |leaf: &'a Leaf| leaf.entries(leaf.count()).iter().map(|&unit| self.entry(unit).key());
+            |leaf: &'a Leaf| leaf.entries(leaf.count()).iter().map(|&offset| self.entry(offset).key());
         let smallest = keys(self.first(root).leaf).min().unwrap_or_default();
         (smallest, keys(self.last(root).leaf).max().unwrap_or_default())
     }
@@ -70,36 +70,36 @@ impl Skiplist {
     /// reserved for splits yet.
     fn rebuild(
         &self,
-        applier: &Applier<'_>,
-        writer: &mut Writer,
+        guard: &WriterGuard<'_>,
+        writer: &mut WriterState,
         old: &Root,
         prefix: Prefix,
     ) -> &Root {
-        let mut build =
+        let mut builder =
             Builder { memory: &mut writer.memory, height: 1, tails: None, slots: Vec::new() };
-        let mut strangers = 0;
+        let mut prefix_mismatches = 0;
         let mut pairs = [0; LEAF_SLOTS];
         let mut tower = Some(old.first);
         while let Some(at) = tower {
-            let Position { leaf, next, .. } = self.at(at);
+            let Position { leaf, next, .. } = self.position_of(at);
             let count = leaf.count();
             self.sort_leaf(leaf, count, &mut pairs);
             for &pair in &pairs[..count] {
                 let entry = pair_entry(pair);
                 let key = self.entry(entry).key();
-                strangers += u64::from(!prefix.fits(key));
-                build.slots.push((prefix.head(key), entry));
-                if build.slots.len() == HALF {
-                    build.finish_leaf(&mut writer.random);
+                prefix_mismatches += u64::from(!prefix.matches(key));
+                builder.slots.push((prefix.head(key), entry));
+                if builder.slots.len() == HALF_LEAF_SLOTS {
+                    builder.finish_leaf(&mut writer.random);
                 }
             }
             tower = next;
         }
-        build.finish_leaf(&mut writer.random);
-        let height = AtomicUsize::new(build.height);
-        let first = build.first();
-        writer.strangers = strangers;
-        applier.release(std::mem::take(&mut writer.reserved));
+        builder.finish_leaf(&mut writer.random);
+        let height = AtomicUsize::new(builder.height);
+        let first = builder.first();
+        writer.prefix_mismatches = prefix_mismatches;
+        guard.release(std::mem::take(&mut writer.reserved));
         self.publish_root(writer, Root { prefix, first, height })
     }
 }
@@ -110,7 +110,7 @@ struct Builder<'w> {
     height: usize,
     /// The first tower, and the last tower on each level.
     tails: Option<(Tower, [Tower; HEIGHT_MAX])>,
-    slots: Vec<(u64, EntryUnit)>,
+    slots: Vec<(u64, EntryOffset)>,
 }
 
 impl Builder<'_> {

@@ -57,28 +57,28 @@ use std::sync::Arc;
 use crate::base::key::{self, Tag};
 use treering_random::Random;
 use crate::base::sync::fine::{AtomicBool, AtomicPtr, AtomicU64, AtomicUsize, Ordering};
-use crate::mem::arena::{Applier, Arena};
-use crate::mem::entry::{Entry, EntryUnit};
-use crate::mem::leaf::{HALF, LEAF_SLOTS, Leaf, SKIP_PREFIX};
+use crate::mem::arena::{WriterGuard, Arena};
+use crate::mem::entry::{Entry, EntryOffset};
+use crate::mem::leaf::{HALF_LEAF_SLOTS, LEAF_SLOTS, Leaf, SKIP_PREFIX};
 use crate::mem::prefix::Prefix;
 use crate::mem::tower::{HEIGHT_MAX, Link, Tower, TowerMemory};
 
 /// The maximum arena bytes that a leaf needs, including alignment padding.
-const LEAF_CHARGE: usize = size_of::<Leaf>() + align_of::<Leaf>() - 8;
+const LEAF_BYTES_MAX: usize = size_of::<Leaf>() + align_of::<Leaf>() - 8;
 
 /// The arena bytes that an entry reserves for future splits (invariant 4).
-const SHARE: usize = (3 * LEAF_CHARGE).div_ceil(HALF);
+const SPLIT_RESERVE_BYTES: usize = (3 * LEAF_BYTES_MAX).div_ceil(HALF_LEAF_SLOTS);
 
 /// If this many of a leaf's 128 slots have the same head as a neighbour with a different key, a
 /// split recomputes the heads at a deeper key offset. Each half is tested against half this value.
-const CROWDED: usize = 16;
+const HEAD_COLLISION_THRESHOLD: usize = 16;
 
 /// A slot packed for sorting, with the head in the high bits and the entry offset in the low bits.
 /// Slots with equal heads must be ordered by comparing their entries.
 pub(super) type Pair = u128;
 
 #[inline]
-fn pair(head: u64, entry: EntryUnit) -> Pair {
+fn pair(head: u64, entry: EntryOffset) -> Pair {
     u128::from(head) << 64 | u128::from(entry)
 }
 
@@ -88,8 +88,8 @@ pub(super) fn pair_head(pair: Pair) -> u64 {
 }
 
 #[inline]
-pub(super) fn pair_entry(pair: Pair) -> EntryUnit {
-    pair as EntryUnit
+pub(super) fn pair_entry(pair: Pair) -> EntryOffset {
+    pair as EntryOffset
 }
 
 /// The sorted entries of one keyspace, stored in an arena.
@@ -101,7 +101,7 @@ pub(super) struct Skiplist {
     /// Set once an entry was inserted with a tag that is not above all earlier tags. Insertion
     /// order then no longer implies tag order.
     disordered: AtomicBool,
-    writer: UnsafeCell<Writer>,
+    writer: UnsafeCell<WriterState>,
 }
 
 /// The entry point to the towers and leaves that were built for one prefix.
@@ -113,7 +113,7 @@ pub(super) struct Root {
 }
 
 /// State that only the writer accesses.
-pub(super) struct Writer {
+pub(super) struct WriterState {
     pub(super) memory: TowerMemory,
     /// All roots created so far. They are freed with the list.
     pub(super) roots: Vec<NonNull<Root>>,
@@ -123,9 +123,9 @@ pub(super) struct Writer {
     /// Bytes reserved in the arena for the splits of this list's leaves.
     pub(super) reserved: usize,
     /// The number of entries whose key does not start with the prefix.
-    pub(super) strangers: u64,
+    pub(super) prefix_mismatches: u64,
     /// True once the prefix has been confirmed or learned.
-    pub(super) settled: bool,
+    pub(super) is_prefix_confirmed: bool,
     /// The entry count at which to retry learning a prefix.
     pub(super) learn_at: u64,
 }
@@ -154,15 +154,15 @@ impl Skiplist {
             len: AtomicU64::new(0),
             index_bytes: AtomicUsize::new(0),
             disordered: AtomicBool::new(false),
-            writer: UnsafeCell::new(Writer {
+            writer: UnsafeCell::new(WriterState {
                 memory: TowerMemory::default(),
                 roots: Vec::new(),
                 hint,
                 tag_max: Tag(0),
                 random: Random::new(0x7472_6565_7269_6e67),
                 reserved: 0,
-                strangers: 0,
-                settled: false,
+                prefix_mismatches: 0,
+                is_prefix_confirmed: false,
                 learn_at: 0,
             }),
         }
@@ -170,7 +170,7 @@ impl Skiplist {
 
     /// Returns the number of free arena bytes that guarantees that an insert fits (invariant 4).
     pub(super) const fn insert_bytes(key_len: usize, value_len: usize) -> usize {
-        Entry::bytes(key_len, value_len) + SHARE
+        Entry::bytes(key_len, value_len) + SPLIT_RESERVE_BYTES
     }
 
     /// Returns the number of entries.
@@ -191,10 +191,10 @@ impl Skiplist {
 
     /// Returns the entry at `offset`, which must come from a published slot or tower of this list.
     #[inline]
-    pub(super) fn entry(&self, unit: EntryUnit) -> Entry<'_> {
+    pub(super) fn entry(&self, offset: EntryOffset) -> Entry<'_> {
         // SAFETY: offsets come from this list's slots and towers, which are published with Release
         // after the entry is written. The list keeps the arena alive.
-        unsafe { Entry::at(self.arena.base(), unit) }
+        unsafe { Entry::at(self.arena.base(), offset) }
     }
 
     /// Returns the current root, or `None` before the first insert.
@@ -212,7 +212,7 @@ impl Skiplist {
 
     /// Returns the position of the first leaf.
     pub(super) fn first<'a>(&'a self, root: &'a Root) -> Position<'a> {
-        self.at(root.first)
+        self.position_of(root.first)
     }
 
     /// Returns the position of the last leaf.
@@ -226,7 +226,7 @@ impl Skiplist {
             }
         }
         loop {
-            let position = self.at(tower);
+            let position = self.position_of(tower);
             match position.next {
                 Some(next) => tower = next,
                 None => return position,
@@ -242,7 +242,7 @@ impl Skiplist {
     /// Returns the position of `tower`, which must belong to this list. Loads the leaf before the
     /// next tower, as invariant 2 requires.
     #[inline]
-    pub(super) fn at(&self, tower: Tower) -> Position<'_> {
+    pub(super) fn position_of(&self, tower: Tower) -> Position<'_> {
         let leaf = self.leaf(tower);
         // SAFETY: every tower has a link on level 0.
         Position { tower, leaf, next: unsafe { tower.link(0) }.next() }
@@ -264,11 +264,11 @@ impl Skiplist {
     #[inline]
     pub(super) fn descend_to<'a>(&'a self, root: &'a Root, target: &Target<'_>) -> Position<'a> {
         let mut tower = root.first;
-        let mut refused = None;
+        let mut overshoot = None;
         for level in (1..root.height.load(Ordering::Acquire)).rev() {
             // SAFETY: `tower` is the first tower, which has every level, or was reached on this
             // level or a higher one.
-            while let Ok(next) = self.step(unsafe { tower.link(level) }, &mut refused, target) {
+            while let Ok(next) = self.step(unsafe { tower.link(level) }, &mut overshoot, target) {
                 tower = next;
             }
         }
@@ -276,7 +276,7 @@ impl Skiplist {
             let leaf = self.leaf(tower);
             // SAFETY: every tower has a link on level 0. The leaf was loaded before this link, as
             // invariant 2 requires.
-            match self.step(unsafe { tower.link(0) }, &mut refused, target) {
+            match self.step(unsafe { tower.link(0) }, &mut overshoot, target) {
                 Ok(next) => tower = next,
                 Err(next) => return Position { tower, leaf, next },
             }
@@ -290,14 +290,14 @@ impl Skiplist {
     fn step(
         &self,
         link: &Link,
-        refused: &mut Option<Tower>,
+        overshoot: &mut Option<Tower>,
         target: &Target<'_>,
     ) -> Result<Tower, Option<Tower>> {
         let next = link.next();
         match next {
-            Some(tower) if target.head >= link.hint() && next != *refused => {
-                if self.stands_after(tower, target) {
-                    *refused = next;
+            Some(tower) if target.head >= link.next_head() && next != *overshoot => {
+                if self.sorts_after(tower, target) {
+                    *overshoot = next;
                     return Err(next);
                 }
                 Ok(tower)
@@ -308,7 +308,7 @@ impl Skiplist {
 
     /// Returns true if the separator of `tower` sorts after the target.
     #[inline]
-    fn stands_after(&self, tower: Tower, target: &Target<'_>) -> bool {
+    fn sorts_after(&self, tower: Tower, target: &Target<'_>) -> bool {
         if tower.head() != target.head {
             return tower.head() > target.head;
         }
@@ -325,14 +325,14 @@ impl Skiplist {
         let sorted = leaf.sorted(count);
         let slots = leaf.heads(count).iter().zip(leaf.entries(count));
         if sorted == count {
-            for (place, (&head, &entry)) in pairs.iter_mut().zip(slots) {
-                *place = pair(head, entry);
+            for (slot, (&head, &entry)) in pairs.iter_mut().zip(slots) {
+                *slot = pair(head, entry);
             }
             return;
         }
         let mut unordered = [0; LEAF_SLOTS];
-        for (place, (&head, &entry)) in unordered.iter_mut().zip(slots) {
-            *place = pair(head, entry);
+        for (slot, (&head, &entry)) in unordered.iter_mut().zip(slots) {
+            *slot = pair(head, entry);
         }
         unordered[sorted..count].sort_unstable();
         merge(&unordered[..sorted], &unordered[sorted..count], &mut pairs[..count]);
@@ -356,12 +356,12 @@ impl Skiplist {
 
     /// Inserts an entry and returns its offset. Returns `None`, without changing anything, if the
     /// arena is full.
-    pub(super) fn insert(&self, key: &[u8], tag: Tag, value: &[u8]) -> Option<EntryUnit> {
-        let applier = self.arena.applier();
-        if !applier.has_room(Self::insert_bytes(key.len(), value.len())) {
+    pub(super) fn insert(&self, key: &[u8], tag: Tag, value: &[u8]) -> Option<EntryOffset> {
+        let guard = self.arena.writer_guard();
+        if !guard.has_room(Self::insert_bytes(key.len(), value.len())) {
             return None;
         }
-        let entry = Entry::write(&applier, key, tag, value)?;
+        let entry = Entry::write(&guard, key, tag, value)?;
         // SAFETY: the arena's `WriterGuard` excludes all other inserts, and only inserts access
         // `self.writer`.
         let writer = unsafe { &mut *self.writer.get() };
@@ -369,22 +369,22 @@ impl Skiplist {
             self.disordered.store(true, Ordering::Relaxed);
         }
         writer.tag_max = writer.tag_max.max(tag);
-        let mut root = self.root().unwrap_or_else(|| self.plant(writer));
+        let mut root = self.root().unwrap_or_else(|| self.create_root(writer));
         let mut target = Target { head: root.prefix.head(key), key, tag };
         let mut position = self.descend_to(root, &target);
         let mut count = position.leaf.count();
         if count == LEAF_SLOTS {
-            if let Some(better) = self.improve_prefix(&applier, writer, root, position.leaf) {
-                root = better;
+            if let Some(new_root) = self.improve_prefix(&guard, writer, root, position.leaf) {
+                root = new_root;
                 target.head = root.prefix.head(key);
                 position = self.descend_to(root, &target);
                 count = position.leaf.count();
             }
             if count == LEAF_SLOTS {
-                match self.split(&applier, writer, root, position, entry, &target) {
+                match self.split(&guard, writer, root, position, entry, &target) {
                     Split::Halves(half) => (position, count) = (half, half.leaf.count()),
                     Split::Extended => {
-                        self.note_insert(writer, root, &target);
+                        self.record_insert(writer, root, &target);
                         return Some(entry);
                     }
                     Split::Full => return None,
@@ -394,22 +394,22 @@ impl Skiplist {
         let leaf = position.leaf;
         let head = leaf.head(key, target.head);
         let ascending = leaf.sorted(count) == count && self.is_above(leaf, count, head, &target);
-        if count >= HALF {
-            applier.reserve(SHARE);
-            writer.reserved += SHARE;
+        if count >= HALF_LEAF_SLOTS {
+            guard.reserve(SPLIT_RESERVE_BYTES);
+            writer.reserved += SPLIT_RESERVE_BYTES;
         }
         // SAFETY: this thread holds the `WriterGuard`, so it is the only writer. `count` is the
         // leaf's current count, and the leaf is not full.
         unsafe { leaf.append(count, head, entry, ascending) };
-        self.note_insert(writer, root, &target);
+        self.record_insert(writer, root, &target);
         Some(entry)
     }
 
     #[inline]
-    fn note_insert(&self, writer: &mut Writer, root: &Root, target: &Target<'_>) {
+    fn record_insert(&self, writer: &mut WriterState, root: &Root, target: &Target<'_>) {
         // A key that does not match the prefix always has the minimum or maximum head.
         let extreme = target.head == 0 || target.head == u64::MAX;
-        writer.strangers += u64::from(extreme && !root.prefix.fits(target.key));
+        writer.prefix_mismatches += u64::from(extreme && !root.prefix.matches(target.key));
         self.len.store(self.len.load(Ordering::Relaxed) + 1, Ordering::Release);
     }
 
@@ -426,7 +426,7 @@ impl Skiplist {
 
     /// Creates the first root, with one tower, one empty leaf, and the hint as its prefix.
     #[cold]
-    fn plant(&self, writer: &mut Writer) -> &Root {
+    fn create_root(&self, writer: &mut WriterState) -> &Root {
         let at = writer.memory.leaf();
         // SAFETY: the memory was just allocated for a leaf, is not yet shared, and lives as long as
         // the list.
@@ -436,7 +436,7 @@ impl Skiplist {
         self.publish_root(writer, Root { prefix, first, height: AtomicUsize::new(1) })
     }
 
-    pub(super) fn publish_root(&self, writer: &mut Writer, root: Root) -> &Root {
+    pub(super) fn publish_root(&self, writer: &mut WriterState, root: Root) -> &Root {
         let root = NonNull::from(Box::leak(Box::new(root)));
         writer.roots.push(root);
         self.index_bytes.store(writer.memory.bytes(), Ordering::Relaxed);
@@ -449,11 +449,11 @@ impl Skiplist {
     #[cold]
     fn split<'a>(
         &'a self,
-        applier: &Applier<'_>,
-        writer: &mut Writer,
+        guard: &WriterGuard<'_>,
+        writer: &mut WriterState,
         root: &'a Root,
         position: Position<'a>,
-        entry: EntryUnit,
+        entry: EntryOffset,
         target: &Target<'_>,
     ) -> Split<'a> {
         let Position { tower, leaf, next } = position;
@@ -463,7 +463,7 @@ impl Skiplist {
             && self.is_above(leaf, LEAF_SLOTS, head, target)
         {
             let slots = [pair(head, entry)];
-            let Some(right) = self.new_leaf(applier, writer, LEAF_CHARGE, leaf.skip(), &slots)
+            let Some(right) = self.new_leaf(guard, writer, LEAF_BYTES_MAX, leaf.skip(), &slots)
             else {
                 return Split::Full;
             };
@@ -473,33 +473,33 @@ impl Skiplist {
         }
         let mut pairs = [0; LEAF_SLOTS];
         self.sort_leaf(leaf, LEAF_SLOTS, &mut pairs);
-        let (lower, upper) = pairs.split_at_mut(HALF);
+        let (lower, upper) = pairs.split_at_mut(HALF_LEAF_SLOTS);
         let separator = pair_entry(upper[0]);
         let (mut lower_skip, mut upper_skip) = (leaf.skip(), leaf.skip());
-        if self.is_crowded(lower) || self.is_crowded(upper) {
+        if self.has_many_head_collisions(lower) || self.has_many_head_collisions(upper) {
             let middle = self.entry(separator).key();
             if tower != root.first {
                 let low = self.entry(tower.entry()).key();
-                self.take_own_heads(lower, low, middle, &mut lower_skip);
+                self.recompute_heads(lower, low, middle, &mut lower_skip);
             }
             if let Some(next) = next {
                 let high = self.entry(next.entry()).key();
-                self.take_own_heads(upper, middle, high, &mut upper_skip);
+                self.recompute_heads(upper, middle, high, &mut upper_skip);
             }
         }
         // The leaf has reserved 64 shares, enough for three leaves. An extension has used one of
         // them.
-        let paid = HALF * SHARE - if leaf.extended() { LEAF_CHARGE } else { 0 };
-        let Some(left) = self.new_leaf(applier, writer, paid - LEAF_CHARGE, lower_skip, lower)
+        let reserved_bytes = HALF_LEAF_SLOTS * SPLIT_RESERVE_BYTES - if leaf.extended() { LEAF_BYTES_MAX } else { 0 };
+        let Some(left) = self.new_leaf(guard, writer, reserved_bytes - LEAF_BYTES_MAX, lower_skip, lower)
         else {
             return Split::Full;
         };
-        let Some(right) = self.new_leaf(applier, writer, LEAF_CHARGE, upper_skip, upper) else {
+        let Some(right) = self.new_leaf(guard, writer, LEAF_BYTES_MAX, upper_skip, upper) else {
             return Split::Full;
         };
         let added = self.link(writer, root, separator, right);
         tower.set_leaf(left);
-        if self.stands_after(added, target) {
+        if self.sorts_after(added, target) {
             Split::Halves(Position { tower, leaf: left, next: Some(added) })
         } else {
             Split::Halves(Position { tower: added, leaf: right, next })
@@ -509,16 +509,16 @@ impl Skiplist {
     /// Allocates a leaf from this list's reserved arena space, releasing `reserved_bytes` of it.
     fn new_leaf(
         &self,
-        applier: &Applier<'_>,
-        writer: &mut Writer,
-        paid: usize,
+        guard: &WriterGuard<'_>,
+        writer: &mut WriterState,
+        reserved_bytes: usize,
         skip: u32,
         pairs: &[Pair],
     ) -> Option<&Leaf> {
-        debug_assert!(paid >= LEAF_CHARGE && writer.reserved >= paid);
-        applier.release(paid);
-        writer.reserved -= paid;
-        let at = applier.allocate(size_of::<Leaf>(), align_of::<Leaf>())?;
+        debug_assert!(reserved_bytes >= LEAF_BYTES_MAX && writer.reserved >= reserved_bytes);
+        guard.release(reserved_bytes);
+        writer.reserved -= reserved_bytes;
+        let at = guard.allocate(size_of::<Leaf>(), align_of::<Leaf>())?;
         let slots = pairs.iter().map(|&pair| (pair_head(pair), pair_entry(pair)));
         // SAFETY: the memory was just allocated with the size and alignment of a leaf, and is not
         // yet shared. The list keeps the arena alive.
@@ -527,26 +527,26 @@ impl Skiplist {
 
     /// Returns true if many adjacent slots in the sorted `pairs` have equal heads but different
     /// keys.
-    fn is_crowded(&self, pairs: &[Pair]) -> bool {
+    fn has_many_head_collisions(&self, pairs: &[Pair]) -> bool {
         let equal = |pair: &&[Pair]| pair_head(pair[0]) == pair_head(pair[1]);
         let key = |pair: Pair| self.entry(pair_entry(pair)).key();
         pairs.windows(2).filter(equal).filter(|pair| key(pair[0]) != key(pair[1])).count()
-            >= CROWDED / 2
+            >= HEAD_COLLISION_THRESHOLD / 2
     }
 
     /// Recomputes the heads of a leaf that covers the keys from `low` to `high`, skipping the
     /// common prefix of those two. Every key between them shares that prefix.
-    fn take_own_heads(&self, pairs: &mut [Pair], low: &[u8], high: &[u8], skip: &mut u32) {
+    fn recompute_heads(&self, pairs: &mut [Pair], low: &[u8], high: &[u8], skip: &mut u32) {
         let shared = key::common_prefix(low, high);
         *skip = shared as u32;
-        for place in pairs {
-            let entry = pair_entry(*place);
-            *place = pair(key::head(self.entry(entry).key(), shared), entry);
+        for slot in pairs {
+            let entry = pair_entry(*slot);
+            *slot = pair(key::head(self.entry(entry).key(), shared), entry);
         }
     }
 
     /// Creates a tower for `leaf` and links it into each of its levels, lowest first.
-    fn link(&self, writer: &mut Writer, root: &Root, separator: EntryUnit, leaf: &Leaf) -> Tower {
+    fn link(&self, writer: &mut WriterState, root: &Root, separator: EntryOffset, leaf: &Leaf) -> Tower {
         let entry = self.entry(separator);
         let target =
             Target { head: root.prefix.head(entry.key()), key: entry.key(), tag: entry.tag() };
@@ -554,11 +554,11 @@ impl Skiplist {
         let added = writer.memory.tower(height, target.head, separator, leaf);
         let mut before = [root.first; HEIGHT_MAX];
         let mut tower = root.first;
-        let mut refused = None;
+        let mut overshoot = None;
         for level in (0..root.height.load(Ordering::Relaxed)).rev() {
             // SAFETY: `tower` is the first tower, which has every level, or was reached on this
             // level or a higher one.
-            while let Ok(next) = self.step(unsafe { tower.link(level) }, &mut refused, &target) {
+            while let Ok(next) = self.step(unsafe { tower.link(level) }, &mut overshoot, &target) {
                 tower = next;
             }
             before[level] = tower;
@@ -567,7 +567,7 @@ impl Skiplist {
             // SAFETY: `added` has `height` levels. `before` is either the first tower, which has
             // every level, or was reached on this level or a higher one.
             let (link, own) = unsafe { (before.link(level), added.link(level)) };
-            own.copy(link);
+            own.copy_from(link);
             link.publish(added);
         }
         if height > root.height.load(Ordering::Relaxed) {

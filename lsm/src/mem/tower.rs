@@ -28,7 +28,7 @@ use std::ptr::NonNull;
 
 use crate::base::sync::Access;
 use crate::base::sync::fine::{AtomicPtr, AtomicU64, Ordering};
-use crate::mem::entry::EntryUnit;
+use crate::mem::entry::EntryOffset;
 use crate::mem::leaf::Leaf;
 
 /// The maximum tower height, which keeps searches logarithmic for up to 2^20 leaves.
@@ -42,7 +42,7 @@ pub(super) struct Tower(NonNull<Header>);
 #[repr(C)]
 struct Header {
     head: u64,
-    entry: EntryUnit,
+    entry: EntryOffset,
     leaf: AtomicPtr<Leaf>,
     access: Access,
 }
@@ -50,7 +50,7 @@ struct Header {
 #[derive(Debug)]
 #[repr(C)]
 pub(super) struct Link {
-    hint: AtomicU64,
+    next_head: AtomicU64,
     next: AtomicPtr<Header>,
 }
 
@@ -64,20 +64,20 @@ impl Link {
     /// Returns a lower bound on the head of the tower that a preceding call to `next` returned, or
     /// `u64::MAX` if the link has no next tower.
     #[inline]
-    pub(super) fn hint(&self) -> u64 {
-        self.hint.load(Ordering::Relaxed)
+    pub(super) fn next_head(&self) -> u64 {
+        self.next_head.load(Ordering::Relaxed)
     }
 
     /// Copies `other` into this link, whose tower must not be published yet.
-    pub(super) fn copy(&self, other: &Link) {
-        self.hint.store(other.hint(), Ordering::Relaxed);
+    pub(super) fn copy_from(&self, other: &Link) {
+        self.next_head.store(other.next_head(), Ordering::Relaxed);
         self.next.store(other.next.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
     /// Publishes `tower` on this level by pointing the link at it. Its head must not exceed that of
     /// the current next tower.
     pub(super) fn publish(&self, tower: Tower) {
-        self.hint.store(tower.head(), Ordering::Relaxed);
+        self.next_head.store(tower.head(), Ordering::Relaxed);
         self.next.store(tower.0.as_ptr(), Ordering::Release);
     }
 }
@@ -100,7 +100,7 @@ impl Tower {
     /// Returns the separator. It is meaningless for the first tower of a list, which sorts before
     /// every entry.
     #[inline]
-    pub(super) fn entry(&self) -> EntryUnit {
+    pub(super) fn entry(&self) -> EntryOffset {
         let header = self.header();
         header.access.read();
         header.entry
@@ -159,7 +159,7 @@ impl TowerMemory {
         &mut self,
         height: usize,
         head: u64,
-        entry: EntryUnit,
+        entry: EntryOffset,
         leaf: &Leaf,
     ) -> Tower {
         assert!((1..=HEIGHT_MAX).contains(&height));
@@ -173,7 +173,7 @@ impl TowerMemory {
             at.write(Header { head, entry, leaf, access: Access::written() });
             for level in 0..height {
                 at.add(1).cast::<Link>().add(level).write(Link {
-                    hint: AtomicU64::new(u64::MAX),
+                    next_head: AtomicU64::new(u64::MAX),
                     next: AtomicPtr::new(std::ptr::null_mut()),
                 });
             }
@@ -195,8 +195,8 @@ impl TowerMemory {
     }
 
     #[cold]
-    fn add_chunk(&mut self, wanted: usize, needed: usize) {
-        let bytes = wanted.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX).max(needed);
+    fn add_chunk(&mut self, preferred_bytes: usize, required_bytes: usize) {
+        let bytes = preferred_bytes.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX).max(required_bytes);
         let layout = Layout::from_size_align(bytes, CHUNK_ALIGN)
             .expect("a chunk is small and its alignment a power of two");
         // SAFETY: the layout has a non-zero size.

@@ -3,16 +3,16 @@
 use crate::base::error::Result;
 use crate::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX, SequenceNumber};
 use crate::base::planted::{Bug, planted};
-use crate::base::range_deletes::{RangeDelete, RangeDeletes, Step};
+use crate::base::range_deletes::{RangeDelete, RangeDeletes, Fragment};
 use crate::format::edit::{KeyspaceRecord, VersionEdit};
-use crate::version::shape::Shape;
+use crate::version::tables::Version;
 use crate::version::table::{Table, TableContext};
 use std::path::Path;
 use std::sync::Arc;
 
 /// Range deletes are pruned on every change while there are about this many fragments or fewer.
 /// With n times as many, they are pruned on every nth change.
-const TIDY_AT_ONCE: usize = 4096;
+const PRUNE_FRAGMENTS_PER_CHANGE: usize = 4096;
 
 /// The state of one keyspace in the version set.
 #[derive(Clone, Debug)]
@@ -20,14 +20,14 @@ pub struct KeyspaceState {
     /// The keyspace's id, name and options.
     pub record: KeyspaceRecord,
     /// The keyspace's current tables and range deletes.
-    pub shape: Arc<Shape>,
+    pub version: Arc<Version>,
     /// True if a scan has skipped a long run of deleted entries since the database was opened.
-    pub is_scanned: bool,
+    pub has_slow_scans: bool,
     /// True if the keyspace was dropped. Its id is kept so that the other ids remain valid indexes,
     /// and its name is kept for error messages.
     pub is_dropped: bool,
     /// Number of changes since the range deletes were last pruned.
-    changes_untidied: usize,
+    changes_since_prune: usize,
     /// Sequence number of the newest TTL expiry. Range deletes up to this number may have been
     /// added after newer ones.
     pub expired: SequenceNumber,
@@ -39,10 +39,10 @@ impl KeyspaceState {
         // Start with a large change count, so that the first pruning, at open, is never deferred.
         KeyspaceState {
             record,
-            shape: Arc::default(),
-            is_scanned: false,
+            version: Arc::default(),
+            has_slow_scans: false,
             is_dropped: false,
-            changes_untidied: usize::MAX / 2,
+            changes_since_prune: usize::MAX / 2,
             expired: 0,
         }
     }
@@ -50,40 +50,40 @@ impl KeyspaceState {
     /// Discards the range deletes that no snapshot or table needs, and appends them to `discarded`.
     /// `snapshots` must be in ascending order. See
     /// [`VersionSet::prune_ranges`](super::set::VersionSet::prune_ranges).
-    pub fn tidy_ranges(
+    pub fn prune_ranges(
         &mut self,
         snapshots: &[SequenceNumber],
-        forgets: &mut Vec<(KeyspaceId, RangeDelete)>,
+        discarded: &mut Vec<(KeyspaceId, RangeDelete)>,
     ) {
         let oldest = snapshots.first().copied().unwrap_or(SEQUENCE_MAX);
-        let count = self.shape.ranges().len();
-        self.changes_untidied += 1;
-        if count == 0 || count / TIDY_AT_ONCE > self.changes_untidied {
+        let count = self.version.ranges().len();
+        self.changes_since_prune += 1;
+        if count == 0 || count / PRUNE_FRAGMENTS_PER_CHANGE > self.changes_since_prune {
             return;
         }
-        self.changes_untidied = 0;
-        let (shape, id, expired) = (&self.shape, self.record.id, self.expired);
+        self.changes_since_prune = 0;
+        let (version, id, expired) = (&self.version, self.record.id, self.expired);
         let is_needed_by_tables =
-            |step: Step<'_>, sequence| shape.needs(step, sequence, sequence <= expired);
-        let mut ranges = RangeDeletes::clone(shape.ranges());
-        let mut forgotten: Vec<(KeyspaceId, RangeDelete)> = Vec::new();
-        ranges.tidy(snapshots, |step, sequence| {
+            |fragment: Fragment<'_>, sequence| version.needs_range_delete(fragment, sequence, sequence <= expired);
+        let mut ranges = RangeDeletes::clone(version.ranges());
+        let mut unneeded: Vec<(KeyspaceId, RangeDelete)> = Vec::new();
+        ranges.prune(snapshots, |fragment, sequence| {
             // Keep range deletes that are newer than a snapshot. The snapshot may belong to a
             // transaction, which needs them for conflict detection.
-            let early = planted(Bug::RangeForgottenEarly);
-            let is_needed = sequence > oldest || is_needed_by_tables(step, sequence) && !early;
-            let start = step.from.unwrap_or_default();
+            let early = planted(Bug::RangeTombstoneDroppedEarly);
+            let is_needed = sequence > oldest || is_needed_by_tables(fragment, sequence) && !early;
+            let start = fragment.from.unwrap_or_default();
             // Sequence numbers arrive newest first, and one record also discards the older ones in
             // the same fragment.
-            if !is_needed && forgotten.last().is_none_or(|(_, last)| last.start != start) {
-                let end = step.to.unwrap_or_default().to_vec();
-                forgotten.push((id, RangeDelete { start: start.to_vec(), end, sequence }));
+            if !is_needed && unneeded.last().is_none_or(|(_, last)| last.start != start) {
+                let end = fragment.to.unwrap_or_default().to_vec();
+                unneeded.push((id, RangeDelete { start: start.to_vec(), end, sequence }));
             }
             is_needed
         });
-        forgets.append(&mut forgotten);
-        if ranges != **shape.ranges() {
-            self.shape = Arc::new(shape.with_ranges(ranges));
+        discarded.append(&mut unneeded);
+        if ranges != **version.ranges() {
+            self.version = Arc::new(version.with_ranges(ranges));
         }
     }
 }
@@ -93,23 +93,23 @@ impl KeyspaceState {
 ///
 /// # Errors
 /// Returns [`Error::Corruption`](crate::Error::Corruption) if the edit is inconsistent with `old`.
-pub fn shape_after(
-    old: &Shape,
+pub fn apply_edit(
+    old: &Version,
     id: KeyspaceId,
     edit: &VersionEdit,
-    superseding: SequenceNumber,
+    supersede_from: SequenceNumber,
     context: &Arc<TableContext>,
     manifest: &Path,
-) -> Result<Shape> {
-    let removed: Vec<_> = edit.removed.iter().filter(|(of, _, _)| *of == id).collect();
+) -> Result<Version> {
+    let removed: Vec<_> = edit.removed.iter().filter(|(keyspace, _, _)| *keyspace == id).collect();
     let removed: Vec<_> =
         removed.iter().map(|(_, level, number)| (usize::from(*level), *number)).collect();
-    let added = edit.added.iter().filter(|(of, _, _)| *of == id);
+    let added = edit.added.iter().filter(|(keyspace, _, _)| *keyspace == id);
     let added: Vec<_> = added
         .map(|(_, level, info)| {
             // Reuse a trivially moved table, so that it keeps its reader and cached blocks.
             let number = FileNumber(info.table_id);
-            let moved = removed.iter().find(|(_, gone)| *gone == number);
+            let moved = removed.iter().find(|(_, removed_number)| *removed_number == number);
             let moved = moved.and_then(|(from, _)| {
                 old.level(*from).tables().iter().find(|table| table.number() == number)
             });
@@ -117,18 +117,18 @@ pub fn shape_after(
             (usize::from(*level), moved.map_or_else(fresh, Arc::clone))
         })
         .collect();
-    let mut shape = old.apply(&removed, &added, manifest)?;
-    let mut forgotten = edit.range_forgets.iter().filter(|(of, _)| *of == id).peekable();
-    let mut deleted = edit.range_deletes.iter().filter(|(of, _)| *of == id).peekable();
-    if forgotten.peek().is_some() || deleted.peek().is_some() {
-        let mut ranges = RangeDeletes::clone(shape.ranges());
-        for (_, RangeDelete { start, end, sequence }) in forgotten {
-            ranges.forget(start, end, *sequence);
+    let mut version = old.apply(&removed, &added, manifest)?;
+    let mut unneeded = edit.removed_range_deletes.iter().filter(|(keyspace, _)| *keyspace == id).peekable();
+    let mut deleted = edit.range_deletes.iter().filter(|(keyspace, _)| *keyspace == id).peekable();
+    if unneeded.peek().is_some() || deleted.peek().is_some() {
+        let mut ranges = RangeDeletes::clone(version.ranges());
+        for (_, RangeDelete { start, end, sequence }) in unneeded {
+            ranges.remove_up_to(start, end, *sequence);
         }
         for (_, RangeDelete { start, end, sequence }) in deleted {
-            ranges.add_superseding(start, end, *sequence, superseding);
+            ranges.add_superseding(start, end, *sequence, supersede_from);
         }
-        shape = shape.with_ranges(ranges);
+        version = version.with_ranges(ranges);
     }
-    Ok(shape)
+    Ok(version)
 }

@@ -6,7 +6,7 @@ use crate::base::key::{SequenceNumber, Tag};
 use crate::base::slice::PinnedSlice;
 use crate::file::bounds::Bounds;
 use crate::file::table_cursor::{TableCursor, TableCursorOptions};
-use crate::version::shape::Shape;
+use crate::version::tables::Version;
 use crate::version::table::Table;
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 enum Tables {
     /// A whole level of a version, which the cursor keeps alive.
-    Level(Arc<Shape>, usize),
+    Level(Arc<Version>, usize),
     /// An explicit list of sorted, disjoint tables.
     List(Vec<Arc<Table>>),
 }
@@ -23,14 +23,14 @@ impl Tables {
     #[inline]
     fn list(&self) -> &[Arc<Table>] {
         match self {
-            Tables::Level(shape, level) => shape.level(*level).tables(),
+            Tables::Level(version, level) => version.level(*level).tables(),
             Tables::List(tables) => tables,
         }
     }
 
     fn lower_bound(&self, key: &[u8]) -> usize {
         match self {
-            Tables::Level(shape, level) => shape.level(*level).lower_bound(key),
+            Tables::Level(version, level) => version.level(*level).lower_bound(key),
             Tables::List(tables) => tables.partition_point(|table| &table.info().largest[..] < key),
         }
     }
@@ -48,8 +48,8 @@ pub struct LevelCursor {
 
 impl LevelCursor {
     /// Creates a cursor over all tables of a sorted level.
-    pub fn over_level(shape: Arc<Shape>, level: usize, options: TableCursorOptions) -> LevelCursor {
-        LevelCursor::new(Tables::Level(shape, level), options)
+    pub fn over_level(version: Arc<Version>, level: usize, options: TableCursorOptions) -> LevelCursor {
+        LevelCursor::new(Tables::Level(version, level), options)
     }
 
     /// Creates a cursor over `tables`, which must be sorted and disjoint.
@@ -69,7 +69,7 @@ impl LevelCursor {
 
     /// Opens the only table that can contain `target`, if there is one, without seeking within it.
     /// This is the first phase of a seek.
-    pub fn choose(&mut self, target: Target<'_>) -> Result<()> {
+    pub fn open_table_for(&mut self, target: Target<'_>) -> Result<()> {
         let tables = self.tables.list();
         let index = match target {
             Target::First => 0,
@@ -87,15 +87,15 @@ impl LevelCursor {
 
     /// Returns the cursor of the currently open table.
     #[inline]
-    pub fn chosen(&mut self) -> Option<&mut TableCursor> {
+    pub fn table_cursor(&mut self) -> Option<&mut TableCursor> {
         self.current.as_mut()
     }
 
     /// Completes a seek, after [`open_table_for`](Self::open_table_for) has opened the table and
     /// its cursor has located the block.
-    pub fn land(&mut self, target: Target<'_>) -> Result<()> {
+    pub fn finish_seek(&mut self, target: Target<'_>) -> Result<()> {
         if let Some(cursor) = &mut self.current {
-            cursor.land(target)?;
+            cursor.finish_seek(target)?;
         }
         match target {
             Target::First | Target::At(..) => self.skip_forward(),
@@ -125,7 +125,7 @@ impl LevelCursor {
             let next = self.index + 1;
             let is_beyond =
                 |bounds: &Bounds, table: &Table| bounds.ends_before(&table.info().smallest);
-            if self.is_out(next, is_beyond) {
+            if self.is_out_of_bounds(next, is_beyond) {
                 self.current = None;
             } else if self.open(next)?
                 && let Some(cursor) = &mut self.current
@@ -142,7 +142,7 @@ impl LevelCursor {
             let before = self.index.wrapping_sub(1);
             let is_before =
                 |bounds: &Bounds, table: &Table| bounds.begins_after(&table.info().largest);
-            if self.is_out(before, is_before) {
+            if self.is_out_of_bounds(before, is_before) {
                 self.current = None;
             } else if self.open(before)?
                 && let Some(cursor) = &mut self.current
@@ -154,9 +154,9 @@ impl LevelCursor {
     }
 
     /// Returns true if table `index` exists and `is_outside` places it outside the scan bounds.
-    fn is_out(&self, index: usize, is_out: impl FnOnce(&Bounds, &Table) -> bool) -> bool {
+    fn is_out_of_bounds(&self, index: usize, is_outside: impl FnOnce(&Bounds, &Table) -> bool) -> bool {
         let table = self.tables.list().get(index);
-        self.bounds.as_ref().zip(table).is_some_and(|(bounds, table)| is_out(bounds, table))
+        self.bounds.as_ref().zip(table).is_some_and(|(bounds, table)| is_outside(bounds, table))
     }
 
     #[inline]
@@ -191,27 +191,27 @@ impl EntryCursor for LevelCursor {
     }
 
     fn seek_to_first(&mut self) -> Result<()> {
-        self.go(Target::First)
+        self.seek_to(Target::First)
     }
 
     fn seek_to_last(&mut self) -> Result<()> {
-        self.go(Target::Last)
+        self.seek_to(Target::Last)
     }
 
     fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        self.go(Target::At(key, tag))
+        self.seek_to(Target::At(key, tag))
     }
 
     fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        self.go(Target::Before(key))
+        self.seek_to(Target::Before(key))
     }
 
-    fn go(&mut self, target: Target<'_>) -> Result<()> {
-        self.choose(target)?;
+    fn seek_to(&mut self, target: Target<'_>) -> Result<()> {
+        self.open_table_for(target)?;
         if let Some(cursor) = &mut self.current {
-            cursor.aim(target)?;
+            cursor.begin_seek(target)?;
         }
-        self.land(target)
+        self.finish_seek(target)
     }
 
     /// Skips tables that the range delete covers entirely, without opening them.
@@ -222,9 +222,9 @@ impl EntryCursor for LevelCursor {
         if !tables.get(self.index).is_some_and(|table| is_old(table)) {
             return self.next();
         }
-        let passed = tables[self.index..].iter();
-        let passed = passed.take_while(|table| is_old(table) && ends_before(table)).count();
-        let index = self.index + passed;
+        let skipped = tables[self.index..].iter();
+        let skipped = skipped.take_while(|table| is_old(table) && ends_before(table)).count();
+        let index = self.index + skipped;
         let begins_at_key = tables.get(index).is_some_and(|table| is_old(table));
         if self.open(index)?
             && let Some(cursor) = &mut self.current
@@ -244,9 +244,9 @@ impl EntryCursor for LevelCursor {
         if !tables.get(self.index).is_some_and(|table| is_old(table)) {
             return self.prev();
         }
-        let passed = tables[..=self.index].iter().rev();
-        let passed = passed.take_while(|table| is_old(table) && begins_after(table)).count();
-        let index = self.index.wrapping_sub(passed);
+        let skipped = tables[..=self.index].iter().rev();
+        let skipped = skipped.take_while(|table| is_old(table) && begins_after(table)).count();
+        let index = self.index.wrapping_sub(skipped);
         let ends_before_key = tables.get(index).is_some_and(|table| is_old(table));
         if self.open(index)?
             && let Some(cursor) = &mut self.current

@@ -49,11 +49,11 @@ const IDLE_BYTES_MAX: usize = 2 << 20;
 
 /// Counts the large blocks of sources against [`IDLE_BYTES_MAX`].
 #[derive(Debug, Default)]
-pub(super) struct Allowance {
+pub(super) struct IdleBlockBudget {
     held_bytes: usize,
 }
 
-impl Allowance {
+impl IdleBlockBudget {
     /// Releases the large block of `source` unless it fits in the remaining budget.
     #[inline]
     pub(super) fn keep_or_release(&mut self, source: &mut impl EntryCursor) {
@@ -75,7 +75,7 @@ enum Direction {
 /// A source's entry in the tree. `head` is inverted for reverse iteration, and is `u64::MAX` if the
 /// source is exhausted.
 #[derive(Clone, Copy, Debug)]
-struct Player {
+struct TreeEntry {
     head: u64,
     source: u32,
 }
@@ -85,9 +85,9 @@ struct Player {
 pub struct MergeCursor<C> {
     sources: Vec<C>,
     /// `tree[0]` is the overall winner. The other nodes hold losers.
-    tree: Vec<Player>,
+    tree: Vec<TreeEntry>,
     /// Scratch space for the subtree winners during a rebuild. Node `count + i` is source `i`.
-    winners: Vec<Player>,
+    winners: Vec<TreeEntry>,
     prefix: Prefix,
     direction: Direction,
     /// Number of moves since the prefix was computed.
@@ -101,10 +101,10 @@ impl<C: EntryCursor> MergeCursor<C> {
     /// Creates a cursor over `sources`, which are ordered newest first. The cursor is invalid until
     /// the first seek.
     pub fn new(sources: Vec<C>) -> MergeCursor<C> {
-        let tree = (0..sources.len() as u32).map(|source| Player { head: u64::MAX, source });
+        let tree = (0..sources.len() as u32).map(|source| TreeEntry { head: u64::MAX, source });
         MergeCursor {
             tree: tree.collect(),
-            winners: vec![Player { head: u64::MAX, source: 0 }; 2 * sources.len()],
+            winners: vec![TreeEntry { head: u64::MAX, source: 0 }; 2 * sources.len()],
             sources,
             prefix: Prefix::default(),
             direction: Direction::Forward,
@@ -131,11 +131,11 @@ impl<C: EntryCursor> MergeCursor<C> {
     }
 
     /// Seeks all sources to `target` and rebuilds the tree.
-    fn place_all(&mut self, direction: Direction, target: Target<'_>) -> Result<()> {
+    fn seek_sources(&mut self, direction: Direction, target: Target<'_>) -> Result<()> {
         self.valid = false;
-        C::go_all(&mut self.sources, target)?;
+        C::seek_all(&mut self.sources, target)?;
         self.direction = direction;
-        self.play_all();
+        self.rebuild_tree();
         self.settle_all()
     }
 
@@ -153,10 +153,10 @@ impl<C: EntryCursor> MergeCursor<C> {
     fn settle(&mut self) -> Result<()> {
         self.has_released = true;
         while self.valid {
-            let (winner, mut allowance) = (self.winner(), Allowance::default());
+            let (winner, mut budget) = (self.winner(), IdleBlockBudget::default());
             for (number, source) in self.sources.iter_mut().enumerate() {
                 if number != winner {
-                    allowance.keep_or_release(source);
+                    budget.keep_or_release(source);
                 }
             }
             if !self.sources[winner].is_released() {
@@ -170,16 +170,16 @@ impl<C: EntryCursor> MergeCursor<C> {
     }
 
     /// Recomputes the common prefix and rebuilds the whole tree.
-    fn play_all(&mut self) {
+    fn rebuild_tree(&mut self) {
         let count = self.sources.len();
         self.moves = 0;
         if count <= 1 {
             self.valid = self.sources.first().is_some_and(C::valid);
             return;
         }
-        self.take_prefix();
+        self.update_prefix();
         for source in 0..count {
-            self.winners[count + source] = self.player(source);
+            self.winners[count + source] = self.tree_entry(source);
         }
         for node in (1..count).rev() {
             let (left, right) = (self.winners[2 * node], self.winners[2 * node + 1]);
@@ -192,7 +192,7 @@ impl<C: EntryCursor> MergeCursor<C> {
         self.valid = self.sources[self.winner()].valid();
     }
 
-    fn take_prefix(&mut self) {
+    fn update_prefix(&mut self) {
         let mut keys = self.sources.iter().filter(|source| source.valid()).map(C::key);
         let Some(first) = keys.next() else { return };
         let shared = keys.map(|key| key::common_prefix(first, key)).min().unwrap_or(0);
@@ -203,7 +203,7 @@ impl<C: EntryCursor> MergeCursor<C> {
     }
 
     #[inline]
-    fn player(&self, source: usize) -> Player {
+    fn tree_entry(&self, source: usize) -> TreeEntry {
         let cursor = &self.sources[source];
         let head = if cursor.valid() {
             let head = self.prefix.head(cursor.key());
@@ -211,20 +211,20 @@ impl<C: EntryCursor> MergeCursor<C> {
         } else {
             u64::MAX
         };
-        Player { head, source: source as u32 }
+        TreeEntry { head, source: source as u32 }
     }
 
     /// Returns true if `left` comes before `right` in the current direction.
     #[inline]
-    fn is_before(&self, left: Player, right: Player) -> bool {
+    fn is_before(&self, left: TreeEntry, right: TreeEntry) -> bool {
         if left.head != right.head {
             return left.head < right.head;
         }
-        self.is_before_in_full(left, right)
+        self.is_before_by_full_key(left, right)
     }
 
     #[inline(never)]
-    fn is_before_in_full(&self, left: Player, right: Player) -> bool {
+    fn is_before_by_full_key(&self, left: TreeEntry, right: TreeEntry) -> bool {
         let (a, b) = (&self.sources[left.source as usize], &self.sources[right.source as usize]);
         if !a.valid() || !b.valid() {
             return a.valid();
@@ -239,10 +239,10 @@ impl<C: EntryCursor> MergeCursor<C> {
     #[inline]
     fn replay(&mut self) {
         let count = self.sources.len();
-        let mut winner = self.player(self.winner());
+        let mut winner = self.tree_entry(self.winner());
         self.moves = self.moves.saturating_add(1);
         if winner.head == u64::MAX && self.moves >= MOVES_MIN && self.has_left_prefix() {
-            return self.play_all();
+            return self.rebuild_tree();
         }
         let mut node = (winner.source as usize + count) / 2;
         while node > 0 {
@@ -260,7 +260,7 @@ impl<C: EntryCursor> MergeCursor<C> {
     #[cold]
     fn has_left_prefix(&self) -> bool {
         let source = &self.sources[self.winner()];
-        source.valid() && !self.prefix.fits(source.key())
+        source.valid() && !self.prefix.matches(source.key())
     }
 
     /// Advances the winner in the current direction by calling `step`, and updates the tree.
@@ -285,20 +285,20 @@ impl<C: EntryCursor> MergeCursor<C> {
     /// Reverses the direction and moves by one entry. Repositions all other sources around the
     /// current entry (guarantee 2), moves the winner, and rebuilds the tree.
     #[cold]
-    fn turn_and_advance(&mut self, direction: Direction) -> Result<()> {
+    fn reverse_and_advance(&mut self, direction: Direction) -> Result<()> {
         assert!(self.valid, "the cursor is not positioned at an entry");
         self.valid = false;
         self.direction = direction;
         let winner = self.winner();
         let (key, tag) = (self.sources[winner].key().to_vec(), self.sources[winner].tag());
-        let mut allowance = Allowance::default();
+        let mut budget = IdleBlockBudget::default();
         for (number, source) in self.sources.iter_mut().enumerate() {
             if number == winner {
                 match direction {
                     Direction::Forward => source.next()?,
                     Direction::Backward => source.prev()?,
                 }
-                allowance.keep_or_release(source);
+                budget.keep_or_release(source);
                 continue;
             }
             source.seek(&key, tag)?;
@@ -312,9 +312,9 @@ impl<C: EntryCursor> MergeCursor<C> {
                 Direction::Backward if source.valid() => source.prev()?,
                 Direction::Backward => source.seek_to_last()?,
             }
-            allowance.keep_or_release(source);
+            budget.keep_or_release(source);
         }
-        self.play_all();
+        self.rebuild_tree();
         self.settle_all()
     }
 }
@@ -345,25 +345,25 @@ impl<C: EntryCursor> EntryCursor for MergeCursor<C> {
     }
 
     fn seek_to_first(&mut self) -> Result<()> {
-        self.place_all(Direction::Forward, Target::First)
+        self.seek_sources(Direction::Forward, Target::First)
     }
 
     fn seek_to_last(&mut self) -> Result<()> {
-        self.place_all(Direction::Backward, Target::Last)
+        self.seek_sources(Direction::Backward, Target::Last)
     }
 
     fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        self.place_all(Direction::Forward, Target::At(key, tag))
+        self.seek_sources(Direction::Forward, Target::At(key, tag))
     }
 
     fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        self.place_all(Direction::Backward, Target::Before(key))
+        self.seek_sources(Direction::Backward, Target::Before(key))
     }
 
     #[inline]
     fn next(&mut self) -> Result<()> {
         if self.direction != Direction::Forward {
-            return self.turn_and_advance(Direction::Forward);
+            return self.reverse_and_advance(Direction::Forward);
         }
         self.advance(C::next)
     }
@@ -371,21 +371,21 @@ impl<C: EntryCursor> EntryCursor for MergeCursor<C> {
     #[inline]
     fn prev(&mut self) -> Result<()> {
         if self.direction != Direction::Backward {
-            return self.turn_and_advance(Direction::Backward);
+            return self.reverse_and_advance(Direction::Backward);
         }
         self.advance(C::prev)
     }
 
     fn next_past(&mut self, key: Option<&[u8]>, below: SequenceNumber) -> Result<()> {
         if self.direction != Direction::Forward {
-            return self.turn_and_advance(Direction::Forward);
+            return self.reverse_and_advance(Direction::Forward);
         }
         self.advance(|source| source.next_past(key, below))
     }
 
     fn prev_past(&mut self, key: &[u8], below: SequenceNumber) -> Result<()> {
         if self.direction != Direction::Backward {
-            return self.turn_and_advance(Direction::Backward);
+            return self.reverse_and_advance(Direction::Backward);
         }
         self.advance(|source| source.prev_past(key, below))
     }
@@ -435,7 +435,7 @@ pub(super) mod tests {
             VecCursor { entries, ..VecCursor::default() }
         }
 
-        fn go(&mut self, at: Option<usize>) -> Result<()> {
+        fn move_to(&mut self, at: Option<usize>) -> Result<()> {
             self.steps += 1;
             self.at = at.filter(|&at| at < self.entries.len());
             if self.fail_at == Some(self.steps) {
@@ -471,28 +471,28 @@ pub(super) mod tests {
             PinnedSlice::from(self.value().to_vec())
         }
         fn seek_to_first(&mut self) -> Result<()> {
-            self.go(Some(0))
+            self.move_to(Some(0))
         }
         fn seek_to_last(&mut self) -> Result<()> {
-            self.go(self.entries.len().checked_sub(1))
+            self.move_to(self.entries.len().checked_sub(1))
         }
         fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
             let at =
                 self.entries.partition_point(|entry| (&entry.0[..], entry.1) < (key, Reverse(tag)));
-            self.go(Some(at))
+            self.move_to(Some(at))
         }
         fn seek_before(&mut self, key: &[u8]) -> Result<()> {
             let at = self.entries.partition_point(|entry| &entry.0[..] < key);
-            self.go(at.checked_sub(1))
+            self.move_to(at.checked_sub(1))
         }
         fn next(&mut self) -> Result<()> {
-            self.go(Some(self.at.unwrap() + 1))
+            self.move_to(Some(self.at.unwrap() + 1))
         }
         fn prev(&mut self) -> Result<()> {
-            self.go(self.at.unwrap().checked_sub(1))
+            self.move_to(self.at.unwrap().checked_sub(1))
         }
         fn next_past(&mut self, key: Option<&[u8]>, below: SequenceNumber) -> Result<()> {
-            if self.newest() < below { self.leave_for(key) } else { self.next() }
+            if self.newest() < below { self.skip_to(key) } else { self.next() }
         }
         fn prev_past(&mut self, key: &[u8], below: SequenceNumber) -> Result<()> {
             if self.newest() < below { self.seek_before(key) } else { self.prev() }
@@ -510,20 +510,20 @@ pub(super) mod tests {
 
     /// Distributes `count` random entries over `sources` sources. Each value is the index of its
     /// source. With `ties`, some entries occur in several sources.
-    fn deal(random: &mut Random, sources: usize, count: u64, ties: bool) -> Vec<Entries> {
-        let mut dealt = vec![Entries::new(); sources];
+    fn distribute(random: &mut Random, sources: usize, count: u64, ties: bool) -> Vec<Entries> {
+        let mut per_source = vec![Entries::new(); sources];
         for sequence in 0..count {
             let (key, tag) = (random_key(random), Tag::new(sequence, Kind::Put));
             let mut source = random.below(sources as u64) as usize;
             loop {
-                dealt[source].push((key.clone(), Reverse(tag), vec![source as u8]));
+                per_source[source].push((key.clone(), Reverse(tag), vec![source as u8]));
                 source += 1;
                 if !ties || source >= sources || random.one_in(2) {
                     break;
                 }
             }
         }
-        dealt
+        per_source
     }
 
     type At = Option<(Vec<u8>, Reverse<Tag>, Vec<u8>)>;
@@ -535,17 +535,17 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_merge_walks_as_one_sorted_run_would() {
+    fn merge_matches_sorted_model() {
         // Guarantees 1 to 3: compares random operations with a sorted vector.
         for seed in 0..60 {
             println!("seed {seed}");
             let mut random = Random::new(seed);
             let sources = random.below(12) as usize;
             let count = if sources == 0 { 0 } else { random.below(600) };
-            let dealt = deal(&mut random, sources.max(1), count, seed % 3 == 0);
-            let mut model: Entries = dealt.iter().flatten().cloned().collect();
+            let per_source = distribute(&mut random, sources.max(1), count, seed % 3 == 0);
+            let mut model: Entries = per_source.iter().flatten().cloned().collect();
             model.sort();
-            let cursors = dealt.into_iter().take(sources).map(VecCursor::new).collect();
+            let cursors = per_source.into_iter().take(sources).map(VecCursor::new).collect();
             let mut merge = MergeCursor::new(cursors);
             assert!(!merge.valid());
             let mut here: Option<usize> = None;
@@ -591,20 +591,20 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn long_walks_leave_one_prefix_after_the_other() {
+    fn long_scans_stay_ordered_across_prefix_changes() {
         for seed in 0..4 {
             let mut random = Random::new(seed);
-            let mut dealt = vec![Entries::new(); 5];
+            let mut per_source = vec![Entries::new(); 5];
             for n in 0..5000u64 {
                 let family = ["a", "family/of/keys/", "zz"][(n / 1700) as usize];
                 let key = format!("{family}{n:012}").into_bytes();
-                dealt[random.below(5) as usize].push((
+                per_source[random.below(5) as usize].push((
                     key,
                     Reverse(Tag::new(n, Kind::Put)),
                     vec![],
                 ));
             }
-            let mut merge = MergeCursor::new(dealt.into_iter().map(VecCursor::new).collect());
+            let mut merge = MergeCursor::new(per_source.into_iter().map(VecCursor::new).collect());
             merge.seek_to_first().unwrap();
             for n in 0..5000 {
                 assert_eq!(merge.tag().sequence(), n);
@@ -621,13 +621,13 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_failed_source_never_leaves_a_valid_cursor() {
+    fn source_error_invalidates_cursor() {
         // Guarantee 4: injects a failure at each move of a source in turn.
         let mut failures = 0;
         for fail_at in 1..60 {
             let mut random = Random::new(7);
             let mut cursors: Vec<_> =
-                deal(&mut random, 3, 60, false).into_iter().map(VecCursor::new).collect();
+                distribute(&mut random, 3, 60, false).into_iter().map(VecCursor::new).collect();
             cursors[1].fail_at = Some(fail_at);
             let mut merge = MergeCursor::new(cursors);
             let mut moved = merge.seek_to_first();

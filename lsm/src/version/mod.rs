@@ -1,15 +1,15 @@
 //! Versions: the tables that make up each keyspace, the version set that records changes to them in
 //! the manifest, and the cursors that present a merged view of memtables and tables.
 
-pub mod deleted;
+pub mod range_delete_lookup;
 pub mod keyspace;
 pub mod level;
 pub mod level_cursor;
 pub mod merge;
 pub mod seek;
 pub mod set;
-pub mod shape;
+pub mod tables;
 pub mod source;
 pub mod table;
-pub mod view;
+pub mod read_state;
 pub mod visible;

@@ -24,14 +24,14 @@ use crate::base::cursor::{EntryCursor, Target};
 use crate::base::error::{Error, Result};
 use crate::file::table_cursor::TableCursor;
 use crate::format::index::BlockHandle;
-use crate::version::merge::Allowance;
+use crate::version::merge::IdleBlockBudget;
 use crate::version::source::Source;
 
 /// Maximum number of block reads in flight for one seek.
 const READ_DEPTH: usize = 64;
 
 /// The index of a source and the block that it needs from disk.
-type Missing = (usize, BlockHandle);
+type MissingBlock = (usize, BlockHandle);
 
 /// Moves all sources to `target`. Sources with large blocks may be left released.
 ///
@@ -41,17 +41,17 @@ type Missing = (usize, BlockHandle);
 pub(super) fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()> {
     for source in sources.iter_mut() {
         if let Source::Level(level) = source {
-            level.choose(target)?;
+            level.open_table_for(target)?;
         }
         if let Some(table) = table_of(source) {
-            table.prepare(target);
+            table.prefetch_index(target);
         }
     }
     for source in sources.iter_mut() {
         match source {
-            Source::Memtable(memtable) => memtable.go(target)?,
-            Source::Table(table) => table.aim(target)?,
-            Source::Level(level) => level.chosen().map_or(Ok(()), |table| table.aim(target))?,
+            Source::Memtable(memtable) => memtable.seek_to(target)?,
+            Source::Table(table) => table.begin_seek(target)?,
+            Source::Level(level) => level.table_cursor().map_or(Ok(()), |table| table.begin_seek(target))?,
         }
     }
     for source in sources.iter_mut() {
@@ -59,35 +59,35 @@ pub(super) fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()>
             table.prefetch_cached();
         }
     }
-    let mut missing: Vec<Missing> = Vec::new();
+    let mut missing: Vec<MissingBlock> = Vec::new();
     for (number, source) in sources.iter_mut().enumerate() {
-        if let Some(handle) = table_of(source).and_then(TableCursor::look_up) {
+        if let Some(handle) = table_of(source).and_then(TableCursor::lookup_block) {
             missing.push((number, handle));
         }
     }
     match missing[..] {
         [] => {}
-        [(number, handle)] => read_alone(&mut sources[number], handle)?,
-        _ => read_together(sources, &missing)?,
+        [(number, handle)] => read_single(&mut sources[number], handle)?,
+        _ => read_batch(sources, &missing)?,
     }
     for source in sources.iter_mut() {
         if let Some(table) = table_of(source) {
             table.prefetch_block();
         }
     }
-    let (mut allowance, count) = (Allowance::default(), sources.len());
+    let (mut budget, count) = (IdleBlockBudget::default(), sources.len());
     for (number, source) in sources.iter_mut().enumerate() {
-        if table_of(source).is_some_and(|table| table.land_released(target)) {
+        if table_of(source).is_some_and(|table| table.finish_seek_released(target)) {
             continue;
         }
         match source {
             Source::Memtable(_) => {}
-            Source::Table(table) => table.land(target)?,
-            Source::Level(level) => level.land(target)?,
+            Source::Table(table) => table.finish_seek(target)?,
+            Source::Level(level) => level.finish_seek(target)?,
         }
         // Keep the last source's block: no further read follows, and it may be the winner.
         if number + 1 < count {
-            allowance.keep_or_release(source);
+            budget.keep_or_release(source);
         }
     }
     Ok(())
@@ -100,25 +100,25 @@ fn table_of(source: &mut Source) -> Option<&mut TableCursor> {
     match source {
         Source::Memtable(_) => None,
         Source::Table(table) => Some(table),
-        Source::Level(level) => level.chosen(),
+        Source::Level(level) => level.table_cursor(),
     }
 }
 
 #[cold]
-fn read_alone(source: &mut Source, handle: BlockHandle) -> Result<()> {
+fn read_single(source: &mut Source, handle: BlockHandle) -> Result<()> {
     let Some(table) = table_of(source) else { return Ok(()) };
     let block = table.table().fetch(handle, table.fills_cache())?;
-    table.hold(handle, block);
+    table.set_block(handle, block);
     Ok(())
 }
 
 #[cold]
-fn read_together(sources: &mut [Source], missing: &[Missing]) -> Result<()> {
+fn read_batch(sources: &mut [Source], missing: &[MissingBlock]) -> Result<()> {
     let Some(first) = table_of(&mut sources[missing[0].0]) else { return Ok(()) };
     let mut queue = first.table().disk().queue(READ_DEPTH.min(missing.len()));
     for (token, &(number, handle)) in missing.iter().enumerate() {
         if let Some(table) = table_of(&mut sources[number]) {
-            queue.push(table.table().request(handle, token as u64));
+            queue.push(table.table().read_request(handle, token as u64));
         }
     }
     queue.submit();
@@ -127,8 +127,8 @@ fn read_together(sources: &mut [Source], missing: &[Missing]) -> Result<()> {
         let token = completion.token;
         let (number, handle) = missing[token as usize];
         let Some(table) = table_of(&mut sources[number]) else { continue };
-        match table.table().admit(handle, completion, table.fills_cache()) {
-            Ok(block) => table.hold(handle, block),
+        match table.table().complete_read(handle, completion, table.fills_cache()) {
+            Ok(block) => table.set_block(handle, block),
             Err(error) if failed.as_ref().is_none_or(|(other, _)| token < *other) => {
                 failed = Some((token, error));
             }

@@ -18,14 +18,14 @@ use crate::base::options::KeyspaceOptions;
 use crate::base::range_deletes::RangeDelete;
 use crate::file::manifest::{self, ManifestWriter};
 use crate::file::name;
-use crate::format::edit::{KeyspaceRecord, LogMark, TimeMark, VersionEdit};
+use crate::format::edit::{KeyspaceRecord, WalPosition, TimeMark, VersionEdit};
 use crate::format::log::LSN_MAX;
 use crate::format::table_info::TableInfo;
-use crate::mem::budget::{Charge, Use};
-use crate::version::keyspace::{KeyspaceState, shape_after};
-use crate::version::shape::{Rules, Shape};
+use crate::mem::budget::{Charge, MemoryCategory};
+use crate::version::keyspace::{KeyspaceState, apply_edit};
+use crate::version::tables::{KeyspaceRules, Version};
 use crate::version::table::{Table, TableContext};
-use crate::version::view::Shapes;
+use crate::version::read_state::Versions;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -43,16 +43,16 @@ pub struct VersionSet {
     keyspaces: Vec<KeyspaceState>,
     next_file: u64,
     last_sequence: SequenceNumber,
-    log: LogMark,
-    promised: u64,
-    changes: SequenceNumber,
+    wal_start: WalPosition,
+    durable_lsn: u64,
+    change_log_sequence: SequenceNumber,
     /// Samples that map wall-clock time to sequence numbers for TTL expiry, oldest first.
     time_marks: Vec<TimeMark>,
     /// Range deletes discarded since the last edit. The next edit records them.
-    range_forgets: Vec<(KeyspaceId, RangeDelete)>,
+    discarded_ranges: Vec<(KeyspaceId, RangeDelete)>,
     /// Number of the memtable generation that was started by the most recent ingestion.
     /// A batch larger than a memtable counts as an ingestion, because it is written to tables.
-    outside: u64,
+    ingest_generation: u64,
     /// Memory budget reservation for all range deletes.
     range_charge: Charge,
     is_recovering: bool,
@@ -71,7 +71,7 @@ impl VersionSet {
 
     /// Creates a set without keyspaces. `manifest_path` is used in error messages.
     fn empty(context: Arc<TableContext>, manifest_path: PathBuf) -> VersionSet {
-        let range_charge = context.budget.charge(Use::TableMetadata, 0);
+        let range_charge = context.budget.charge(MemoryCategory::TableMetadata, 0);
         VersionSet {
             context,
             operators: MergeOperators::default(),
@@ -79,12 +79,12 @@ impl VersionSet {
             keyspaces: Vec::new(),
             next_file: 1,
             last_sequence: 0,
-            log: LogMark::default(),
-            promised: 0,
-            changes: 0,
+            wal_start: WalPosition::default(),
+            durable_lsn: 0,
+            change_log_sequence: 0,
             time_marks: Vec::new(),
-            range_forgets: Vec::new(),
-            outside: 0,
+            discarded_ranges: Vec::new(),
+            ingest_generation: 0,
             range_charge,
             is_recovering: false,
             writer: None,
@@ -107,27 +107,27 @@ impl VersionSet {
         let mut set = VersionSet::empty(context, manifest_path);
         set.is_recovering = true;
         for edit in &contents.edits {
-            let shapes = set.check(edit)?;
-            set.adopt(edit, shapes);
+            let versions = set.validate(edit)?;
+            set.install(edit, versions);
         }
         if set.keyspaces.is_empty() {
             return Err(Error::corruption(&set.manifest_path, 0, "the manifest has no default keyspace"));
         }
         set.next_file = set.next_file.max(contents.number.0 + 1);
         set.is_recovering = false;
-        set.check_numbers()?;
+        set.check_counters()?;
         Ok(Some(set))
     }
 
     /// Checks that the recovered counters are plausible. They keep growing from these values, and
     /// must stay within the range that the next open accepts.
-    fn check_numbers(&self) -> Result<()> {
+    fn check_counters(&self) -> Result<()> {
         for (what, number, max) in [
             ("file number", self.next_file, NUMBER_MAX),
             ("sequence number", self.last_sequence, SEQUENCE_MAX),
-            ("WAL epoch", self.log.epoch, NUMBER_MAX),
-            ("WAL start LSN", self.log.lsn, LSN_MAX),
-            ("durable LSN", self.promised, LSN_MAX),
+            ("WAL epoch", self.wal_start.epoch, NUMBER_MAX),
+            ("WAL start LSN", self.wal_start.lsn, LSN_MAX),
+            ("durable LSN", self.durable_lsn, LSN_MAX),
         ] {
             if number > max / NUMBER_SHARE_MAX {
                 let detail = format!("{what} {number} is implausibly large");
@@ -137,9 +137,9 @@ impl VersionSet {
         // TTL expiry writes its range delete at the last expired sequence number plus 1.
         let deleted_max = self.last_sequence + 1;
         for keyspace in &self.keyspaces {
-            let tables = keyspace.shape.levels().iter().flat_map(|level| level.tables());
+            let tables = keyspace.version.levels().iter().flat_map(|level| level.tables());
             let applied = tables.map(|table| table.info().applied).max().unwrap_or(0);
-            if keyspace.shape.ranges().newest(SEQUENCE_MAX).max(applied) > deleted_max {
+            if keyspace.version.ranges().newest(SEQUENCE_MAX).max(applied) > deleted_max {
                 let detail = "a range delete is newer than the last sequence number".to_owned();
                 return Err(Error::corruption(&self.manifest_path, 0, detail));
             }
@@ -157,14 +157,14 @@ impl VersionSet {
     /// # Errors
     /// Returns [`Error::InvalidOption`] if a keyspace needs an operator that is not in `operators`,
     /// or a compression algorithm that this build does not support.
-    pub fn supply(&mut self, operators: MergeOperators, filters: CompactionFilters) -> Result<()> {
+    pub fn set_callbacks(&mut self, operators: MergeOperators, filters: CompactionFilters) -> Result<()> {
         for keyspace in &mut self.keyspaces {
             let KeyspaceRecord { name, options, .. } = &keyspace.record;
             options.check_built_in(&format!("keyspace {name:?}"))?;
             let operator = operators.find(options.merge_operator.as_deref())?;
-            let (filter, guards) = (filters.of(name), keyspace.shape.guards().clone());
-            let rules = Rules { operator, filter, guards };
-            keyspace.shape = Arc::new(keyspace.shape.with_rules(Arc::new(rules)));
+            let (filter, guards) = (filters.get(name), keyspace.version.guards().clone());
+            let rules = KeyspaceRules { operator, filter, guards };
+            keyspace.version = Arc::new(keyspace.version.with_rules(Arc::new(rules)));
         }
         (self.operators, self.filters) = (operators, filters);
         Ok(())
@@ -172,14 +172,14 @@ impl VersionSet {
 
     /// Records that tables were ingested at the start of memtable generation `generation`. They are
     /// newer than all earlier generations.
-    pub fn note_outside(&mut self, generation: u64) {
-        self.outside = generation;
+    pub fn record_ingest(&mut self, generation: u64) {
+        self.ingest_generation = generation;
     }
 
     /// Returns the generation that was started by the most recent ingestion, or 0 if there was
     /// none.
-    pub fn outside(&self) -> u64 {
-        self.outside
+    pub fn ingest_generation(&self) -> u64 {
+        self.ingest_generation
     }
 
     /// Returns the largest sequence number known to have been written before `millis` (Unix time),
@@ -196,16 +196,16 @@ impl VersionSet {
     }
 
     /// Discards the time marks before `millis`, except the newest of them.
-    pub fn forget_time_marks_before(&mut self, millis: u64) {
+    pub fn discard_time_marks_before(&mut self, millis: u64) {
         let at = self.time_marks.partition_point(|mark| mark.millis < millis);
         self.time_marks.drain(..at.saturating_sub(1));
     }
 
     /// Records that deleted entries are slowing down scans of `keyspace`. Returns true the first
     /// time.
-    pub fn note_scanned(&mut self, keyspace: KeyspaceId) -> bool {
+    pub fn record_slow_scan(&mut self, keyspace: KeyspaceId) -> bool {
         let state = self.keyspaces.get_mut(keyspace.0 as usize);
-        state.is_some_and(|state| !std::mem::replace(&mut state.is_scanned, true))
+        state.is_some_and(|state| !std::mem::replace(&mut state.has_slow_scans, true))
     }
 
     /// Returns the merge operators available to keyspaces.
@@ -229,26 +229,26 @@ impl VersionSet {
     pub fn without_dropped(&self, edit: &VersionEdit) -> Option<(VersionEdit, Vec<FileNumber>)> {
         let is_dropped =
             |id: &KeyspaceId| self.live(*id).is_none() && (id.0 as usize) < self.keyspaces.len();
-        let is_named = edit.added.iter().any(|(id, ..)| is_dropped(id))
+        let refers_to_dropped = edit.added.iter().any(|(id, ..)| is_dropped(id))
             || edit.removed.iter().any(|(id, ..)| is_dropped(id))
             || edit.range_deletes.iter().any(|(id, _)| is_dropped(id))
             || edit.expired.iter().any(|(id, _)| is_dropped(id))
             || edit.guards.iter().any(|(id, _)| is_dropped(id));
-        if !is_named {
+        if !refers_to_dropped {
             return None;
         }
-        let mut left = edit.clone();
-        left.added.retain(|(id, ..)| !is_dropped(id));
-        left.removed.retain(|(id, ..)| !is_dropped(id));
-        left.range_deletes.retain(|(id, _)| !is_dropped(id));
-        left.expired.retain(|(id, _)| !is_dropped(id));
-        left.guards.retain(|(id, _)| !is_dropped(id));
+        let mut remaining = edit.clone();
+        remaining.added.retain(|(id, ..)| !is_dropped(id));
+        remaining.removed.retain(|(id, ..)| !is_dropped(id));
+        remaining.range_deletes.retain(|(id, _)| !is_dropped(id));
+        remaining.expired.retain(|(id, _)| !is_dropped(id));
+        remaining.guards.retain(|(id, _)| !is_dropped(id));
         // A trivially moved table is not new. Dropping its keyspace already marked it obsolete.
         let is_new =
             |info: &TableInfo| !edit.removed.iter().any(|(_, _, number)| number.0 == info.table_id);
-        let lost = edit.added.iter().filter(|(id, _, info)| is_dropped(id) && is_new(info));
-        let lost = lost.map(|(_, _, info)| FileNumber(info.table_id)).collect();
-        Some((left, lost))
+        let orphaned = edit.added.iter().filter(|(id, _, info)| is_dropped(id) && is_new(info));
+        let orphaned = orphaned.map(|(_, _, info)| FileNumber(info.table_id)).collect();
+        Some((remaining, orphaned))
     }
 
     /// Returns the live keyspace called `name`.
@@ -257,10 +257,10 @@ impl VersionSet {
     }
 
     /// Returns the current version of every keyspace, indexed by id, for a new read state.
-    pub fn shapes(&self) -> Shapes {
-        let shape =
-            |keyspace: &KeyspaceState| (!keyspace.is_dropped).then(|| Arc::clone(&keyspace.shape));
-        self.keyspaces.iter().map(shape).collect()
+    pub fn versions(&self) -> Versions {
+        let version =
+            |keyspace: &KeyspaceState| (!keyspace.is_dropped).then(|| Arc::clone(&keyspace.version));
+        self.keyspaces.iter().map(version).collect()
     }
 
     /// Returns the next unused file number according to the manifest.
@@ -274,19 +274,19 @@ impl VersionSet {
     }
 
     /// Returns the WAL position at which recovery starts. Earlier records are already in tables.
-    pub fn log(&self) -> LogMark {
-        self.log
+    pub fn wal_start(&self) -> WalPosition {
+        self.wal_start
     }
 
     /// Returns the sequence number up to which change log files are valid. A file that starts after
     /// it is not part of the database.
-    pub fn changes(&self) -> SequenceNumber {
-        self.changes
+    pub fn change_log_sequence(&self) -> SequenceNumber {
+        self.change_log_sequence
     }
 
     /// Returns the LSN up to which the WAL was durable when the last edit was written.
-    pub fn promised(&self) -> u64 {
-        self.promised
+    pub fn durable_lsn(&self) -> u64 {
+        self.durable_lsn
     }
 
     /// Returns the file number of the manifest that is open for writing.
@@ -295,7 +295,7 @@ impl VersionSet {
     }
 
     /// Returns true if the manifest has grown enough to be rewritten.
-    pub fn wants_rewrite(&self) -> bool {
+    pub fn needs_rewrite(&self) -> bool {
         let bytes = self.writer.as_ref().map_or(0, ManifestWriter::bytes);
         bytes > MANIFEST_BYTES_SOFT && bytes > self.snapshot_bytes * 4
     }
@@ -307,7 +307,7 @@ impl VersionSet {
     /// Same as [`ManifestWriter::create`]. The set is then unchanged, and it rejects further edits
     /// unless the error is [`Error::NoSpace`].
     pub fn rewrite(&mut self, number: FileNumber, edit: &VersionEdit) -> Result<()> {
-        let shapes = self.check(edit)?;
+        let versions = self.validate(edit)?;
         let mut next = VersionSet {
             context: Arc::clone(&self.context),
             operators: self.operators.clone(),
@@ -315,20 +315,20 @@ impl VersionSet {
             keyspaces: self.keyspaces.clone(),
             next_file: self.next_file,
             last_sequence: self.last_sequence,
-            log: self.log,
-            promised: self.promised,
-            changes: self.changes,
+            wal_start: self.wal_start,
+            durable_lsn: self.durable_lsn,
+            change_log_sequence: self.change_log_sequence,
             time_marks: self.time_marks.clone(),
             // The snapshot already omits the discarded range deletes.
-            range_forgets: Vec::new(),
-            outside: self.outside,
-            range_charge: self.context.budget.charge(Use::TableMetadata, self.range_charge.bytes()),
+            discarded_ranges: Vec::new(),
+            ingest_generation: self.ingest_generation,
+            range_charge: self.context.budget.charge(MemoryCategory::TableMetadata, self.range_charge.bytes()),
             is_recovering: false,
             writer: None,
             snapshot_bytes: 0,
             manifest_path: name::manifest(&self.context.directory, number),
         };
-        let gone = next.adopt(edit, shapes);
+        let obsolete = next.install(edit, versions);
         next.next_file = next.next_file.max(number.0 + 1);
         let snapshot = next.snapshot();
         let (disk, directory) = (&self.context.disk, &self.context.directory);
@@ -338,13 +338,13 @@ impl VersionSet {
         {
             // `CURRENT` may already point to the new manifest, so the next open could miss any edit
             // appended to the old one.
-            old.refuse(error);
+            old.poison(error);
         }
         let writer = created?;
         next.snapshot_bytes = writer.bytes();
         next.writer = Some(writer);
         *self = next;
-        gone.iter().for_each(|table| table.mark_obsolete());
+        obsolete.iter().for_each(|table| table.mark_obsolete());
         Ok(())
     }
 
@@ -353,29 +353,29 @@ impl VersionSet {
     /// # Errors
     /// Same as [`ManifestWriter::append`]. The set is then unchanged.
     pub fn apply(&mut self, edit: &VersionEdit) -> Result<()> {
-        let shapes = self.check(edit)?;
+        let versions = self.validate(edit)?;
         let writer = self.writer.as_mut().ok_or(Error::Closed)?;
-        if self.range_forgets.is_empty() {
+        if self.discarded_ranges.is_empty() {
             writer.append(edit)?;
         } else {
-            let forgets = self.range_forgets.iter().filter(|(id, _)| !edit.dropped.contains(id));
-            let range_forgets = forgets.cloned().collect();
-            writer.append(&VersionEdit { range_forgets, ..edit.clone() })?;
-            self.range_forgets.clear();
+            let discarded = self.discarded_ranges.iter().filter(|(id, _)| !edit.dropped.contains(id));
+            let discarded_ranges = discarded.cloned().collect();
+            writer.append(&VersionEdit { removed_range_deletes: discarded_ranges, ..edit.clone() })?;
+            self.discarded_ranges.clear();
         }
         // Data from an ingestion or a large batch is not in the WAL or in any other table, so
         // losing this edit must be detectable. A lost TTL expiry would simply be repeated.
-        let comes = !edit.added.is_empty() || !edit.range_deletes.is_empty();
-        let brings = comes && edit.removed.is_empty() && edit.expired.is_empty();
-        let settles =
+        let adds_data = !edit.added.is_empty() || !edit.range_deletes.is_empty();
+        let is_ingest = adds_data && edit.removed.is_empty() && edit.expired.is_empty();
+        let changes_keyspaces =
             !edit.keyspaces.is_empty() || !edit.dropped.is_empty() || !edit.guards.is_empty();
-        if edit.log.is_some() || brings || settles {
+        if edit.wal_start.is_some() || is_ingest || changes_keyspaces {
             // Record the manifest's length in `CURRENT` before the caller deletes the WAL segments
             // that this edit makes obsolete.
-            writer.vouch(&self.context.disk, &self.context.directory)?;
+            writer.record_durable_length(&self.context.disk, &self.context.directory)?;
         }
-        let gone = self.adopt(edit, shapes);
-        gone.iter().for_each(|table| table.mark_obsolete());
+        let obsolete = self.install(edit, versions);
+        obsolete.iter().for_each(|table| table.mark_obsolete());
         Ok(())
     }
 
@@ -386,12 +386,12 @@ impl VersionSet {
     /// zero the sequence numbers of entries inside a discarded range, and that range would hide
     /// them if recovery restored it. The next edit is the earliest that can install such a
     /// compaction's output.
-    pub fn tidy_ranges(&mut self, snapshots: &[SequenceNumber]) {
+    pub fn prune_ranges(&mut self, snapshots: &[SequenceNumber]) {
         for keyspace in &mut self.keyspaces {
-            keyspace.tidy_ranges(snapshots, &mut self.range_forgets);
+            keyspace.prune_ranges(snapshots, &mut self.discarded_ranges);
         }
         let bytes =
-            self.keyspaces.iter().map(|keyspace| keyspace.shape.ranges().bytes()).sum::<usize>();
+            self.keyspaces.iter().map(|keyspace| keyspace.version.ranges().bytes()).sum::<usize>();
         self.range_charge.set(bytes as u64);
     }
 
@@ -402,7 +402,7 @@ impl VersionSet {
     /// Returns an I/O error if `CURRENT` cannot be updated. No data is lost in that case.
     pub fn close(&mut self) -> Result<()> {
         let Some(writer) = self.writer.take() else { return Ok(()) };
-        writer.put_in_force(&self.context.disk, &self.context.directory)
+        writer.make_current(&self.context.disk, &self.context.directory)
     }
 
     /// Closes the manifest without updating `CURRENT`. Further edits fail.
@@ -412,8 +412,8 @@ impl VersionSet {
 
     /// Validates `edit` without changing the set. Returns the new version of each affected
     /// keyspace, with the keyspace's index.
-    fn check(&self, edit: &VersionEdit) -> Result<Vec<(usize, Arc<Shape>)>> {
-        let wrong = |detail: String| Error::corruption(&self.manifest_path, 0, detail);
+    fn validate(&self, edit: &VersionEdit) -> Result<Vec<(usize, Arc<Version>)>> {
+        let corruption = |detail: String| Error::corruption(&self.manifest_path, 0, detail);
         let mut count = self.keyspaces.len();
         for record in &edit.keyspaces {
             let (id, operator) = (record.id.0, &record.options.merge_operator);
@@ -423,10 +423,10 @@ impl VersionSet {
                     if old.name == record.name && old.options.merge_operator == *operator => {}
                 Some(_) => {
                     let detail = "was dropped or has a different name or merge operator";
-                    return Err(wrong(format!("an edit changes keyspace {id}, which {detail}")));
+                    return Err(corruption(format!("an edit changes keyspace {id}, which {detail}")));
                 }
                 None if id as usize == count => count += 1,
-                None => return Err(wrong(format!("an edit creates keyspace {id} out of order"))),
+                None => return Err(corruption(format!("an edit creates keyspace {id} out of order"))),
             }
         }
         let touched = edit
@@ -434,46 +434,46 @@ impl VersionSet {
             .iter()
             .map(|(id, _, _)| *id)
             .chain(edit.removed.iter().map(|(id, _, _)| *id))
-            .chain(edit.range_forgets.iter().map(|(id, _)| *id))
+            .chain(edit.removed_range_deletes.iter().map(|(id, _)| *id))
             .chain(edit.range_deletes.iter().map(|(id, _)| *id))
             .chain(edit.expired.iter().map(|(id, _)| *id))
             .chain(edit.guards.iter().map(|(id, _)| *id));
         let mut touched: Vec<KeyspaceId> = touched.collect();
         touched.sort_unstable();
         touched.dedup();
-        let mut shapes = Vec::new();
-        let not_to_be = |id: KeyspaceId| {
+        let mut versions = Vec::new();
+        let invalid_keyspace = |id: KeyspaceId| {
             let why = if (id.0 as usize) < count { "it was dropped" } else { "it does not exist" };
-            wrong(format!("an edit refers to keyspace {}, but {why}", id.0))
+            corruption(format!("an edit refers to keyspace {}, but {why}", id.0))
         };
         for &id in &edit.dropped {
             let is_new = edit.keyspaces.iter().any(|record| record.id == id);
             if id.0 == 0 || self.live(id).is_none() && !is_new {
-                return Err(not_to_be(id));
+                return Err(invalid_keyspace(id));
             }
         }
         for id in touched {
             let index = id.0 as usize;
             let is_dropped = self.keyspaces.get(index).is_some_and(|keyspace| keyspace.is_dropped);
             if index >= count || is_dropped || edit.dropped.contains(&id) {
-                return Err(not_to_be(id));
+                return Err(invalid_keyspace(id));
             }
             let old = self
                 .keyspaces
                 .get(index)
-                .map(|keyspace| Arc::clone(&keyspace.shape))
+                .map(|keyspace| Arc::clone(&keyspace.version))
                 .unwrap_or_default();
             // There are no snapshots during recovery, so only the newest range deletes are needed.
-            let superseding = if self.is_recovering { 0 } else { SEQUENCE_MAX };
+            let supersede_from = if self.is_recovering { 0 } else { SEQUENCE_MAX };
             let (context, manifest) = (&self.context, &self.manifest_path);
-            let shape = shape_after(&old, id, edit, superseding, context, manifest)?;
-            shapes.push((index, Arc::new(shape)));
+            let version = apply_edit(&old, id, edit, supersede_from, context, manifest)?;
+            versions.push((index, Arc::new(version)));
         }
-        Ok(shapes)
+        Ok(versions)
     }
 
     /// Applies a validated edit to the in-memory state. Returns the tables that became obsolete.
-    fn adopt(&mut self, edit: &VersionEdit, shapes: Vec<(usize, Arc<Shape>)>) -> Vec<Arc<Table>> {
+    fn install(&mut self, edit: &VersionEdit, versions: Vec<(usize, Arc<Version>)>) -> Vec<Arc<Table>> {
         for record in &edit.keyspaces {
             if let Some(state) = self.keyspaces.get_mut(record.id.0 as usize) {
                 state.record = record.clone();
@@ -483,16 +483,16 @@ impl VersionSet {
             // During recovery, custom operators are unknown until `set_callbacks` runs. When a
             // keyspace is created, the caller has already checked that its operator exists.
             let operator = self.operators.find(record.options.merge_operator.as_deref());
-            let (operator, filter) = (operator.unwrap_or_default(), self.filters.of(&record.name));
-            let rules = Rules { operator, filter, guards: GuardKeys::default() };
-            state.shape = Arc::new(state.shape.with_rules(Arc::new(rules)));
+            let (operator, filter) = (operator.unwrap_or_default(), self.filters.get(&record.name));
+            let rules = KeyspaceRules { operator, filter, guards: GuardKeys::default() };
+            state.version = Arc::new(state.version.with_rules(Arc::new(rules)));
             self.keyspaces.push(state);
         }
-        let mut gone = Vec::new();
+        let mut obsolete = Vec::new();
         for id in &edit.dropped {
             let state = &mut self.keyspaces[id.0 as usize];
-            let tables = state.shape.levels().iter().flat_map(|level| level.tables());
-            gone.extend(tables.map(Arc::clone));
+            let tables = state.version.levels().iter().flat_map(|level| level.tables());
+            obsolete.extend(tables.map(Arc::clone));
             let (id, name) = (*id, state.record.name.clone());
             let options = KeyspaceOptions::default();
             let record = KeyspaceRecord { id, name, options, expires_from: 0 };
@@ -501,21 +501,21 @@ impl VersionSet {
         }
         for (keyspace, level, number) in &edit.removed {
             let moved = edit.added.iter().any(|(_, _, info)| info.table_id == number.0);
-            let level = self.keyspaces[keyspace.0 as usize].shape.level(usize::from(*level));
+            let level = self.keyspaces[keyspace.0 as usize].version.level(usize::from(*level));
             let table = level.tables().iter().find(|table| table.number() == *number);
-            gone.extend(table.filter(|_| !moved).map(Arc::clone));
+            obsolete.extend(table.filter(|_| !moved).map(Arc::clone));
         }
-        for (index, shape) in shapes {
-            let rules = Arc::clone(self.keyspaces[index].shape.rules());
+        for (index, version) in versions {
+            let rules = Arc::clone(self.keyspaces[index].version.rules());
             let state = &mut self.keyspaces[index];
             // A keyspace created by this edit was validated with default rules.
-            let is_known = Arc::ptr_eq(&rules, shape.rules());
-            state.shape = if is_known { shape } else { Arc::new(shape.with_rules(rules)) };
+            let has_current_rules = Arc::ptr_eq(&rules, version.rules());
+            state.version = if has_current_rules { version } else { Arc::new(version.with_rules(rules)) };
         }
         for (id, guards) in &edit.guards {
             let state = &mut self.keyspaces[id.0 as usize];
-            let rules = Rules { guards: guards.clone(), ..Rules::clone(state.shape.rules()) };
-            state.shape = Arc::new(state.shape.with_rules(Arc::new(rules)));
+            let rules = KeyspaceRules { guards: guards.clone(), ..KeyspaceRules::clone(state.version.rules()) };
+            state.version = Arc::new(state.version.with_rules(Arc::new(rules)));
         }
         for (id, sequence) in &edit.expired {
             let state = &mut self.keyspaces[id.0 as usize];
@@ -524,25 +524,25 @@ impl VersionSet {
         let highest = edit.added.iter().map(|(_, _, info)| info.table_id + 1).max().unwrap_or(0);
         self.next_file = self.next_file.max(edit.next_file.unwrap_or(0)).max(highest);
         // A TTL expiry can use the sequence number after the last commit, which must not be reused.
-        let ranged = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
-        let last = edit.last_sequence.max(ranged).unwrap_or(0);
+        let newest_range = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
+        let last = edit.last_sequence.max(newest_range).unwrap_or(0);
         self.last_sequence = self.last_sequence.max(last);
-        self.log = edit.log.unwrap_or(self.log);
-        self.promised = self.promised.max(edit.promised.unwrap_or(0));
-        self.changes = self.changes.max(edit.changes.unwrap_or(0));
+        self.wal_start = edit.wal_start.unwrap_or(self.wal_start);
+        self.durable_lsn = self.durable_lsn.max(edit.durable_lsn.unwrap_or(0));
+        self.change_log_sequence = self.change_log_sequence.max(edit.changes.unwrap_or(0));
         for &mark in &edit.time_marks {
             // Keep the marks sorted even if the clock was set back.
             if self.time_marks.last().is_none_or(|last| last.millis < mark.millis) {
                 self.time_marks.push(mark);
             }
         }
-        gone
+        obsolete
     }
 
     /// Returns the first manifest edit for a checkpoint. A checkpoint has no WAL or change log, so
     /// all of its data is in the tables.
     pub fn checkpoint(&self) -> VersionEdit {
-        VersionEdit { promised: None, changes: None, ..self.snapshot() }
+        VersionEdit { durable_lsn: None, changes: None, ..self.snapshot() }
     }
 
     /// Returns the complete state as a single edit.
@@ -550,9 +550,9 @@ impl VersionSet {
         let mut edit = VersionEdit {
             next_file: Some(self.next_file),
             last_sequence: Some(self.last_sequence),
-            log: Some(self.log),
-            promised: Some(self.promised),
-            changes: Some(self.changes).filter(|&changes| changes > 0),
+            wal_start: Some(self.wal_start),
+            durable_lsn: Some(self.durable_lsn),
+            changes: Some(self.change_log_sequence).filter(|&changes| changes > 0),
             time_marks: self.time_marks.clone(),
             ..VersionEdit::default()
         };
@@ -561,17 +561,17 @@ impl VersionSet {
             if keyspace.is_dropped {
                 edit.dropped.push(keyspace.record.id);
             }
-            if !keyspace.shape.guards().keys().is_empty() {
-                edit.guards.push((keyspace.record.id, keyspace.shape.guards().clone()));
+            if !keyspace.version.guards().keys().is_empty() {
+                edit.guards.push((keyspace.record.id, keyspace.version.guards().clone()));
             }
-            let ranges = keyspace.shape.ranges().ranges();
+            let ranges = keyspace.version.ranges().ranges();
             edit.range_deletes.extend(ranges.map(|range| (keyspace.record.id, range)));
-            if keyspace.expired > 0 && !keyspace.shape.ranges().is_empty() {
+            if keyspace.expired > 0 && !keyspace.version.ranges().is_empty() {
                 // Record only the sequence number. Adding the expiry as a range delete again would
                 // hide entries whose sequence numbers were zeroed after it was discarded.
                 edit.expired.push((keyspace.record.id, keyspace.expired));
             }
-            for (level, tables) in keyspace.shape.levels().iter().enumerate() {
+            for (level, tables) in keyspace.version.levels().iter().enumerate() {
                 let added = tables
                     .tables()
                     .iter()
@@ -602,7 +602,7 @@ mod tests {
             direct: false,
             cache: BlockCache::new(Arc::clone(&budget)),
             budget,
-            graveyard: Mutex::default(),
+            pending_deletions: Mutex::default(),
         })
     }
 
@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_whose_successor_may_be_in_force_takes_no_more() {
+    fn old_manifest_rejects_edits_if_new_one_may_be_current() {
         // Every acknowledged edit must be in the manifest that the next open reads.
         let disk = SimDisk::new(1);
         disk.create_directory(Path::new("/db")).unwrap();
@@ -638,14 +638,14 @@ mod tests {
     }
 
     #[test]
-    fn a_rewrite_that_meets_a_full_disk_leaves_the_old_manifest_at_work() {
+    fn old_manifest_stays_usable_after_rewrite_hits_full_disk() {
         let disk = SimDisk::new(1);
         disk.create_directory(Path::new("/db")).unwrap();
         let mut set = VersionSet::new(context(&disk), keyspace(0, "default"));
         set.rewrite(FileNumber(1), &VersionEdit::default()).unwrap();
         disk.fail_matching(|call, _| call == Call::Write, libc::ENOSPC, true);
-        let refused = set.rewrite(FileNumber(2), &VersionEdit::default());
-        assert!(matches!(refused, Err(Error::NoSpace { .. })));
+        let result = set.rewrite(FileNumber(2), &VersionEdit::default());
+        assert!(matches!(result, Err(Error::NoSpace { .. })));
         set.apply(&with_keyspace(1, "kept")).unwrap();
         let image = disk.after_power_cut(1, LossModel::DropAll);
         let set = VersionSet::recover(context(&image)).unwrap().unwrap();

@@ -84,9 +84,9 @@ impl EntryCursor for Source {
 
     fn next_past(&mut self, key: Option<&[u8]>, below: SequenceNumber) -> Result<()> {
         match self {
-            Source::Memtable(cursor) if cursor.newest() < below => cursor.leave_for(key),
+            Source::Memtable(cursor) if cursor.newest_sequence() < below => cursor.skip_to(key),
             Source::Memtable(cursor) => cursor.next(),
-            Source::Table(cursor) if cursor.newest() < below => cursor.leave_for(key),
+            Source::Table(cursor) if cursor.sequence_max() < below => cursor.skip_to(key),
             Source::Table(cursor) => cursor.next(),
             Source::Level(cursor) => cursor.next_past(key, below),
         }
@@ -94,9 +94,9 @@ impl EntryCursor for Source {
 
     fn prev_past(&mut self, key: &[u8], below: SequenceNumber) -> Result<()> {
         match self {
-            Source::Memtable(cursor) if cursor.newest() < below => cursor.seek_before(key),
+            Source::Memtable(cursor) if cursor.newest_sequence() < below => cursor.seek_before(key),
             Source::Memtable(cursor) => cursor.prev(),
-            Source::Table(cursor) if cursor.newest() < below => cursor.seek_before(key),
+            Source::Table(cursor) if cursor.sequence_max() < below => cursor.seek_before(key),
             Source::Table(cursor) => cursor.prev(),
             Source::Level(cursor) => cursor.prev_past(key, below),
         }
@@ -121,7 +121,7 @@ impl EntryCursor for Source {
     }
 
     #[inline]
-    fn go_all(sources: &mut [Source], target: Target<'_>) -> Result<()> {
+    fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()> {
         seek::seek_all(sources, target)
     }
 }

@@ -15,7 +15,7 @@ use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::file::drop_behind::DropBehind;
 use crate::file::name;
 use crate::file::table_cursor::{ReadAhead, TableCursor, TableCursorOptions};
-use crate::file::table_reader::{Purpose, TableReader};
+use crate::file::table_reader::{OpenPurpose, TableReader};
 use crate::format::table_info::TableInfo;
 use crate::io::{Advice, Disk};
 use crate::mem::budget::MemoryBudget;
@@ -39,19 +39,19 @@ pub struct TableContext {
     pub budget: Arc<MemoryBudget>,
     /// Obsolete tables that are no longer referenced and await deletion. Each comes with its
     /// reader, if it was opened, so that its blocks can be evicted from the cache.
-    pub graveyard: Mutex<Vec<(FileNumber, Option<Arc<TableReader>>)>>,
+    pub pending_deletions: Mutex<Vec<(FileNumber, Option<Arc<TableReader>>)>>,
 }
 
 impl TableContext {
     /// Deletes one queued obsolete table and evicts its blocks from the cache. Returns its file
     /// number, or `None` if the queue is empty.
-    pub fn bury_one(&self) -> Option<FileNumber> {
-        let (number, reader) = self.graveyard.lock().pop()?;
+    pub fn delete_next_obsolete(&self) -> Option<FileNumber> {
+        let (number, reader) = self.pending_deletions.lock().pop()?;
         if let Some(reader) = reader {
-            reader.forget_blocks();
+            reader.evict_blocks();
         }
         // A failure leaves an orphaned file, which the next open deletes.
-        let _stray = self.disk.remove(&name::table(&self.directory, number));
+        let _best_effort = self.disk.remove(&name::table(&self.directory, number));
         Some(number)
     }
 }
@@ -138,7 +138,7 @@ impl Table {
             return Ok(self.reader()?.cursor(options));
         }
         let (path, cache) = (name::table(directory, self.number()), Arc::clone(cache));
-        let purpose = Purpose::Stream(Arc::clone(&self.drop_behind));
+        let purpose = OpenPurpose::Compaction(Arc::clone(&self.drop_behind));
         let reader =
             TableReader::open_for(purpose, disk, &path, &self.info, *direct, cache, budget);
         Ok(reader?.cursor(options))
@@ -160,7 +160,7 @@ impl Table {
 
     #[cold]
     fn open(&self) -> Result<&Arc<TableReader>> {
-        let _one_opener = self.opening.lock();
+        let _open_guard = self.opening.lock();
         if let Some(reader) = self.reader.get() {
             return Ok(reader);
         }
@@ -214,8 +214,8 @@ impl Table {
 impl Drop for Table {
     fn drop(&mut self) {
         if self.obsolete.load(Ordering::Acquire) {
-            let dead = (self.number(), self.reader.take());
-            self.context.graveyard.lock().push(dead);
+            let deletion = (self.number(), self.reader.take());
+            self.context.pending_deletions.lock().push(deletion);
         }
     }
 }

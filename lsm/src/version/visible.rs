@@ -30,7 +30,7 @@ use crate::base::key::{Kind, SequenceNumber, Tag};
 use crate::base::merge::{self, MergeOperator};
 use crate::base::planted::{Bug, planted};
 use crate::base::slice::PinnedSlice;
-use crate::version::deleted::Deleted;
+use crate::version::range_delete_lookup::RangeDeleteLookup;
 use std::sync::Arc;
 
 /// Number of versions of one key to step over before a seek becomes cheaper.
@@ -42,7 +42,7 @@ const TAG_MIN: Tag = Tag(0);
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum State {
     /// The cursor is not positioned at an entry.
-    Nowhere,
+    Invalid,
     /// The inner cursor is at the current entry.
     OnEntry,
     /// The current entry is buffered in `key` and `value`. The inner cursor is before all versions
@@ -65,12 +65,12 @@ pub struct VisibleCursor<C> {
     key: Vec<u8>,
     /// The current value in `BeforeEntry` and `AfterEntry`.
     value: PinnedSlice,
-    deleted: Deleted,
+    range_deletes: RangeDeleteLookup,
     operator: Option<Arc<dyn MergeOperator>>,
     /// Number of range-deleted entries stepped over since the last attempt to skip by seeking.
-    hidden: usize,
+    covered_steps: usize,
     /// Number of tombstones and range-deleted entries that the last move stepped over.
-    passed: usize,
+    skipped: usize,
     /// Number of tombstones that the last move stepped over, if it was a forward move.
     tombstones: usize,
     first_tombstone: Vec<u8>,
@@ -90,34 +90,34 @@ impl<C: EntryCursor> VisibleCursor<C> {
             snapshot,
             lower,
             upper,
-            state: State::Nowhere,
+            state: State::Invalid,
             key: Vec::new(),
             value: PinnedSlice::empty(),
-            deleted: Deleted::none(),
+            range_deletes: RangeDeleteLookup::empty(),
             operator: None,
-            hidden: 0,
-            passed: 0,
+            covered_steps: 0,
+            skipped: 0,
             tombstones: 0,
             first_tombstone: Vec::new(),
         }
     }
 
     /// Sets the range deletes. The cursor skips the entries that they cover.
-    pub fn without(mut self, deleted: Deleted) -> VisibleCursor<C> {
-        self.deleted = deleted;
+    pub fn with_range_deletes(mut self, range_deletes: RangeDeleteLookup) -> VisibleCursor<C> {
+        self.range_deletes = range_deletes;
         self
     }
 
     /// Sets the merge operator that turns operands into values.
-    pub fn merging(mut self, operator: Option<Arc<dyn MergeOperator>>) -> VisibleCursor<C> {
+    pub fn with_merge_operator(mut self, operator: Option<Arc<dyn MergeOperator>>) -> VisibleCursor<C> {
         self.operator = operator;
         self
     }
 
     /// Returns the number of tombstones and range-deleted entries that the last move stepped over.
     #[inline]
-    pub fn passed(&self) -> usize {
-        self.passed
+    pub fn skipped(&self) -> usize {
+        self.skipped
     }
 
     /// Returns the number of tombstones that the last forward move stepped over, and the key of the
@@ -140,7 +140,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     /// Returns true if the cursor is positioned at an entry.
     #[inline]
     pub fn valid(&self) -> bool {
-        self.state != State::Nowhere
+        self.state != State::Invalid
     }
 
     /// Returns the current key. Requires a valid cursor.
@@ -174,7 +174,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     /// # Errors
     /// Like every move, fails if a source cannot be read or the merge operator fails.
     pub fn seek_to_first(&mut self) -> Result<bool> {
-        self.state = State::Nowhere;
+        self.state = State::Invalid;
         match &self.lower {
             Some(lower) => self.inner.seek(lower, Tag::seek(self.snapshot))?,
             None => self.inner.seek_to_first()?,
@@ -184,7 +184,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
 
     /// Moves to the last key. Returns false if there is none.
     pub fn seek_to_last(&mut self) -> Result<bool> {
-        self.state = State::Nowhere;
+        self.state = State::Invalid;
         match &self.upper {
             Some(_) if planted(Bug::UpperBoundIgnored) => self.inner.seek_to_last()?,
             Some(upper) => self.inner.seek_before(upper)?,
@@ -195,7 +195,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
 
     /// Moves to the first key at or after `target`. Returns false if there is none.
     pub fn seek(&mut self, target: &[u8]) -> Result<bool> {
-        self.state = State::Nowhere;
+        self.state = State::Invalid;
         let target = match &self.lower {
             Some(lower) if &lower[..] > target => lower,
             _ => target,
@@ -206,7 +206,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
 
     /// Moves to the last key at or before `target`. Returns false if there is none.
     pub fn seek_for_prev(&mut self, target: &[u8]) -> Result<bool> {
-        self.state = State::Nowhere;
+        self.state = State::Invalid;
         match &self.upper {
             Some(upper) if &upper[..] <= target => self.inner.seek_before(upper)?,
             _ => {
@@ -226,7 +226,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
         reason = "entries borrow from the cursor, so it cannot implement `Iterator`"
     )]
     pub fn next(&mut self) -> Result<bool> {
-        match std::mem::replace(&mut self.state, State::Nowhere) {
+        match std::mem::replace(&mut self.state, State::Invalid) {
             State::OnEntry => {
                 self.save_key();
                 self.inner.next()?;
@@ -236,21 +236,21 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 self.inner.seek(&self.key, TAG_MIN)?;
             }
             State::AfterEntry => self.value = PinnedSlice::empty(),
-            State::Nowhere => return Ok(false),
+            State::Invalid => return Ok(false),
         }
         self.find_forward(true)
     }
 
     /// Moves to the previous key. Returns false if there is none or the cursor was invalid.
     pub fn prev(&mut self) -> Result<bool> {
-        match std::mem::replace(&mut self.state, State::Nowhere) {
+        match std::mem::replace(&mut self.state, State::Invalid) {
             State::OnEntry => {
                 self.save_key();
                 self.inner.seek_before(&self.key)?;
             }
             State::AfterEntry => self.inner.seek_before(&self.key)?,
             State::BeforeEntry => {}
-            State::Nowhere => return Ok(false),
+            State::Invalid => return Ok(false),
         }
         self.find_backward()
     }
@@ -265,7 +265,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     fn find_forward(&mut self, mut skip: bool) -> Result<bool> {
         // Number of shadowed versions of the saved key stepped over so far.
         let mut steps = 0;
-        (self.passed, self.tombstones) = (0, 0);
+        (self.skipped, self.tombstones) = (0, 0);
         while self.inner.valid() {
             let (key, tag) = (self.inner.key(), self.inner.tag());
             if self.upper.as_ref().is_some_and(|upper| key >= &upper[..]) {
@@ -286,24 +286,24 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 skip = false;
                 continue;
             }
-            let gone = if self.deleted.is_empty() { 0 } else { self.deleted.at(self.inner.key()) };
-            if tag.kind() == Kind::Put && tag.sequence() >= gone {
+            let deleted_below = if self.range_deletes.is_empty() { 0 } else { self.range_deletes.covering_sequence(self.inner.key()) };
+            if tag.kind() == Kind::Put && tag.sequence() >= deleted_below {
                 self.state = State::OnEntry;
                 return Ok(true);
             }
-            if tag.sequence() < gone {
-                self.next_hidden(gone)?;
+            if tag.sequence() < deleted_below {
+                self.next_covered(deleted_below)?;
                 skip = false;
                 continue;
             }
             if tag.kind() == Kind::Merge {
                 self.save_key();
-                self.merge_forward(gone)?;
+                self.merge_forward(deleted_below)?;
                 self.state = State::AfterEntry;
                 return Ok(true);
             }
             self.save_key();
-            self.passed += 1;
+            self.skipped += 1;
             if self.tombstones == 0 {
                 self.first_tombstone.clone_from(&self.key);
             }
@@ -317,12 +317,12 @@ impl<C: EntryCursor> VisibleCursor<C> {
     /// Computes the value of the saved key by reading from its newest visible operand down to its
     /// base value. Versions older than `deleted_below` are covered by a range delete.
     #[cold]
-    fn merge_forward(&mut self, gone: SequenceNumber) -> Result<()> {
+    fn merge_forward(&mut self, deleted_below: SequenceNumber) -> Result<()> {
         let mut operands = Vec::new();
         let mut base = None;
         while self.inner.valid() && self.inner.key() == &self.key[..] {
             let tag = self.inner.tag();
-            if tag.sequence() < gone || tag.kind() == Kind::Delete {
+            if tag.sequence() < deleted_below || tag.kind() == Kind::Delete {
                 break;
             }
             if tag.kind() == Kind::Put {
@@ -333,39 +333,39 @@ impl<C: EntryCursor> VisibleCursor<C> {
             self.inner.next()?;
         }
         operands.reverse();
-        self.value = self.merged(base.as_ref(), &operands)?;
+        self.value = self.merge_operands(base.as_ref(), &operands)?;
         Ok(())
     }
 
     /// Applies `operands`, oldest first, to `base` and returns the value of the saved key.
-    fn merged(&self, base: Option<&PinnedSlice>, operands: &[PinnedSlice]) -> Result<PinnedSlice> {
+    fn merge_operands(&self, base: Option<&PinnedSlice>, operands: &[PinnedSlice]) -> Result<PinnedSlice> {
         let operands: Vec<&[u8]> = operands.iter().map(|operand| &operand[..]).collect();
         let base = base.map(|value| &value[..]);
-        merge::merged(self.operator.as_deref(), &self.key, base, &operands).map(PinnedSlice::from)
+        merge::full_merge(self.operator.as_deref(), &self.key, base, &operands).map(PinnedSlice::from)
     }
 
     /// Moves forward from an entry covered by the range delete with sequence number
     /// `deleted_below`.
     #[inline(never)]
-    fn next_hidden(&mut self, gone: SequenceNumber) -> Result<()> {
-        self.hidden += 1;
-        self.passed += 1;
-        if self.hidden < STEPS_MAX {
+    fn next_covered(&mut self, deleted_below: SequenceNumber) -> Result<()> {
+        self.covered_steps += 1;
+        self.skipped += 1;
+        if self.covered_steps < STEPS_MAX {
             return self.inner.next();
         }
-        self.hidden = 0;
-        self.inner.next_past(self.deleted.span().1, gone)
+        self.covered_steps = 0;
+        self.inner.next_past(self.range_deletes.span().1, deleted_below)
     }
 
     /// Moves backward from an entry covered by the range delete with sequence number
     /// `deleted_below`.
-    fn prev_hidden(&mut self, gone: SequenceNumber) -> Result<()> {
-        self.hidden += 1;
-        if self.hidden < STEPS_MAX {
+    fn prev_covered(&mut self, deleted_below: SequenceNumber) -> Result<()> {
+        self.covered_steps += 1;
+        if self.covered_steps < STEPS_MAX {
             return self.inner.prev();
         }
-        self.hidden = 0;
-        self.inner.prev_past(self.deleted.span().0, gone)
+        self.covered_steps = 0;
+        self.inner.prev_past(self.range_deletes.span().0, deleted_below)
     }
 
     /// Skips the versions of the current key that are newer than the snapshot.
@@ -373,10 +373,10 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.save_key();
         for _ in 1..STEPS_MAX {
             self.inner.next()?;
-            let is_over = !self.inner.valid()
+            let is_done = !self.inner.valid()
                 || self.inner.tag().sequence() <= self.snapshot
                 || self.inner.key() != &self.key[..];
-            if is_over {
+            if is_done {
                 return Ok(());
             }
         }
@@ -388,17 +388,17 @@ impl<C: EntryCursor> VisibleCursor<C> {
     fn find_backward(&mut self) -> Result<bool> {
         // Release the previous value, which may pin a large block.
         self.value = PinnedSlice::empty();
-        (self.passed, self.tombstones) = (0, 0);
+        (self.skipped, self.tombstones) = (0, 0);
         while self.inner.valid() {
             if self.lower.as_ref().is_some_and(|lower| self.inner.key() < &lower[..]) {
                 break;
             }
             self.save_key();
-            if self.newest_visible()? {
+            if self.load_newest_visible()? {
                 self.state = State::BeforeEntry;
                 return Ok(true);
             }
-            self.passed += 1;
+            self.skipped += 1;
         }
         self.value = PinnedSlice::empty();
         Ok(false)
@@ -406,15 +406,15 @@ impl<C: EntryCursor> VisibleCursor<C> {
 
     /// Moves the inner cursor backward over all versions of the saved key, starting at the oldest.
     /// If the key has a visible value, buffers it and returns true.
-    fn newest_visible(&mut self) -> Result<bool> {
+    fn load_newest_visible(&mut self) -> Result<bool> {
         let mut is_put = false;
         // The operands that are newer than the last put or tombstone seen, oldest first.
         let mut operands = Vec::new();
-        let gone = self.deleted.at(&self.key);
+        let deleted_below = self.range_deletes.covering_sequence(&self.key);
         for _ in 0..STEPS_MAX {
             let tag = self.inner.tag();
-            if tag.sequence() < gone {
-                self.prev_hidden(gone)?;
+            if tag.sequence() < deleted_below {
+                self.prev_covered(deleted_below)?;
             } else {
                 if tag.sequence() <= self.snapshot {
                     match tag.kind() {
@@ -435,7 +435,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
                     return Ok(is_put);
                 }
                 let base = is_put.then(|| std::mem::replace(&mut self.value, PinnedSlice::empty()));
-                self.value = self.merged(base.as_ref(), &operands)?;
+                self.value = self.merge_operands(base.as_ref(), &operands)?;
                 return Ok(true);
             }
         }
@@ -443,9 +443,9 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.inner.seek(&self.key, Tag::seek(self.snapshot))?;
         if self.inner.valid() && self.inner.key() == &self.key[..] {
             let tag = self.inner.tag();
-            is_put = tag.kind() != Kind::Delete && tag.sequence() >= gone;
+            is_put = tag.kind() != Kind::Delete && tag.sequence() >= deleted_below;
             match tag.kind() {
-                Kind::Merge if is_put => self.merge_forward(gone)?,
+                Kind::Merge if is_put => self.merge_forward(deleted_below)?,
                 _ if is_put => self.value = self.inner.pin_value(),
                 _ => {}
             }
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_random_walk_shows_what_the_model_holds() {
+    fn random_moves_match_model() {
         // Guarantee 1, over a merging cursor with long version chains, bounds and random snapshots.
         for seed in 0..80 {
             println!("seed {seed}");
@@ -493,7 +493,7 @@ mod tests {
             let keys: Vec<_> = (0..keys).map(|_| random_key(&mut random)).collect();
             let any_key =
                 |random: &mut Random| keys[random.below(keys.len() as u64) as usize].clone();
-            let mut dealt = vec![Entries::new(); 3];
+            let mut per_source = vec![Entries::new(); 3];
             let mut versions = BTreeMap::new();
             let mut ranges = RangeDeletes::default();
             let hot = any_key(&mut random);
@@ -514,7 +514,7 @@ mod tests {
                 };
                 let value = sequence.to_le_bytes().to_vec();
                 let tag = Tag::new(sequence, kind);
-                dealt[random.below(3) as usize].push((key.clone(), Reverse(tag), value.clone()));
+                per_source[random.below(3) as usize].push((key.clone(), Reverse(tag), value.clone()));
                 versions.insert((key, sequence), (kind, value));
             }
             for _ in 0..12 {
@@ -534,11 +534,11 @@ mod tests {
                         }
                     }
                 }
-                let merge = MergeCursor::new(dealt.iter().cloned().map(VecCursor::new).collect());
-                let deleted = Deleted::in_tables(ranges.clone(), snapshot);
+                let merge = MergeCursor::new(per_source.iter().cloned().map(VecCursor::new).collect());
+                let range_deletes = RangeDeleteLookup::from_ranges(ranges.clone(), snapshot);
                 let mut cursor = VisibleCursor::new(merge, snapshot, lower, upper)
-                    .without(deleted)
-                    .merging(Some(Arc::new(Append)));
+                    .with_range_deletes(range_deletes)
+                    .with_merge_operator(Some(Arc::new(Append)));
                 for _ in 0..80 {
                     let target = if random.one_in(2) {
                         any_key(&mut random)
@@ -588,26 +588,26 @@ mod tests {
     }
 
     #[test]
-    fn what_a_range_deletes_is_passed_by_a_seek_of_each_source() {
+    fn range_deleted_entries_are_skipped_by_seeking() {
         let old: Entries = (1000..4000).map(|n| put(&format!("k{n}"), n)).collect();
         let mut mixed: Entries = (1000..4000).map(|n| put(&format!("k{n}"), n)).collect();
         mixed.extend([put("k2500", 9000), put("a", 1), put("z", 1)]);
-        for (entries, shown, most) in
+        for (entries, expected_keys, steps_max) in
             [(vec![old], vec![], 40), (vec![mixed], vec!["a", "k2500", "z"], 7000)]
         {
             let sources = entries.into_iter().map(VecCursor::new).collect();
             let mut ranges = RangeDeletes::default();
             ranges.add(b"k", b"l", 8000);
-            let deleted = Deleted::in_tables(ranges, 10_000);
+            let range_deletes = RangeDeleteLookup::from_ranges(ranges, 10_000);
             let mut cursor =
-                VisibleCursor::new(MergeCursor::new(sources), 10_000, None, None).without(deleted);
+                VisibleCursor::new(MergeCursor::new(sources), 10_000, None, None).with_range_deletes(range_deletes);
             let mut keys = Vec::new();
             cursor.seek_to_first().unwrap();
             while cursor.valid() {
                 keys.push(String::from_utf8(cursor.key().to_vec()).unwrap());
                 cursor.next().unwrap();
             }
-            assert_eq!(keys, shown);
+            assert_eq!(keys, expected_keys);
             cursor.seek_to_last().unwrap();
             while cursor.valid() {
                 assert_eq!(keys.pop().unwrap().as_bytes(), cursor.key());
@@ -615,12 +615,12 @@ mod tests {
             }
             assert!(keys.is_empty());
             let steps = cursor.inner().sources()[0].steps;
-            assert!(steps < most, "{steps} steps");
+            assert!(steps < steps_max, "{steps} steps");
         }
     }
 
     #[test]
-    fn a_long_run_of_versions_is_passed_by_a_seek() {
+    fn long_version_chain_is_skipped_by_seeking() {
         // Guarantee 3, in both directions, for versions that are newer than the snapshot, shadowed,
         // or below a tombstone.
         for snapshot in [500, 1500] {
@@ -654,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_that_stands_nowhere_stays_there() {
+    fn invalid_cursor_stays_invalid() {
         let mut cursor = run(vec![put("k", 1)], 0, None, None);
         assert!(!cursor.next().unwrap() && !cursor.prev().unwrap());
         assert!(!cursor.seek_to_first().unwrap(), "the only version is newer than the snapshot");

@@ -7,8 +7,8 @@
     reason = "each test binary uses only some of these helpers"
 )]
 
-pub mod watched;
-pub mod world;
+pub mod recording_disk;
+pub mod workload;
 
 pub use treering_random::Random;
 
@@ -36,14 +36,14 @@ pub fn tiny_options() -> Options {
 }
 
 /// The strongest compression that this build of the engine supports.
-pub const DENSE: Compression =
+pub const STRONGEST_COMPRESSION: Compression =
     if cfg!(feature = "zstd") { Compression::Zstd } else { Compression::Lz4 };
 
 /// Returns options for a second keyspace, whose compression, filter, block size and prefix length
 /// differ from those of `tiny_options`.
 pub fn other_options() -> KeyspaceOptions {
     let mut keyspace = tiny_options().default_keyspace;
-    keyspace.compression = [DENSE; 7];
+    keyspace.compression = [STRONGEST_COMPRESSION; 7];
     keyspace.filter = FilterPolicy::Standard { bits: 10 };
     keyspace.block_bytes = 4 << 10;
     keyspace.prefix_bytes = Some(4);
@@ -51,7 +51,7 @@ pub fn other_options() -> KeyspaceOptions {
 }
 
 /// Opens `/db` on `disk` with background threads and the system clock.
-pub fn threaded(disk: &SimDisk, options: &Options) -> Db {
+pub fn open_threaded(disk: &SimDisk, options: &Options) -> Db {
     let mut environment = Environment::manual(Arc::new(disk.clone()));
     environment.clock = Arc::new(SystemClock::new());
     environment.background = Background::Threads;
@@ -73,14 +73,14 @@ pub fn assert_memory_agrees(keyspace: &Keyspace, keys: &[&[u8]], options: &ReadO
         assert_eq!(visited[at].replace(value.map(<[u8]>::to_vec)), None, "a key was visited twice");
     };
     keyspace.visit_cached(keys, options, visit).unwrap();
-    let taken = keyspace.multi_get_cached(keys, options);
-    for ((key, visited), taken) in keys.iter().zip(visited).zip(taken) {
-        let taken = match taken.unwrap() {
+    let from_cache = keyspace.multi_get_cached(keys, options);
+    for ((key, visited), from_cache) in keys.iter().zip(visited).zip(from_cache) {
+        let from_cache = match from_cache.unwrap() {
             Cached::Value(value) => Some(Some(value.to_vec())),
             Cached::Nothing => Some(None),
             Cached::Unknown => None,
         };
         let found = keyspace.get_with(key, options).unwrap().map(|value| value.to_vec());
-        assert!([visited, taken].into_iter().flatten().all(|told| told == found), "{key:?}");
+        assert!([visited, from_cache].into_iter().flatten().all(|cached| cached == found), "{key:?}");
     }
 }

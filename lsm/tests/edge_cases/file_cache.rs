@@ -47,10 +47,10 @@ fn read_all(db: &Db, count: usize) {
     }
 }
 
-fn open_tables(directory: &Path) -> usize {
+fn open_table_count(directory: &Path) -> usize {
     let descriptors = std::fs::read_dir("/proc/self/fd").unwrap();
     let targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
-    targets.filter(|it| it.starts_with(directory) && it.to_string_lossy().contains(".sst")).count()
+    targets.filter(|target| target.starts_with(directory) && target.to_string_lossy().contains(".sst")).count()
 }
 
 /// Creates a temporary directory, on tmpfs if possible, because every table costs an fsync.
@@ -59,7 +59,7 @@ fn fast_directory() -> tempfile::TempDir {
 }
 
 #[test]
-fn databases_share_a_part_of_the_descriptor_limit() {
+fn databases_share_half_of_the_descriptor_limit() {
     const LIMIT: u64 = 256;
     const TABLES: usize = 300;
     isolated(&[], || {
@@ -70,7 +70,7 @@ fn databases_share_a_part_of_the_descriptor_limit() {
         let databases = ["a", "b", "c"].map(|name| open(&home.path().join(name), None));
         databases.iter().for_each(|db| fill(db, TABLES));
         databases.iter().for_each(|db| read_all(db, TABLES));
-        assert_eq!(open_tables(home.path()) as u64, LIMIT / 2);
+        assert_eq!(open_table_count(home.path()) as u64, LIMIT / 2);
 
         // When the application uses all remaining descriptors, the file cache must close some of
         // its own to open another table.
@@ -97,9 +97,9 @@ fn max_open_files_holds_under_concurrent_reads() {
         }
     });
     read_all(&db, 40);
-    assert_eq!(open_tables(home.path()), 3);
+    assert_eq!(open_table_count(home.path()), 3);
     drop(db);
-    assert_eq!(open_tables(home.path()), 0);
+    assert_eq!(open_table_count(home.path()), 0);
     assert!(matches!(options(Some(0)).validate(), Err(Error::InvalidOption { .. })));
 }
 

@@ -15,7 +15,7 @@ fn options() -> Options {
     options
 }
 
-fn succeeds(script: &str, directory: &Path) -> bool {
+fn run_script(script: &str, directory: &Path) -> bool {
     let output = Command::new("sh").args(["-ec", script]).current_dir(directory).output().unwrap();
     print!("{}", String::from_utf8_lossy(&output.stderr));
     output.status.success()
@@ -24,16 +24,16 @@ fn succeeds(script: &str, directory: &Path) -> bool {
 /// Runs `body` on the root of a new file system, which the script `mount` mounts on `mnt`. The
 /// mount is in a private namespace, so it is removed when the test ends.
 fn on_volume(mount: &str, body: impl FnOnce(&Path)) {
-    if !succeeds("unshare --mount true", Path::new("/")) {
+    if !run_script("unshare --mount true", Path::new("/")) {
         return println!("skipped: mounting needs root");
     }
     isolated(&["unshare", "--mount"], || {
         let home = tempfile::tempdir().unwrap();
-        if !succeeds(&format!("mkdir mnt; {mount}"), home.path()) {
+        if !run_script(&format!("mkdir mnt; {mount}"), home.path()) {
             return println!("skipped: this machine cannot run `{mount}`");
         }
         body(&home.path().join("mnt"));
-        assert!(succeeds("umount mnt", home.path()));
+        assert!(run_script("umount mnt", home.path()));
     });
 }
 
@@ -41,7 +41,7 @@ fn on_volume(mount: &str, body: impl FnOnce(&Path)) {
 fn fill_disk(root: &Path) {
     let script = "free=$(df --output=avail -B1 . | tail -1)
                   [ $free -lt 9000000 ] || fallocate -l $((free - 8000000)) .filler || true; sync -f .";
-    assert!(succeeds(script, root));
+    assert!(run_script(script, root));
     let mut file = std::fs::File::create(root.join(".filler2")).unwrap();
     for bytes in [1 << 20, 4096] {
         while file.write_all(&vec![1; bytes]).is_ok() {}
@@ -52,10 +52,10 @@ fn fill_disk(root: &Path) {
 /// Writes until the full disk is reported, then frees space and checks every acknowledged write.
 fn assert_reports_no_space(db: Db, root: &Path) {
     let key = |number: u32| number.to_be_bytes();
-    let refused = (0..1_000_000).find_map(|n| Some((n, db.put(&key(n), &[7; 1000]).err()?)));
-    let (count, error) = refused.expect("a write should have failed on the full disk");
+    let first_failure = (0..1_000_000).find_map(|n| Some((n, db.put(&key(n), &[7; 1000]).err()?)));
+    let (count, error) = first_failure.expect("a write should have failed on the full disk");
     assert!(matches!(error, Error::NoSpace { .. }), "{error}");
-    assert!(succeeds("rm -f .filler .filler2; sync -f .", root));
+    assert!(run_script("rm -f .filler .filler2; sync -f .", root));
     while let Err(error) = db.put(b"after", b"") {
         assert!(matches!(error, Error::NoSpace { .. }), "{error}");
         std::thread::sleep(std::time::Duration::from_millis(20));
@@ -63,7 +63,7 @@ fn assert_reports_no_space(db: Db, root: &Path) {
     // Copying the open database simulates the state after a process kill.
     db.wait_for_compactions().unwrap();
     db.put(b"last", b"").unwrap();
-    assert!(succeeds("cp -a db killed", root));
+    assert!(run_script("cp -a db killed", root));
     let db = Db::open(root.join("killed"), options()).unwrap();
     assert!((0..count).all(|number| db.get(&key(number)).unwrap().is_some()));
     assert!(db.get(b"last").unwrap().is_some());
@@ -72,7 +72,7 @@ fn assert_reports_no_space(db: Db, root: &Path) {
 fn reflink_copy_then_full_disk(root: &Path) {
     let db = Db::open(root.join("db"), options()).unwrap();
     db.put(b"before", b"").unwrap();
-    assert!(succeeds("cp -a --reflink=always db copy", root));
+    assert!(run_script("cp -a --reflink=always db copy", root));
     fill_disk(root);
     assert_reports_no_space(db, root);
 }
@@ -104,9 +104,9 @@ fn sparse_ring_file_on_a_full_disk_reports_no_space() {
         Db::open(root.join("db"), options()).unwrap().close().unwrap();
         // Reserve enough space for a manifest, but not enough to fill the holes in `RING`.
         let script = "fallocate --dig-holes db/RING; head -c 65536 /dev/zero >spare";
-        assert!(succeeds(script, root));
+        assert!(run_script(script, root));
         fill_disk(root);
-        assert!(succeeds("rm spare", root));
+        assert!(run_script("rm spare", root));
         assert_reports_no_space(Db::open(root.join("db"), options()).unwrap(), root);
     });
 }
@@ -115,7 +115,7 @@ fn sparse_ring_file_on_a_full_disk_reports_no_space() {
 fn lost_and_found_and_dotfiles_do_not_make_a_directory_foreign() {
     let home = tempfile::tempdir().unwrap();
     let script = "for it in db copy; do mkdir -p $it/lost+found; touch $it/.gitkeep; done";
-    assert!(succeeds(script, home.path()));
+    assert!(run_script(script, home.path()));
     let (path, copy) = (home.path().join("db"), home.path().join("copy"));
     let db = Db::open(&path, options()).unwrap();
     db.put(b"oak", b"600").unwrap();

@@ -1,7 +1,7 @@
 //! Tests opening a database on a completely full disk. The database must serve reads immediately,
 //! and defer the part of recovery that writes until space is available.
 
-use crate::common::{open, threaded, tiny_options};
+use crate::common::{open, open_threaded, tiny_options};
 use std::path::Path;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::io::{Disk, OpenMode, write_full};
@@ -32,7 +32,7 @@ fn assert_complete(db: &Db, options: &ReadOptions) {
 
 fn assert_rejects_writes(db: &Db) {
     assert!(matches!(db.put(b"new", b""), Err(Error::NoSpace { .. })));
-    assert!(!db.health().takes_writes());
+    assert!(!db.health().accepts_writes());
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn database_opens_on_a_full_disk_and_resumes_when_space_returns() {
 #[test]
 fn background_threads_complete_a_deferred_recovery() {
     let disk = killed_and_full(&tiny_options());
-    let db = threaded(&disk, &tiny_options());
+    let db = open_threaded(&disk, &tiny_options());
     assert_rejects_writes(&db);
     disk.set_free_bytes(None);
     while let Err(error) = db.put(b"new", b"") {

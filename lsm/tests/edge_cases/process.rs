@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use treering_lsm::{
     Db, Error, HealthState, IngestOptions, Isolation, KeyspaceOptions, Options, ReadOptions,
-    SortedFileWriter, WriteOptions,
+    SstFileWriter, WriteOptions,
 };
 
 /// Runs `body` in a separate process that runs only the current test. `launcher` is an optional
@@ -38,7 +38,7 @@ fn contents(directory: &Path) -> BTreeMap<std::ffi::OsString, Vec<u8>> {
 }
 
 /// Creates `a/forest` and `b/forest`, whose key `owner` has the values `a` and `b`.
-fn two_databases(home: &Path) {
+fn create_two_databases(home: &Path) {
     for owner in ["a", "b"] {
         let db = Db::open(home.join(owner).join("forest"), small_options()).unwrap();
         db.put(b"owner", owner.as_bytes()).unwrap();
@@ -48,7 +48,7 @@ fn two_databases(home: &Path) {
 }
 
 /// Writes through `db`, which is `a/forest`, and checks that only that database changed.
-fn assert_stays_in_first(db: Db, home: &Path) {
+fn assert_only_first_database_changes(db: Db, home: &Path) {
     let other = contents(&home.join("b/forest"));
     assert_eq!(db.get(b"owner").unwrap().unwrap(), b"a");
     db.put(b"oak", b"600").unwrap();
@@ -64,11 +64,11 @@ fn chdir_has_no_effect_on_open_handles() {
     isolated(&[], || {
         let home = tempfile::tempdir().unwrap();
         let home = home.path();
-        two_databases(home);
+        create_two_databases(home);
         std::env::set_current_dir(home.join("a")).unwrap();
         let db = Db::open("forest", small_options()).unwrap();
         let exported = db.default_keyspace().export(.., "out", &ReadOptions::default()).unwrap();
-        let abandoned = SortedFileWriter::create("part.sst", &KeyspaceOptions::default()).unwrap();
+        let abandoned = SstFileWriter::create("part.sst", &KeyspaceOptions::default()).unwrap();
         std::env::set_current_dir(home.join("b")).unwrap();
 
         std::fs::write("part.sst", b"not ours").unwrap();
@@ -78,7 +78,7 @@ fn chdir_has_no_effect_on_open_handles() {
         db.checkpoint("copy").unwrap();
         let copy = Db::open(home.join("b/copy"), small_options()).unwrap();
         assert_eq!(copy.get(b"owner").unwrap().unwrap(), b"a");
-        assert_stays_in_first(db, home);
+        assert_only_first_database_changes(db, home);
     });
 }
 
@@ -86,12 +86,12 @@ fn chdir_has_no_effect_on_open_handles() {
 fn retargeted_symlink_has_no_effect_on_an_open_database() {
     let home = tempfile::tempdir().unwrap();
     let (home, link) = (home.path(), home.path().join("current"));
-    two_databases(home);
+    create_two_databases(home);
     std::os::unix::fs::symlink("a", &link).unwrap();
     let db = Db::open(link.join("forest"), small_options()).unwrap();
     std::fs::remove_file(&link).unwrap();
     std::os::unix::fs::symlink("b", &link).unwrap();
-    assert_stays_in_first(db, home);
+    assert_only_first_database_changes(db, home);
 }
 
 /// Runs `body` in a forked child and waits for it. Returns `state`, which only the child consumed.
@@ -134,7 +134,7 @@ fn handles_in_a_forked_child_fail_and_touch_no_file() {
         let cursor = db.default_keyspace().cursor(&read).unwrap();
         let transaction = db.transaction(Isolation::Snapshot);
         let feed = db.changes(db.snapshot().sequence()).unwrap();
-        let writer = SortedFileWriter::create(&part, &KeyspaceOptions::default()).unwrap();
+        let writer = SstFileWriter::create(&part, &KeyspaceOptions::default()).unwrap();
         let before = contents(&path);
 
         let handles = (db, cursor, transaction, feed, writer);
@@ -185,7 +185,7 @@ fn handles_in_a_forked_child_fail_and_touch_no_file() {
 fn forked_child_can_open_a_database_of_its_own() {
     isolated(&[], || {
         let home = tempfile::tempdir().unwrap();
-        two_databases(home.path());
+        create_two_databases(home.path());
         // This leaves an idle io_uring instance cached on the thread. The child does not inherit
         // its memory mappings.
         let db = Db::open(home.path().join("a/forest"), small_options()).unwrap();

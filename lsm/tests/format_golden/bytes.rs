@@ -10,22 +10,22 @@ pub fn crc(owner: u64, offset: u64, parts: &[&[u8]]) -> u32 {
 
 /// A sequential reader over a byte slice that panics on malformed input. `label` identifies the
 /// structure in panic messages, and `finish` asserts that all bytes were consumed.
-pub struct Walk<'a> {
+pub struct Reader<'a> {
     pub bytes: &'a [u8],
-    pub at: usize,
-    pub what: String,
+    pub position: usize,
+    pub label: String,
 }
 
-impl<'a> Walk<'a> {
-    pub fn new(what: impl Into<String>, bytes: &'a [u8]) -> Walk<'a> {
-        Walk { bytes, at: 0, what: what.into() }
+impl<'a> Reader<'a> {
+    pub fn new(label: impl Into<String>, bytes: &'a [u8]) -> Reader<'a> {
+        Reader { bytes, position: 0, label: label.into() }
     }
 
     pub fn take(&mut self, length: usize) -> &'a [u8] {
-        let bytes = self.bytes.get(self.at..self.at + length);
-        self.at += length;
+        let bytes = self.bytes.get(self.position..self.position + length);
+        self.position += length;
         bytes.unwrap_or_else(|| {
-            panic!("{}: cannot read {length} bytes ending at offset {}", self.what, self.at)
+            panic!("{}: cannot read {length} bytes ending at offset {}", self.label, self.position)
         })
     }
 
@@ -52,11 +52,11 @@ impl<'a> Walk<'a> {
             let byte = self.u8();
             value |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
-                assert!(shift == 0 || byte != 0, "{}: varint is not minimally encoded", self.what);
+                assert!(shift == 0 || byte != 0, "{}: varint is not minimally encoded", self.label);
                 return value;
             }
         }
-        panic!("{}: varint is longer than 10 bytes", self.what)
+        panic!("{}: varint is longer than 10 bytes", self.label)
     }
 
     pub fn prefixed(&mut self) -> &'a [u8] {
@@ -65,18 +65,18 @@ impl<'a> Walk<'a> {
     }
 
     pub fn zeros(&mut self, length: usize) {
-        let from = self.at;
+        let from = self.position;
         let zero = self.take(length).iter().all(|&byte| byte == 0);
-        assert!(zero, "{}: the {length} bytes at offset {from} are not all zero", self.what);
+        assert!(zero, "{}: the {length} bytes at offset {from} are not all zero", self.label);
     }
 
-    pub fn end(&self) {
-        assert_eq!(self.at, self.bytes.len(), "{}: unexpected trailing bytes", self.what);
+    pub fn finish(&self) {
+        assert_eq!(self.position, self.bytes.len(), "{}: unexpected trailing bytes", self.label);
     }
 }
 
 /// Returns the 8 bytes of `key` after the first `skip`, zero-padded, as a big-endian integer.
-pub fn head(key: &[u8], skip: usize) -> u64 {
+pub fn key_head(key: &[u8], skip: usize) -> u64 {
     let mut bytes = [0; 8];
     let rest = &key[skip.min(key.len())..];
     let length = rest.len().min(8);
@@ -84,6 +84,6 @@ pub fn head(key: &[u8], skip: usize) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-pub fn common(left: &[u8], right: &[u8]) -> usize {
+pub fn common_prefix_len(left: &[u8], right: &[u8]) -> usize {
     left.iter().zip(right).take_while(|(left, right)| left == right).count()
 }

@@ -2,12 +2,12 @@
 //! docs/internals/format.md.
 
 use crate::Entry;
-use crate::bytes::{Walk, crc};
-use crate::log::operations;
+use crate::bytes::{Reader, crc};
+use crate::wal::decode_operations;
 
 /// The contents of the change files decoded so far.
 #[derive(Debug, Default)]
-pub struct Changes {
+pub struct ChangeFileSummary {
     pub files: usize,
     /// Frame counts, indexed by kind: 1 batch, 2 ingest, 3 end, 4 lost, 5 void.
     pub frames: [usize; 6],
@@ -17,48 +17,48 @@ pub struct Changes {
 
 /// Decodes and checks the change file whose first sequence number is `first`, and adds its contents
 /// to `summary`.
-pub fn change_file(first: u64, bytes: &[u8], met: &mut Changes) {
-    let mut walk = Walk::new("change file", bytes);
-    assert_eq!(walk.take(8), b"TRCHANGE");
-    assert_eq!(walk.u32(), 1);
-    walk.zeros(4);
-    assert_eq!(walk.u64(), first);
-    let covered = &bytes[..walk.at];
-    assert_eq!(walk.u32(), crc(first, 0, &[covered]));
-    walk.zeros(4);
-    let (mut last, mut count) = (None, 0);
+pub fn decode_change_file(first: u64, bytes: &[u8], summary: &mut ChangeFileSummary) {
+    let mut reader = Reader::new("change file", bytes);
+    assert_eq!(reader.take(8), b"TRCHANGE");
+    assert_eq!(reader.u32(), 1);
+    reader.zeros(4);
+    assert_eq!(reader.u64(), first);
+    let covered = &bytes[..reader.position];
+    assert_eq!(reader.u32(), crc(first, 0, &[covered]));
+    reader.zeros(4);
+    let (mut last, mut frames_read) = (None, 0);
     loop {
-        let offset = walk.at;
-        let sum = walk.u32();
-        let length = walk.u32() as usize;
-        let (kind, sequence, told) = (walk.u8(), walk.u64(), walk.u32());
-        let payload = walk.take(length);
-        assert_eq!(sum, crc(first, offset as u64, &[&bytes[offset + 4..walk.at]]));
-        met.frames[usize::from(kind)] += 1;
+        let offset = reader.position;
+        let checksum = reader.u32();
+        let length = reader.u32() as usize;
+        let (kind, sequence, count_field) = (reader.u8(), reader.u64(), reader.u32());
+        let payload = reader.take(length);
+        assert_eq!(checksum, crc(first, offset as u64, &[&bytes[offset + 4..reader.position]]));
+        summary.frames[usize::from(kind)] += 1;
         if kind == 3 {
-            assert!(length == 0 && Some(sequence) == last && told == count, "invalid end frame");
+            assert!(length == 0 && Some(sequence) == last && count_field == frames_read, "invalid end frame");
             break;
         }
         assert!(last.map_or(sequence == first, |last| sequence > last), "sequence numbers must ascend");
         match kind {
             1 => {
-                let head = [&sequence.to_le_bytes()[..], &told.to_le_bytes()].concat();
-                operations(&[&head, payload].concat(), &mut met.entries);
+                let header = [&sequence.to_le_bytes()[..], &count_field.to_le_bytes()].concat();
+                decode_operations(&[&header, payload].concat(), &mut summary.entries);
             }
             2 => {
-                assert_eq!(told, 1);
-                let mut files = Walk::new("ingest", payload);
-                while files.at < payload.len() {
+                assert_eq!(count_field, 1);
+                let mut files = Reader::new("ingest", payload);
+                while files.position < payload.len() {
                     files.varint();
                     assert!(files.prefixed() <= files.prefixed(), "the smallest key must not exceed the largest");
                 }
-                files.end();
+                files.finish();
             }
-            4 | 5 => assert!(length == 0 && told > 0),
+            4 | 5 => assert!(length == 0 && count_field > 0),
             other => panic!("unknown frame kind {other}"),
         }
-        (last, count) = (Some(sequence + u64::from(told) - 1), count + 1);
+        (last, frames_read) = (Some(sequence + u64::from(count_field) - 1), frames_read + 1);
     }
-    walk.end();
-    met.files += 1;
+    reader.finish();
+    summary.files += 1;
 }

@@ -2,37 +2,37 @@
 //! standard), it rebuilds the filter from the hashes of the table's keys and prefixes and compares
 //! every bit.
 
-use crate::bytes::Walk;
-use crate::table::Met;
+use crate::bytes::Reader;
+use crate::table::TableCoverage;
 
 /// Asserts that `bytes` is the filter for `hashes`. `property` is the table's filter property: the
 /// policy in the low byte, and the bits per key above it.
-pub fn check_filter(bytes: &[u8], asked: u64, hashes: &[u64], met: &mut Met) {
+pub fn check_filter(bytes: &[u8], property: u64, hashes: &[u64], coverage: &mut TableCoverage) {
     let (body, footer) = bytes.split_at(bytes.len() - 16);
-    let mut walk = Walk::new("filter footer", footer);
-    let [policy, bits, probes] = [walk.u8(), walk.u8(), walk.u8()];
-    walk.zeros(1);
-    assert_eq!(walk.u32() as usize, hashes.len());
-    walk.zeros(8);
-    walk.end();
-    assert_eq!(asked, u64::from(policy) | u64::from(bits) << 8);
-    met.filters[usize::from(policy)] += 1;
+    let mut reader = Reader::new("filter footer", footer);
+    let [policy, bits, probes] = [reader.u8(), reader.u8(), reader.u8()];
+    reader.zeros(1);
+    assert_eq!(reader.u32() as usize, hashes.len());
+    reader.zeros(8);
+    reader.finish();
+    assert_eq!(property, u64::from(policy) | u64::from(bits) << 8);
+    coverage.filters[usize::from(policy)] += 1;
     match policy {
         1 => {
             let steps = [3, 4, 6, 7, 9, 11, 12, 15, 17, 19, 23, 26];
             let step = 1 + steps.iter().filter(|&&from| bits >= from).count() as u8;
             assert_eq!(probes, if bits < 26 { step } else { (bits - 1) / 2 });
-            assert_eq!(body, blocked(hashes, bits, probes));
+            assert_eq!(body, build_blocked(hashes, bits, probes));
         }
         2 => {
             assert_eq!(probes, 0);
-            standard(body, hashes, bits);
+            check_standard(body, hashes, bits);
         }
         other => panic!("unknown filter policy {other}"),
     }
 }
 
-fn blocked(hashes: &[u64], bits: u8, probes: u8) -> Vec<u8> {
+fn build_blocked(hashes: &[u64], bits: u8, probes: u8) -> Vec<u8> {
     let lines = (hashes.len() * usize::from(bits)).div_ceil(512).max(1);
     let mut out = vec![0; lines * 64];
     for &hash in hashes {
@@ -47,16 +47,16 @@ fn blocked(hashes: &[u64], bits: u8, probes: u8) -> Vec<u8> {
     out
 }
 
-fn standard(body: &[u8], hashes: &[u64], bits: u8) {
-    let mut walk = Walk::new("standard filter", body);
-    assert_eq!(walk.u8(), 1);
-    let bytes = walk.u64() as usize;
-    let probes = u64::from(walk.u32());
-    let first = [walk.u64(), walk.u64()];
-    let second = [walk.u64(), walk.u64()];
+fn check_standard(body: &[u8], hashes: &[u64], bits: u8) {
+    let mut reader = Reader::new("standard filter", body);
+    assert_eq!(reader.u8(), 1);
+    let bytes = reader.u64() as usize;
+    let probes = u64::from(reader.u32());
+    let first = [reader.u64(), reader.u64()];
+    let second = [reader.u64(), reader.u64()];
     assert_eq!(&body[13..45], b"treering standard filter seed 01");
-    let found = walk.take(bytes);
-    walk.end();
+    let found = reader.take(bytes);
+    reader.finish();
     assert_eq!(bytes, (hashes.len() * usize::from(bits)).div_ceil(8).max(8));
     let best = (bytes as f64 * 8.0 / hashes.len() as f64 * std::f64::consts::LN_2).round();
     assert_eq!(probes, (best as u64).max(1));
@@ -65,11 +65,11 @@ fn standard(body: &[u8], hashes: &[u64], bits: u8) {
     for &hash in hashes {
         let pair = [siphash13(first, hash), siphash13(second, hash)];
         for probe in 0..probes {
-            let place = match probe {
+            let probe_hash = match probe {
                 0 | 1 => pair[probe as usize],
                 _ => pair[0].wrapping_add(probe.wrapping_mul(pair[1])) % 0xffff_ffff_ffff_ffc5,
             };
-            let bit = (place % (bytes as u64 * 8)) as usize;
+            let bit = (probe_hash % (bytes as u64 * 8)) as usize;
             out[bit / 8] |= 1 << (bit % 8);
         }
     }
@@ -86,15 +86,15 @@ fn siphash13(key: [u64; 2], message: u64) -> u64 {
     ];
     for word in [message, 8 << 56] {
         v[3] ^= word;
-        round(&mut v);
+        sip_round(&mut v);
         v[0] ^= word;
     }
     v[2] ^= 0xff;
-    (0..3).for_each(|_| round(&mut v));
+    (0..3).for_each(|_| sip_round(&mut v));
     v[0] ^ v[1] ^ v[2] ^ v[3]
 }
 
-fn round(v: &mut [u64; 4]) {
+fn sip_round(v: &mut [u64; 4]) {
     v[0] = v[0].wrapping_add(v[1]);
     v[1] = v[1].rotate_left(13) ^ v[0];
     v[0] = v[0].rotate_left(32);

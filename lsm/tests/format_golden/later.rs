@@ -23,7 +23,7 @@
 //! opens the database with the system clock.
 
 use crate::common::{other_options, tiny_options};
-use crate::{Contents, Files, assert_described, engine_contents, files_of, golden_files, walk};
+use crate::{Contents, Files, assert_matches_golden_text, engine_contents, files_of, golden_files, decode_database};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ use treering_lsm::base::clock::{Clock, ManualClock};
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{
-    Compression, Db, Environment, IngestOptions, KeyspaceOptions, Options, SortedFileWriter,
+    Compression, Db, Environment, IngestOptions, KeyspaceOptions, Options, SstFileWriter,
 };
 
 /// The approximate time from the Unix epoch to the year 2100.
@@ -39,7 +39,7 @@ const UNTIL_2100: Duration = Duration::from_secs(130 * 365 * 24 * 3600);
 /// The TTL of the expiring keyspace.
 const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// A duration longer than the interval between time marks.
-const MARKED: Duration = Duration::from_secs(2 * 3600);
+const TIME_MARK_DELAY: Duration = Duration::from_secs(2 * 3600);
 
 fn options() -> Options {
     let mut options = tiny_options();
@@ -61,7 +61,7 @@ fn key(number: usize) -> Vec<u8> {
 }
 
 /// Builds the database, and returns its files after a process kill and its expected contents.
-fn make() -> treering_lsm::Result<(Files, Contents)> {
+fn build_database() -> treering_lsm::Result<(Files, Contents)> {
     let disk = SimDisk::new(2);
     let clock = Arc::new(ManualClock::default());
     clock.sleep(UNTIL_2100);
@@ -84,7 +84,7 @@ fn make() -> treering_lsm::Result<(Files, Contents)> {
             gone.put(&key, b"not for long")?;
         }
         db.flush()?;
-        clock.sleep(MARKED);
+        clock.sleep(TIME_MARK_DELAY);
         db.step()?;
     }
     // The compaction applies this range delete to every table, which removes it from the manifest.
@@ -109,7 +109,7 @@ fn make() -> treering_lsm::Result<(Files, Contents)> {
     while db.step()? {}
     let path = Path::new("/file");
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
-    let mut writer = SortedFileWriter::create_on(&handle, path, &other_options())?;
+    let mut writer = SstFileWriter::create_on(&handle, path, &other_options())?;
     for number in 50..60 {
         writer.put(&key(number), b"from outside")?;
     }
@@ -118,7 +118,7 @@ fn make() -> treering_lsm::Result<(Files, Contents)> {
     plain.delete_range(&key(15)[..]..&key(17)[..])?;
     expiring.delete(&key(7))?;
     db.flush()?;
-    clock.sleep(MARKED);
+    clock.sleep(TIME_MARK_DELAY);
     db.step()?;
     // Leave a record in the WAL for a keyspace that is then dropped.
     db.keyspace("gone")?.put(b"last", b"words")?;
@@ -141,34 +141,34 @@ fn describe(contents: &Contents) -> String {
 
 /// Asserts that `files` covers every feature listed in the module documentation, and passes the
 /// decoded contents to `check_contents`.
-fn assert_later(files: &Files, is_exact: impl Fn(&Contents)) {
+fn assert_covers_later_features(files: &Files, check_contents: impl Fn(&Contents)) {
     // Tables of the dropped keyspace may still exist.
-    let found = walk(files, true);
-    is_exact(&found.contents);
+    let found = decode_database(files, true);
+    check_contents(&found.contents);
     let missing: Vec<u64> = (1..=13).filter(|tag| !found.manifest.items.contains(tag)).collect();
     assert!(missing.is_empty(), "the manifest has no items with tags {missing:?}");
     assert!(found.manifest.has_ttl && found.manifest.dropped.len() == 1);
     let tables = &found.manifest.tables;
     assert!(tables.values().any(|(_, _, info)| info.ingested.is_some()), "the manifest has no ingested table");
-    assert!(found.merged > 0 && found.ranges.in_log > 0 && found.ranges.hidden > 0);
-    assert!(found.log.entries.iter().any(|entry| entry.kind == 3), "the WAL has no merge operand");
-    let of_dropped = |keyspace| found.manifest.dropped.contains(keyspace);
-    assert!(found.log.entries.iter().any(|entry| of_dropped(&entry.keyspace)));
+    assert!(found.merged > 0 && found.ranges.in_wal > 0 && found.ranges.hidden > 0);
+    assert!(found.wal.entries.iter().any(|entry| entry.kind == 3), "the WAL has no merge operand");
+    let is_dropped = |keyspace| found.manifest.dropped.contains(keyspace);
+    assert!(found.wal.entries.iter().any(|entry| is_dropped(&entry.keyspace)));
     let [_, batches, ingests, ends, ..] = found.changes.frames;
     assert!(batches > 100 && ingests > 0 && ends == found.changes.files && ends > 1);
 }
 
 /// Files written by any release must remain readable as the format specification describes.
 #[test]
-fn a_reader_made_from_the_document_reads_the_later_golden_database() {
-    assert_later(&golden_files("v1-later"), |found| assert_described("v1-later", found));
+fn independent_reader_decodes_golden_v1_later() {
+    assert_covers_later_features(&golden_files("v1-later"), |found| assert_matches_golden_text("v1-later", found));
 }
 
 /// The generator must still produce a database with the same features in the current release.
 #[test]
-fn the_later_golden_database_can_be_made_again() {
-    let (files, contents) = make().unwrap();
-    assert_later(&files, |found| assert_eq!(*found, contents));
+fn golden_v1_later_can_be_regenerated() {
+    let (files, contents) = build_database().unwrap();
+    assert_covers_later_features(&files, |found| assert_eq!(*found, contents));
     let Some(target) = std::env::var_os("TREERING_GOLDEN") else { return };
     let target = Path::new(&target);
     std::fs::create_dir(target).expect("TREERING_GOLDEN must name a new directory, because golden files are never overwritten");

@@ -21,13 +21,13 @@ mod changes;
 mod common;
 mod filter;
 mod later;
-mod log;
+mod wal;
 mod manifest;
 mod table;
 
-use changes::Changes;
+use changes::ChangeFileSummary;
 use common::{Random, other_options, tiny_options};
-use log::Log;
+use wal::WalSummary;
 use manifest::{KeyspaceInfo, Manifest};
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -36,13 +36,13 @@ use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once};
 use std::time::Duration;
-use table::Met;
+use table::TableCoverage;
 use treering_lsm::base::clock::{Clock, ManualClock};
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, read_whole};
 use treering_lsm::{
     Db, Durability, Environment, IngestOptions, IoChoice, KeyspaceOptions, Options, ReadOptions,
-    SortedFileWriter, WriteBatch, WriteOptions,
+    SstFileWriter, WriteBatch, WriteOptions,
 };
 
 /// The files of a database directory, by name.
@@ -64,15 +64,15 @@ pub struct Entry {
 }
 
 /// The result of decoding a database with the independent reader.
-struct Found {
+struct DecodedDatabase {
     contents: Contents,
-    tables: Met,
-    log: Log,
-    ranges: Ranges,
+    tables: TableCoverage,
+    wal: WalSummary,
+    ranges: RangeDeleteCounts,
     /// The number of values computed from merge operands.
     merged: usize,
     manifest: Manifest,
-    changes: Changes,
+    changes: ChangeFileSummary,
 }
 
 /// The versions of one key, newest first. Each is paired with the sequence number up to which range
@@ -81,24 +81,24 @@ type Versions<'e> = BTreeMap<Reverse<u64>, (&'e Entry, u64)>;
 
 /// Counts of the range deletes in a database, and of the entries that they cover.
 #[derive(Debug, Default)]
-struct Ranges {
-    in_log: usize,
+struct RangeDeleteCounts {
+    in_wal: usize,
     in_manifest: usize,
     /// Entries hidden by a range delete.
     hidden: usize,
     /// Entries that a range delete covers but does not hide, because it has already been applied to
     /// their table or has been removed from the manifest.
-    spared: usize,
+    exempt: usize,
 }
 
 impl Entry {
     /// Returns true if this range delete is newer than `other` and contains its key.
-    fn is_over(&self, other: &Entry) -> bool {
-        self.sequence > other.sequence && self.meets(other)
+    fn covers(&self, other: &Entry) -> bool {
+        self.sequence > other.sequence && self.contains_key(other)
     }
 
     /// Returns true if this range contains the key of `other`.
-    fn meets(&self, other: &Entry) -> bool {
+    fn contains_key(&self, other: &Entry) -> bool {
         self.keyspace == other.keyspace
             && self.key <= other.key
             && (self.value.is_empty() || other.key < self.value)
@@ -109,20 +109,20 @@ impl Entry {
 ///
 /// `allow_orphans` permits tables and change files that the manifest does not reference, which a
 /// killed database may leave behind.
-fn walk(files: &Files, strays: bool) -> Found {
-    let number = manifest::current(&files["CURRENT"]);
+fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
+    let number = manifest::decode_current(&files["CURRENT"]);
     let manifest_name = format!("MANIFEST-{number:06}");
     let manifest = manifest::decode(number, &files[&manifest_name]);
-    let mut tables = Met::default();
+    let mut tables = TableCoverage::default();
     let mut entries = Vec::new();
     for (id, (keyspace, _level, info)) in &manifest.tables {
         assert!(*id < manifest.next_file && info.sequence_max <= manifest.last_sequence);
         let bytes = &files[&format!("{id:06}.sst")];
-        let of_table = table::decode(*keyspace, info, bytes, &mut tables);
-        entries.extend(of_table.into_iter().map(|entry| (entry, info.applied)));
+        let table_entries = table::decode(*keyspace, info, bytes, &mut tables);
+        entries.extend(table_entries.into_iter().map(|entry| (entry, info.applied)));
     }
-    let log = log::decode(files, manifest.log_epoch, manifest.log_start, manifest.promised);
-    let mut changes = Changes::default();
+    let wal = wal::decode(files, manifest.wal_epoch, manifest.wal_start, manifest.durable_lsn);
+    let mut changes = ChangeFileSummary::default();
     for (name, bytes) in files {
         let number = name.split('.').next().and_then(|stem| stem.parse::<u64>().ok());
         match name.as_str() {
@@ -133,51 +133,51 @@ fn walk(files: &Files, strays: bool) -> Found {
             name if name.ends_with(".chg") => {
                 let first = number.unwrap();
                 if first <= manifest.changes_kept {
-                    changes::change_file(first, bytes, &mut changes);
+                    changes::decode_change_file(first, bytes, &mut changes);
                 } else {
-                    assert!(strays, "{name} is an orphaned change file from an unfinished flush");
+                    assert!(allow_orphans, "{name} is an orphaned change file from an unfinished flush");
                 }
             }
             name => assert!(
                 name.ends_with(".sst")
-                    && (strays || manifest.tables.contains_key(&number.unwrap())),
+                    && (allow_orphans || manifest.tables.contains_key(&number.unwrap())),
                 "{name} is an orphaned or unknown file"
             ),
         }
     }
 
-    let (in_log, operations): (Vec<_>, Vec<_>) = log.entries.iter().partition(|op| op.kind == 2);
+    let (in_wal, operations): (Vec<_>, Vec<_>) = wal.entries.iter().partition(|op| op.kind == 2);
     let mut versions = BTreeMap::<(u64, &[u8]), Versions<'_>>::new();
     let in_tables = entries.iter().map(|(entry, applied)| (entry, *applied));
     for (entry, applied) in in_tables.chain(operations.into_iter().map(|entry| (entry, 0))) {
         if !manifest.dropped.contains(&entry.keyspace) {
-            let of_key = versions.entry((entry.keyspace, &entry.key)).or_default();
-            of_key.insert(Reverse(entry.sequence), (entry, applied));
+            let key_versions = versions.entry((entry.keyspace, &entry.key)).or_default();
+            key_versions.insert(Reverse(entry.sequence), (entry, applied));
         }
     }
     let mut ranges =
-        Ranges { in_log: in_log.len(), in_manifest: manifest.ranges.len(), ..Ranges::default() };
+        RangeDeleteCounts { in_wal: in_wal.len(), in_manifest: manifest.ranges.len(), ..RangeDeleteCounts::default() };
     assert!(manifest.ranges.iter().all(|range| range.sequence <= manifest.last_sequence));
     let mut is_hidden = |entry: &Entry, applied: u64| {
-        let is_forgotten = |&(index, range): &(usize, &Entry)| {
-            manifest.forgotten.iter().any(|(count, of)| {
-                index < *count && of.sequence >= range.sequence && of.meets(entry)
+        let is_removed = |&(index, range): &(usize, &Entry)| {
+            manifest.removed_ranges.iter().any(|(count, removal)| {
+                index < *count && removal.sequence >= range.sequence && removal.contains_key(entry)
             })
         };
-        let named = manifest.ranges.iter().enumerate().filter(|(_, range)| range.is_over(entry));
-        let (forgotten, named): (Vec<_>, Vec<_>) = named.partition(is_forgotten);
-        let over = in_log.iter().copied().filter(|range| range.is_over(entry));
-        let mut over = over.chain(named.into_iter().map(|(_, range)| range)).peekable();
-        let is_spared = over.peek().is_some_and(|range| range.sequence <= applied);
-        ranges.spared += usize::from(is_spared || !forgotten.is_empty());
-        let is_hidden = over.any(|range| range.sequence > applied);
+        let in_manifest = manifest.ranges.iter().enumerate().filter(|(_, range)| range.covers(entry));
+        let (removed, in_manifest): (Vec<_>, Vec<_>) = in_manifest.partition(is_removed);
+        let covering = in_wal.iter().copied().filter(|range| range.covers(entry));
+        let mut covering = covering.chain(in_manifest.into_iter().map(|(_, range)| range)).peekable();
+        let is_exempt = covering.peek().is_some_and(|range| range.sequence <= applied);
+        ranges.exempt += usize::from(is_exempt || !removed.is_empty());
+        let is_hidden = covering.any(|range| range.sequence > applied);
         ranges.hidden += usize::from(is_hidden);
         is_hidden
     };
     let (mut contents, mut merged) = (Contents::new(), 0);
-    for ((keyspace, key), of_key) in versions {
+    for ((keyspace, key), key_versions) in versions {
         let (mut operands, mut base) = (Vec::new(), None);
-        for (entry, applied) in of_key.into_values() {
+        for (entry, applied) in key_versions.into_values() {
             if entry.kind == 0 || is_hidden(entry, applied) {
                 break;
             }
@@ -201,7 +201,7 @@ fn walk(files: &Files, strays: bool) -> Found {
         assert!(keyspace.compression.iter().all(|&kind| kind <= 2) && keyspace.filter[0] <= 2);
         assert!((1 << 10..=1 << 20).contains(&keyspace.block_bytes));
     }
-    Found { contents, tables, log, ranges, merged, manifest, changes }
+    DecodedDatabase { contents, tables, wal, ranges, merged, manifest, changes }
 }
 
 /// Returns the contents as read by the engine, checking that scans and point gets agree.
@@ -219,13 +219,13 @@ fn engine_contents(db: &Db) -> Contents {
     contents
 }
 
-fn golden() -> PathBuf {
+fn golden_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
 }
 
 /// Returns the sorted names of the golden databases.
 fn versions() -> Vec<String> {
-    let names = std::fs::read_dir(golden()).unwrap();
+    let names = std::fs::read_dir(golden_directory()).unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<String> = names.filter(|name| !name.ends_with(".txt")).collect();
     names.sort();
@@ -233,7 +233,7 @@ fn versions() -> Vec<String> {
 }
 
 fn golden_files(version: &str) -> Files {
-    let entries = std::fs::read_dir(golden().join(version)).unwrap();
+    let entries = std::fs::read_dir(golden_directory().join(version)).unwrap();
     let read = entries.map(|entry| {
         let entry = entry.unwrap();
         (entry.file_name().into_string().unwrap(), std::fs::read(entry.path()).unwrap())
@@ -242,8 +242,8 @@ fn golden_files(version: &str) -> Files {
 }
 
 /// Asserts that `contents` matches the `.txt` file that accompanies the golden database.
-fn assert_described(version: &str, contents: &Contents) {
-    let text = std::fs::read_to_string(golden().join(format!("{version}.txt"))).unwrap();
+fn assert_matches_golden_text(version: &str, contents: &Contents) {
+    let text = std::fs::read_to_string(golden_directory().join(format!("{version}.txt"))).unwrap();
     let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
     let shown = contents.iter().map(|((keyspace, key), value)| {
         let value = if value.len() <= 200 {
@@ -258,7 +258,7 @@ fn assert_described(version: &str, contents: &Contents) {
 
 /// Every release must be able to read the files written by earlier releases.
 #[test]
-fn golden_databases_open_and_show_what_they_held() {
+fn engine_reads_the_golden_databases() {
     assert_eq!(versions(), ["v1", "v1-later"]);
     for version in versions() {
         for io in [IoChoice::Posix, IoChoice::Auto] {
@@ -272,9 +272,9 @@ fn golden_databases_open_and_show_what_they_held() {
             options.io = io;
             options.memory_limit = 4 << 20;
             options.create_if_missing = false;
-            for _first_from_the_log_then_from_tables in 0..2 {
+            for _from_wal_then_from_tables in 0..2 {
                 let db = Db::open(&path, options.clone()).unwrap();
-                assert_described(&version, &engine_contents(&db));
+                assert_matches_golden_text(&version, &engine_contents(&db));
                 assert!(db.get(b"absent").unwrap().is_none());
                 db.verify().unwrap();
                 db.close().unwrap();
@@ -285,66 +285,66 @@ fn golden_databases_open_and_show_what_they_held() {
 
 /// The format specification must be sufficient to decode a database.
 #[test]
-fn a_reader_made_from_the_document_reads_the_golden_database() {
-    let found = walk(&golden_files("v1"), false);
-    assert_described("v1", &found.contents);
-    let Met { blocks_by_compression, filters, versions, tombstones, sequence_zero, .. } =
+fn independent_reader_decodes_golden_v1() {
+    let found = decode_database(&golden_files("v1"), false);
+    assert_matches_golden_text("v1", &found.contents);
+    let TableCoverage { blocks_by_compression, filters, versions, tombstones, sequence_zero, .. } =
         found.tables;
     assert!(blocks_by_compression.iter().all(|&count| count > 0), "{blocks_by_compression:?}");
     assert!(filters.iter().all(|&count| count > 0), "{filters:?}");
     assert!(versions > 0 && tombstones > 0 && sequence_zero > 0, "too little coverage: {versions} older versions, {tombstones} tombstones");
-    let [_, full, first, _, last, mark, ..] = found.log.fragments;
-    assert!(full > 0 && first > 0 && last > 0 && mark > 0, "{:?}", found.log.fragments);
-    assert!(found.log.promise > 0 && found.log.promise < found.log.end);
-    assert!(found.log.entries.iter().any(|entry| entry.keyspace == 2));
+    let [_, full, first, _, last, mark, ..] = found.wal.fragments;
+    assert!(full > 0 && first > 0 && last > 0 && mark > 0, "{:?}", found.wal.fragments);
+    assert!(found.wal.durable_lsn > 0 && found.wal.durable_lsn < found.wal.end);
+    assert!(found.wal.entries.iter().any(|entry| entry.keyspace == 2));
 }
 
 /// The independent reader ignores no byte: it rejects a bit flip in any byte of a table, the
 /// manifest or a change file.
 #[test]
-fn no_byte_of_a_table_or_manifest_is_left_out_of_the_document() {
+fn independent_reader_checks_every_byte() {
     for version in versions() {
         let files = golden_files(&version);
-        let number = manifest::current(&files["CURRENT"]);
+        let number = manifest::decode_current(&files["CURRENT"]);
         let bytes = &files[&format!("MANIFEST-{number:06}")];
         let read = |bytes: &[u8]| drop(manifest::decode(number, bytes));
         let described = manifest::decode(number, bytes);
-        let mut flips = assert_every_flip_is_refused("MANIFEST", bytes, read);
+        let mut flips = assert_every_flip_is_detected("MANIFEST", bytes, read);
         for (id, (keyspace, _, info)) in &described.tables {
             let read =
-                |bytes: &[u8]| drop(table::decode(*keyspace, info, bytes, &mut Met::default()));
+                |bytes: &[u8]| drop(table::decode(*keyspace, info, bytes, &mut TableCoverage::default()));
             let name = format!("{id:06}.sst");
-            flips += assert_every_flip_is_refused(&name, &files[&name], read);
+            flips += assert_every_flip_is_detected(&name, &files[&name], read);
         }
         for (name, bytes) in files.iter().filter(|(name, _)| name.ends_with(".chg")) {
             let first = name.trim_end_matches(".chg").parse().unwrap();
-            let read = |bytes: &[u8]| changes::change_file(first, bytes, &mut Changes::default());
-            flips += assert_every_flip_is_refused(name, bytes, read);
+            let read = |bytes: &[u8]| changes::decode_change_file(first, bytes, &mut ChangeFileSummary::default());
+            flips += assert_every_flip_is_detected(name, bytes, read);
         }
         assert!(flips > 4000, "only {flips} bytes of {version} were flipped");
     }
 }
 
-fn assert_every_flip_is_refused(name: &str, bytes: &[u8], read: impl Fn(&[u8])) -> usize {
+fn assert_every_flip_is_detected(name: &str, bytes: &[u8], read: impl Fn(&[u8])) -> usize {
     read(bytes);
     for at in 0..bytes.len() {
-        let mut damaged = bytes.to_vec();
-        damaged[at] ^= 1 << (at % 8);
-        let outcome = quietly(|| read(&damaged));
+        let mut corrupted = bytes.to_vec();
+        corrupted[at] ^= 1 << (at % 8);
+        let outcome = catch_panic_silently(|| read(&corrupted));
         assert!(outcome.is_err(), "{name}: a bit flip in byte {at} was not detected");
     }
     bytes.len()
 }
 
 /// Runs `body` and catches any panic without printing its message.
-fn quietly(body: impl FnOnce()) -> std::thread::Result<()> {
+fn catch_panic_silently(body: impl FnOnce()) -> std::thread::Result<()> {
     thread_local!(static QUIET: Cell<bool> = const { Cell::new(false) });
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let usual = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
             if !QUIET.get() {
-                usual(info);
+                previous_hook(info);
             }
         }));
     });
@@ -365,7 +365,7 @@ fn files_of(disk: &SimDisk) -> Files {
 
 /// Counts of the other format features that the random databases cover.
 #[derive(Debug, Default)]
-struct More {
+struct FeatureCoverage {
     expired: usize,
     merged: usize,
     dropped: usize,
@@ -378,7 +378,7 @@ struct More {
     frames: [usize; 5],
 }
 
-fn appending() -> KeyspaceOptions {
+fn append_options() -> KeyspaceOptions {
     let mut options = other_options();
     options.merge_operator = Some("append".to_owned());
     options
@@ -386,27 +386,27 @@ fn appending() -> KeyspaceOptions {
 
 fn short_ttl_options() -> KeyspaceOptions {
     let mut options = tiny_options().default_keyspace;
-    options.ttl = brief_ttl();
+    options.ttl = short_ttl();
     options
 }
 
-fn brief_ttl() -> Option<Duration> {
+fn short_ttl() -> Option<Duration> {
     Some(Duration::from_secs(3))
 }
 
 /// Ingests an SST file with a few puts and deletes, and applies them to `model`.
 fn ingest(db: &Db, disk: &SimDisk, random: &mut Random, model: &mut Contents) {
     let (handle, path) = (Arc::new(disk.clone()) as Arc<dyn Disk>, Path::new("/file"));
-    let mut writer = SortedFileWriter::create_on(&handle, path, &other_options()).unwrap();
+    let mut writer = SstFileWriter::create_on(&handle, path, &other_options()).unwrap();
     for number in (random.below(300)..).step_by(7).take(9) {
         let key = format!("key{number:03}").into_bytes();
-        let place = ("default".to_owned(), key.clone());
+        let target = ("default".to_owned(), key.clone());
         if random.one_in(3) {
             writer.delete(&key).unwrap();
-            model.remove(&place);
+            model.remove(&target);
         } else {
             writer.put(&key, b"from outside").unwrap();
-            model.insert(place, b"from outside".to_vec());
+            model.insert(target, b"from outside".to_vec());
         }
     }
     writer.finish().unwrap();
@@ -416,11 +416,11 @@ fn ingest(db: &Db, disk: &SimDisk, random: &mut Random, model: &mut Contents) {
 
 /// Decodes random databases, both after a process kill at a random point and after a clean close.
 #[test]
-fn a_reader_made_from_the_document_reads_random_databases() {
-    let mut met = Met::default();
+fn independent_reader_decodes_random_databases() {
+    let mut table_coverage = TableCoverage::default();
     let mut fragments = [0; 8];
-    let mut ranges = Ranges::default();
-    let mut more = More::default();
+    let mut ranges = RangeDeleteCounts::default();
+    let mut features = FeatureCoverage::default();
     for seed in 0..20 {
         let mut random = Random::new(seed);
         let disk = SimDisk::new(seed);
@@ -428,17 +428,17 @@ fn a_reader_made_from_the_document_reads_random_databases() {
         let mut model = Contents::new();
         let mut options = tiny_options();
         options.change_log_bytes = [0, 64 << 10][random.below(2) as usize];
-        for life in 0..3 {
+        for session in 0..3 {
             let environment = Environment::manual(Arc::new(disk.clone()));
             let environment =
                 Environment { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..environment };
             let db = Db::open_in(environment, "/db", options.clone()).unwrap();
-            if life == 0 {
-                db.create_keyspace("other", appending()).unwrap();
+            if session == 0 {
+                db.create_keyspace("other", append_options()).unwrap();
                 db.create_keyspace("brief", short_ttl_options()).unwrap();
             }
-            let passing = format!("life {life}");
-            let passing = db.create_keyspace(&passing, other_options()).unwrap();
+            let temporary = format!("life {session}");
+            let temporary = db.create_keyspace(&temporary, other_options()).unwrap();
             let brief = db.keyspace("brief").unwrap();
             let keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
             let mut snapshot = None;
@@ -454,22 +454,22 @@ fn a_reader_made_from_the_document_reads_random_databases() {
                     9 => {
                         let number = [random.below(400), random.below(400)];
                         brief.put(&number[0].to_le_bytes(), &[b'b'; 30]).unwrap();
-                        passing.put(&number[1].to_le_bytes(), &[b'p'; 30]).unwrap();
+                        temporary.put(&number[1].to_le_bytes(), &[b'p'; 30]).unwrap();
                     }
                     10 => {
                         let key = format!("key{:03}", random.below(400));
                         let operand = format!("+{}", random.below(50)).into_bytes();
                         keyspaces[1].merge(key.as_bytes(), &operand).unwrap();
-                        let place = ("other".to_owned(), key.into_bytes());
-                        model.entry(place).or_default().extend_from_slice(&operand);
+                        let target = ("other".to_owned(), key.into_bytes());
+                        model.entry(target).or_default().extend_from_slice(&operand);
                     }
                     12 => {
-                        let keyspace = [&brief, &passing, &keyspaces[1]][random.below(3) as usize];
+                        let keyspace = [&brief, &temporary, &keyspaces[1]][random.below(3) as usize];
                         let mut options = keyspace.options().unwrap();
                         options.block_bytes = 1 << (10 + random.below(3));
                         options.prefix_bytes = [None, Some(3)][random.below(2) as usize];
                         if keyspace.id() == brief.id() {
-                            options.ttl = [None, brief_ttl()][random.below(2) as usize];
+                            options.ttl = [None, short_ttl()][random.below(2) as usize];
                         }
                         keyspace.set_options(options).unwrap();
                     }
@@ -484,9 +484,9 @@ fn a_reader_made_from_the_document_reads_random_databases() {
                         // bypasses it.
                         let key = format!("key{:03}", random.below(400)).into_bytes();
                         let value = vec![b'v'; random.below(90_000) as usize];
-                        let place = &keyspaces[random.below(2) as usize];
-                        place.put(&key, &value).unwrap();
-                        model.insert((place.name(), key), value);
+                        let target = &keyspaces[random.below(2) as usize];
+                        target.put(&key, &value).unwrap();
+                        model.insert((target.name(), key), value);
                     }
                     _ => {
                         let mut batch = WriteBatch::new();
@@ -496,7 +496,7 @@ fn a_reader_made_from_the_document_reads_random_databases() {
                             let large = random.one_in(80);
                             let length = random.below(if large { 90_000 } else { 150 }) as usize;
                             let value: Vec<u8> = (0..length).map(|i| (i / 9) as u8).collect();
-                            let place = (keyspace.name(), key.clone().into_bytes());
+                            let target = (keyspace.name(), key.clone().into_bytes());
                             match random.below(40) {
                                 0 => {
                                     // Delete up to 10 keys, or occasionally all keys from here on.
@@ -505,73 +505,73 @@ fn a_reader_made_from_the_document_reads_random_databases() {
                                     let range = key.as_bytes()..last.as_bytes();
                                     batch.delete_range(keyspace, range.clone()).unwrap();
                                     model.retain(|(at, key), _| {
-                                        *at != place.0 || !range.contains(&&key[..])
+                                        *at != target.0 || !range.contains(&&key[..])
                                     });
                                 }
                                 1..=8 => {
                                     batch.delete(keyspace, key.as_bytes()).unwrap();
-                                    model.remove(&place);
+                                    model.remove(&target);
                                 }
                                 _ => {
                                     batch.put(keyspace, key.as_bytes(), &value).unwrap();
-                                    model.insert(place, value);
+                                    model.insert(target, value);
                                 }
                             }
                         }
                         let sync = random.one_in(20);
-                        let class = if sync { Durability::Sync } else { Durability::Buffered };
-                        db.write(&batch, &WriteOptions { durability: Some(class) }).unwrap();
+                        let durability = if sync { Durability::Sync } else { Durability::Buffered };
+                        db.write(&batch, &WriteOptions { durability: Some(durability) }).unwrap();
                     }
                 }
             }
             if random.one_in(2) {
-                db.drop_keyspace(&passing.name()).unwrap();
+                db.drop_keyspace(&temporary.name()).unwrap();
             }
-            let found = walk(&files_of(&disk.after_kill()), true);
-            assert_eq!(found.contents, engine_contents(&db), "seed {seed} session {life}");
+            let found = decode_database(&files_of(&disk.after_kill()), true);
+            assert_eq!(found.contents, engine_contents(&db), "seed {seed} session {session}");
             let is_modelled =
-                |(place, _): &(&(String, Vec<u8>), _)| ["default", "other"].contains(&&place.0[..]);
+                |(target, _): &(&(String, Vec<u8>), _)| ["default", "other"].contains(&&target.0[..]);
             assert!(
                 found.contents.iter().filter(is_modelled).eq(&model),
-                "seed {seed} session {life}"
+                "seed {seed} session {session}"
             );
-            let of_brief = |range: &&Entry| range.keyspace == u64::from(brief.id().0);
-            more.expired += found.manifest.ranges.iter().filter(of_brief).count();
-            more.merged += found.merged;
-            more.changed += found.manifest.changed;
-            more.expires_late += usize::from(found.manifest.expires_late);
-            more.dropped += found.manifest.dropped.len();
+            let is_expiry = |range: &&Entry| range.keyspace == u64::from(brief.id().0);
+            features.expired += found.manifest.ranges.iter().filter(is_expiry).count();
+            features.merged += found.merged;
+            features.changed += found.manifest.changed;
+            features.expires_late += usize::from(found.manifest.expires_late);
+            features.dropped += found.manifest.dropped.len();
             let tables = found.manifest.tables.values();
-            more.ingested += tables.filter(|(_, _, info)| info.ingested.is_some()).count();
-            (1..5).for_each(|kind| more.frames[kind] += found.changes.frames[kind]);
-            ranges.in_log += found.ranges.in_log;
+            features.ingested += tables.filter(|(_, _, info)| info.ingested.is_some()).count();
+            (1..5).for_each(|kind| features.frames[kind] += found.changes.frames[kind]);
+            ranges.in_wal += found.ranges.in_wal;
             ranges.in_manifest += found.ranges.in_manifest;
             ranges.hidden += found.ranges.hidden;
-            ranges.spared += found.ranges.spared;
-            met.partitions += found.tables.partitions;
-            met.versions += found.tables.versions;
-            met.prefixes += found.tables.prefixes;
-            (0..8).for_each(|kind| fragments[kind] += found.log.fragments[kind]);
+            ranges.exempt += found.ranges.exempt;
+            table_coverage.partitions += found.tables.partitions;
+            table_coverage.versions += found.tables.versions;
+            table_coverage.prefixes += found.tables.prefixes;
+            (0..8).for_each(|kind| fragments[kind] += found.wal.fragments[kind]);
             drop(snapshot);
-            drop((keyspaces, passing, brief));
+            drop((keyspaces, temporary, brief));
             db.close().unwrap();
-            let closed = walk(&files_of(&disk), false);
-            assert_eq!(closed.contents, found.contents, "seed {seed} session {life}");
-            assert_eq!(closed.log.promise, closed.log.end, "the entire WAL should be durable after close");
+            let closed = decode_database(&files_of(&disk), false);
+            assert_eq!(closed.contents, found.contents, "seed {seed} session {session}");
+            assert_eq!(closed.wal.durable_lsn, closed.wal.end, "the entire WAL should be durable after close");
         }
     }
-    assert!(met.versions > 0 && met.prefixes > 0, "{met:?}");
-    assert!(ranges.in_log > 0 && ranges.in_manifest > 0, "{ranges:?}");
-    assert!(ranges.hidden > 0 && ranges.spared > 0, "{ranges:?}");
+    assert!(table_coverage.versions > 0 && table_coverage.prefixes > 0, "{table_coverage:?}");
+    assert!(ranges.in_wal > 0 && ranges.in_manifest > 0, "{ranges:?}");
+    assert!(ranges.hidden > 0 && ranges.exempt > 0, "{ranges:?}");
     assert!(fragments[1..7].iter().all(|&count| count > 0), "{fragments:?}");
-    assert!(more.expired > 0 && more.merged > 0 && more.dropped > 0, "{more:?}");
-    assert!(more.changed > 0 && more.expires_late > 0, "{more:?}");
-    assert!(more.ingested > 0 && more.frames[1..4].iter().all(|&count| count > 0), "{more:?}");
+    assert!(features.expired > 0 && features.merged > 0 && features.dropped > 0, "{features:?}");
+    assert!(features.changed > 0 && features.expires_late > 0, "{features:?}");
+    assert!(features.ingested > 0 && features.frames[1..4].iter().all(|&count| count > 0), "{features:?}");
 }
 
 /// An index larger than 1 MiB is partitioned. Long keys reach that size with few entries.
 #[test]
-fn a_reader_made_from_the_document_reads_an_index_in_partitions() {
+fn independent_reader_decodes_a_partitioned_index() {
     let disk = SimDisk::new(1);
     let mut options = tiny_options();
     options.memory_limit = 16 << 20;
@@ -584,7 +584,7 @@ fn a_reader_made_from_the_document_reads_an_index_in_partitions() {
         db.put(&key, &number.to_le_bytes()).unwrap();
     }
     db.flush().unwrap();
-    let found = walk(&files_of(&disk.after_kill()), false);
+    let found = decode_database(&files_of(&disk.after_kill()), false);
     assert!(found.tables.partitions > 10, "only {} index partitions", found.tables.partitions);
     assert_eq!(found.contents, engine_contents(&db));
     assert_eq!(found.contents.len(), 40);

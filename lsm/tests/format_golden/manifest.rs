@@ -1,7 +1,7 @@
 //! Decodes the CURRENT file and the manifest, as specified in docs/internals/format.md.
 
 use crate::Entry;
-use crate::bytes::{Walk, crc};
+use crate::bytes::{Reader, crc};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The metadata of a table, which is stored both in the manifest and in the table's properties.
@@ -25,8 +25,8 @@ pub struct TableInfo {
     pub ingested: Option<(u64, u64)>,
 }
 
-pub fn table_info(walk: &mut Walk<'_>) -> TableInfo {
-    let mut body = Walk::new("table info", walk.prefixed());
+pub fn decode_table_info(reader: &mut Reader<'_>) -> TableInfo {
+    let mut body = Reader::new("table info", reader.prefixed());
     let mut number = || body.varint();
     let [table_id, file_bytes, tail_offset] = [number(), number(), number()];
     let [entry_count, tombstone_count, sequence_min] = [number(), number(), number()];
@@ -34,10 +34,10 @@ pub fn table_info(walk: &mut Walk<'_>) -> TableInfo {
     let smallest = body.prefixed().to_vec();
     let largest = body.prefixed().to_vec();
     // The remaining fields are optional. Tables written by the first release omit them.
-    let applied = if body.at == body.bytes.len() { 0 } else { body.varint() };
-    let is_ingested = body.at < body.bytes.len();
+    let applied = if body.position == body.bytes.len() { 0 } else { body.varint() };
+    let is_ingested = body.position < body.bytes.len();
     let ingested = is_ingested.then(|| (body.varint(), body.varint()));
-    body.end();
+    body.finish();
     TableInfo {
         table_id,
         file_bytes,
@@ -73,17 +73,17 @@ pub struct Manifest {
     pub tables: BTreeMap<u64, (u64, u8, TableInfo)>,
     pub next_file: u64,
     pub last_sequence: u64,
-    pub log_epoch: u64,
-    pub log_start: u64,
-    pub promised: u64,
+    pub wal_epoch: u64,
+    pub wal_start: u64,
+    pub durable_lsn: u64,
     pub dropped: BTreeSet<u64>,
     pub guards: BTreeMap<u64, Vec<Vec<u8>>>,
     pub ranges: Vec<Entry>,
     /// Removals of range deletes that no table needs any more. Each has the length of `ranges` at
     /// the time of the removal, and the key range and highest sequence number that it removes.
-    pub forgotten: Vec<(usize, Entry)>,
+    pub removed_ranges: Vec<(usize, Entry)>,
     /// Time marks, as (milliseconds since the Unix epoch, last sequence number written by then).
-    pub marks: Vec<(u64, u64)>,
+    pub time_marks: Vec<(u64, u64)>,
     /// A change file is valid only if its first sequence number is at most this value.
     pub changes_kept: u64,
     /// The tags of all items decoded.
@@ -97,62 +97,62 @@ pub struct Manifest {
 }
 
 /// Decodes the CURRENT file and returns the number of the current manifest.
-pub fn current(bytes: &[u8]) -> u64 {
+pub fn decode_current(bytes: &[u8]) -> u64 {
     let text = std::str::from_utf8(bytes).unwrap();
-    let (said, rest) = text.rsplit_once(' ').unwrap();
+    let (body, rest) = text.rsplit_once(' ').unwrap();
     let crc = u32::from_str_radix(rest.strip_prefix("crc32c=").unwrap().trim_end(), 16).unwrap();
-    assert_eq!(crc, crc32c::crc32c(said.as_bytes()));
+    assert_eq!(crc, crc32c::crc32c(body.as_bytes()));
     assert_eq!(rest.len(), "crc32c=xxxxxxxx\n".len());
-    let (name, durable) = said.split_once(" durable=").unwrap();
+    let (name, durable) = body.split_once(" durable=").unwrap();
     durable.parse::<u64>().unwrap();
     name.strip_prefix("MANIFEST-").unwrap().parse().unwrap()
 }
 
 /// Decodes and checks the manifest with the file number `number`.
 pub fn decode(number: u64, bytes: &[u8]) -> Manifest {
-    let mut walk = Walk::new("MANIFEST", bytes);
-    assert_eq!(walk.take(8), b"TreeMANI");
-    assert_eq!(walk.u32(), 1);
-    walk.zeros(4);
-    assert_eq!(walk.u64(), number);
-    let covered = &bytes[..walk.at];
-    assert_eq!(walk.u32(), crc(number, 0, &[covered]));
-    walk.zeros(4);
+    let mut reader = Reader::new("MANIFEST", bytes);
+    assert_eq!(reader.take(8), b"TreeMANI");
+    assert_eq!(reader.u32(), 1);
+    reader.zeros(4);
+    assert_eq!(reader.u64(), number);
+    let covered = &bytes[..reader.position];
+    assert_eq!(reader.u32(), crc(number, 0, &[covered]));
+    reader.zeros(4);
     let mut manifest = Manifest::default();
     let mut durable = 0;
     let mut edits = 0;
-    while walk.at < bytes.len() {
-        let offset = walk.at;
-        let sum = walk.u32();
-        let length = walk.u32() as usize;
-        let kind = walk.u8();
-        let says = walk.u64();
-        assert!(says >= durable && says <= offset as u64, "the durable offset must not decrease or exceed the record's offset");
-        durable = says;
-        let payload = walk.take(length);
-        assert_eq!(sum, crc(number, offset as u64, &[&bytes[offset + 4..walk.at]]));
+    while reader.position < bytes.len() {
+        let offset = reader.position;
+        let checksum = reader.u32();
+        let length = reader.u32() as usize;
+        let kind = reader.u8();
+        let record_durable = reader.u64();
+        assert!(record_durable >= durable && record_durable <= offset as u64, "the durable offset must not decrease or exceed the record's offset");
+        durable = record_durable;
+        let payload = reader.take(length);
+        assert_eq!(checksum, crc(number, offset as u64, &[&bytes[offset + 4..reader.position]]));
         match kind {
-            1 => edit(payload, &mut manifest),
-            2 => assert!(length == 0 && says == offset as u64, "a mark must be empty, and its durable offset must equal its own offset"),
+            1 => apply_edit(payload, &mut manifest),
+            2 => assert!(length == 0 && record_durable == offset as u64, "a mark must be empty, and its durable offset must equal its own offset"),
             other => panic!("unknown record type {other}"),
         }
         edits += usize::from(kind == 1);
     }
-    walk.end();
+    reader.finish();
     assert!(edits > 0);
     manifest
 }
 
-fn edit(payload: &[u8], manifest: &mut Manifest) {
-    let mut walk = Walk::new("edit", payload);
-    while walk.at < payload.len() {
-        let tag = walk.varint();
-        let mut item = Walk::new(format!("item {tag}"), walk.prefixed());
+fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
+    let mut reader = Reader::new("edit", payload);
+    while reader.position < payload.len() {
+        let tag = reader.varint();
+        let mut item = Reader::new(format!("item {tag}"), reader.prefixed());
         manifest.items.insert(tag);
         match tag {
             1 => manifest.next_file = item.varint(),
             2 => manifest.last_sequence = item.varint(),
-            3 => (manifest.log_epoch, manifest.log_start) = (item.varint(), item.varint()),
+            3 => (manifest.wal_epoch, manifest.wal_start) = (item.varint(), item.varint()),
             4 => {
                 let id = item.varint();
                 assert!(id <= manifest.keyspaces.len() as u64 && !manifest.dropped.contains(&id));
@@ -165,22 +165,22 @@ fn edit(payload: &[u8], manifest: &mut Manifest) {
                 assert!((2..=100).contains(&item.varint()), "level_fanout is out of range");
                 assert!((1..=64).contains(&item.varint()), "level0_tables is out of range");
                 let mut operator = String::new();
-                if item.at < item.bytes.len() {
+                if item.position < item.bytes.len() {
                     operator = String::from_utf8(item.prefixed().to_vec()).unwrap();
                     assert!(operator.len() <= 256, "the merge operator name is too long");
                 }
-                if item.at < item.bytes.len() {
+                if item.position < item.bytes.len() {
                     let ttl = item.varint();
                     manifest.has_ttl |= ttl > 0;
-                    assert!(ttl >= 1000 || ttl == 0 && item.at < item.bytes.len(), "the TTL is out of range");
+                    assert!(ttl >= 1000 || ttl == 0 && item.position < item.bytes.len(), "the TTL is out of range");
                 }
-                if item.at < item.bytes.len() {
+                if item.position < item.bytes.len() {
                     let bytes = item.varint();
-                    let is_possible = (1..=256).contains(&bytes) && filter[0] > 0;
-                    let is_none = bytes == 0 && item.at < item.bytes.len();
-                    assert!(is_possible || is_none, "prefix_bytes is invalid");
+                    let is_valid = (1..=256).contains(&bytes) && filter[0] > 0;
+                    let is_none = bytes == 0 && item.position < item.bytes.len();
+                    assert!(is_valid || is_none, "prefix_bytes is invalid");
                 }
-                if item.at < item.bytes.len() {
+                if item.position < item.bytes.len() {
                     manifest.expires_late |= item.varint() > 0;
                 }
                 let keyspace = KeyspaceInfo { name, block_bytes, compression, filter, operator };
@@ -192,7 +192,7 @@ fn edit(payload: &[u8], manifest: &mut Manifest) {
             }
             5 => {
                 let (keyspace, level) = (item.varint(), item.u8());
-                let info = table_info(&mut item);
+                let info = decode_table_info(&mut item);
                 assert!(level < 7);
                 manifest.tables.insert(info.table_id, (keyspace, level, info));
             }
@@ -201,13 +201,13 @@ fn edit(payload: &[u8], manifest: &mut Manifest) {
                 // A trivial move adds the table to its new level before removing it from the old
                 // one.
                 match manifest.tables.get(&number) {
-                    Some((of, at, _)) if (*of, *at) == (keyspace, level) => {
+                    Some((table_keyspace, table_level, _)) if (*table_keyspace, *table_level) == (keyspace, level) => {
                         manifest.tables.remove(&number);
                     }
                     found => assert!(found.is_some(), "table {number} is removed but was never added"),
                 }
             }
-            7 => manifest.promised = item.varint(),
+            7 => manifest.durable_lsn = item.varint(),
             8 | 10 => {
                 let (keyspace, sequence) = (item.varint(), item.varint());
                 let [key, value] = [(); 2].map(|()| item.prefixed().to_vec());
@@ -215,7 +215,7 @@ fn edit(payload: &[u8], manifest: &mut Manifest) {
                 let range = Entry { keyspace, key, sequence, kind: 2, value };
                 match tag {
                     8 => manifest.ranges.push(range),
-                    _ => manifest.forgotten.push((manifest.ranges.len(), range)),
+                    _ => manifest.removed_ranges.push((manifest.ranges.len(), range)),
                 }
             }
             13 => manifest.changes_kept = item.varint(),
@@ -223,13 +223,13 @@ fn edit(payload: &[u8], manifest: &mut Manifest) {
                 let id = item.varint();
                 let is_known = manifest.keyspaces.contains_key(&id);
                 assert!(id > 0 && is_known && manifest.dropped.insert(id), "only an existing, non-default keyspace can be dropped, and only once");
-                manifest.tables.retain(|_, (of, ..)| *of != id);
+                manifest.tables.retain(|_, (table_keyspace, ..)| *table_keyspace != id);
                 manifest.ranges.retain(|range| range.keyspace != id);
             }
             11 => {
                 let keyspace = item.varint();
                 let mut keys: Vec<Vec<u8>> = Vec::new();
-                while item.at < item.bytes.len() {
+                while item.position < item.bytes.len() {
                     keys.push(item.prefixed().to_vec());
                 }
                 assert!(keys.iter().all(|key| !key.is_empty()));
@@ -240,10 +240,10 @@ fn edit(payload: &[u8], manifest: &mut Manifest) {
                 let (keyspace, sequence) = (item.varint(), item.varint());
                 assert!(manifest.keyspaces.contains_key(&keyspace) && sequence > 0);
             }
-            9 => manifest.marks.push((item.varint(), item.varint())),
+            9 => manifest.time_marks.push((item.varint(), item.varint())),
             other => panic!("unknown item tag {other}"),
         }
-        item.end();
+        item.finish();
     }
-    walk.end();
+    reader.finish();
 }

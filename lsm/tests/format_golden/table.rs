@@ -2,14 +2,14 @@
 //! filter, index, properties and footer.
 
 use crate::Entry;
-use crate::bytes::{Walk, common, crc, head};
+use crate::bytes::{Reader, common_prefix_len, crc, key_head};
 use crate::filter::check_filter;
-use crate::manifest::{TableInfo, table_info};
+use crate::manifest::{TableInfo, decode_table_info};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Counts of the format features found in the tables decoded so far.
 #[derive(Debug, Default)]
-pub struct Met {
+pub struct TableCoverage {
     pub blocks_by_compression: [usize; 3],
     pub filters: [usize; 3],
     /// The number of key prefixes stored in filters.
@@ -31,25 +31,25 @@ struct Footer {
 
 fn footer(id: u64, bytes: &[u8]) -> Footer {
     let offset = bytes.len() - 64;
-    let mut walk = Walk::new("footer", &bytes[offset..]);
-    assert_eq!(walk.take(8), b"TRTABLE\n");
-    assert_eq!(walk.u32(), 1);
-    let levels = walk.u32();
+    let mut reader = Reader::new("footer", &bytes[offset..]);
+    assert_eq!(reader.take(8), b"TRTABLE\n");
+    assert_eq!(reader.u32(), 1);
+    let levels = reader.u32();
     assert!(levels == 1 || levels == 2);
-    assert_eq!(walk.u64(), id);
-    let mut part = || (walk.u32() as usize, walk.u32() as usize);
+    assert_eq!(reader.u64(), id);
+    let mut part = || (reader.u32() as usize, reader.u32() as usize);
     let (filter, index, properties) = (part(), part(), part());
-    let (data_end, tail) = (walk.u32() as usize, walk.u32() as usize);
-    walk.zeros(4);
-    assert_eq!(walk.u32(), crc(id, offset as u64, &[&bytes[offset..offset + 60]]));
-    walk.end();
+    let (data_end, tail) = (reader.u32() as usize, reader.u32() as usize);
+    reader.zeros(4);
+    assert_eq!(reader.u32(), crc(id, offset as u64, &[&bytes[offset..offset + 60]]));
+    reader.finish();
     Footer { partitioned: levels == 2, filter, index, properties, data_end, tail }
 }
 
 /// Verifies the checksum of a stored block. Returns its compression type and uncompressed payload.
-fn frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
-    let (covered, sum) = stored.split_at(stored.len() - 4);
-    assert_eq!(u32::from_le_bytes(sum.try_into().unwrap()), crc(id, offset as u64, &[covered]));
+fn decode_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
+    let (covered, checksum) = stored.split_at(stored.len() - 4);
+    assert_eq!(u32::from_le_bytes(checksum.try_into().unwrap()), crc(id, offset as u64, &[covered]));
     let (payload, kind) = covered.split_at(covered.len() - 4);
     assert_eq!(kind[1..], [0; 3]);
     if kind[0] == 0 {
@@ -72,28 +72,28 @@ pub fn hash(key: &[u8]) -> u64 {
 }
 
 /// Decodes a data block. Returns each entry as (key, sequence number, kind, value).
-fn data_block(bytes: &[u8]) -> Vec<(Vec<u8>, u64, u8, Vec<u8>)> {
-    let mut walk = Walk::new("block footer", &bytes[bytes.len() - 32..]);
-    let tag_min = walk.u64();
-    let [entries_bytes, count, prefix] = [walk.u32(), walk.u32(), walk.u32()].map(|n| n as usize);
-    let [suffix_width, tag_width, shift] = [walk.u8(), walk.u8(), walk.u8()].map(usize::from);
-    walk.zeros(1);
-    walk.zeros(8);
-    walk.end();
+fn decode_data_block(bytes: &[u8]) -> Vec<(Vec<u8>, u64, u8, Vec<u8>)> {
+    let mut reader = Reader::new("block footer", &bytes[bytes.len() - 32..]);
+    let tag_min = reader.u64();
+    let [entries_bytes, count, prefix] = [reader.u32(), reader.u32(), reader.u32()].map(|n| n as usize);
+    let [suffix_width, tag_width, shift] = [reader.u8(), reader.u8(), reader.u8()].map(usize::from);
+    reader.zeros(1);
+    reader.zeros(8);
+    reader.finish();
     assert_eq!(suffix_width, if entries_bytes <= 1 << 16 { 2 } else { 4 });
 
-    let mut suffixes = Walk::new("suffixes", &bytes[entries_bytes..]);
-    let mut walk = Walk::new("block", bytes);
+    let mut suffixes = Reader::new("suffixes", &bytes[entries_bytes..]);
+    let mut reader = Reader::new("block", bytes);
     let mut entries = Vec::new();
     let (mut restart, mut restarts) = (Vec::new(), Vec::new());
-    while walk.at < entries_bytes {
+    while reader.position < entries_bytes {
         let length = suffixes.uint(suffix_width);
-        let suffix = walk.take(length as usize);
-        let [shared, suffix_length, value] = [walk.varint(), walk.varint(), walk.varint()];
+        let suffix = reader.take(length as usize);
+        let [shared, suffix_length, value] = [reader.varint(), reader.varint(), reader.varint()];
         assert_eq!(suffix_length, length);
         let mut key = restart[..shared as usize].to_vec();
         key.extend_from_slice(suffix);
-        let value = walk.take(value as usize).to_vec();
+        let value = reader.take(value as usize).to_vec();
         if entries.len() % (1 << shift) == 0 {
             assert_eq!(shared, 0);
             restart = key.clone();
@@ -101,43 +101,43 @@ fn data_block(bytes: &[u8]) -> Vec<(Vec<u8>, u64, u8, Vec<u8>)> {
         }
         assert_eq!(
             shared as usize,
-            if restart == key && shared == 0 { 0 } else { common(&restart, &key) }
+            if restart == key && shared == 0 { 0 } else { common_prefix_len(&restart, &key) }
         );
         entries.push((key, 0, 0, value));
     }
-    assert_eq!((walk.at, entries.len()), (entries_bytes, count));
-    walk.take(suffixes.at);
+    assert_eq!((reader.position, entries.len()), (entries_bytes, count));
+    reader.take(suffixes.position);
     let mut tags = Vec::new();
     for entry in &mut entries {
-        let tag = tag_min + walk.uint(tag_width);
+        let tag = tag_min + reader.uint(tag_width);
         (entry.1, entry.2) = (tag >> 3, (tag & 7) as u8);
         tags.push(tag);
     }
     assert_eq!(tags.iter().min(), Some(&tag_min));
     let spread = tags.iter().max().unwrap() - tag_min;
     assert_eq!(tag_width, (64 - spread.leading_zeros() as usize).div_ceil(8));
-    assert_eq!(prefix, common(&entries[0].0, &entries[count - 1].0));
-    restarts.iter().for_each(|key| assert_eq!(walk.u64(), head(key, prefix)));
-    entries.iter().for_each(|entry| assert_eq!(walk.u8(), (hash(&entry.0) >> 32) as u8));
-    assert_eq!(walk.at + 32, bytes.len());
+    assert_eq!(prefix, common_prefix_len(&entries[0].0, &entries[count - 1].0));
+    restarts.iter().for_each(|key| assert_eq!(reader.u64(), key_head(key, prefix)));
+    entries.iter().for_each(|entry| assert_eq!(reader.u8(), (hash(&entry.0) >> 32) as u8));
+    assert_eq!(reader.position + 32, bytes.len());
     entries
 }
 
 /// Decodes an index block. Returns the separator key, start offset and end offset of each block.
 fn index(bytes: &[u8]) -> Vec<(Vec<u8>, usize, usize)> {
-    let mut walk = Walk::new("index footer", &bytes[bytes.len() - 8..]);
-    let (count, prefix_length) = (walk.u32() as usize, walk.u32() as usize);
-    let mut walk = Walk::new("index", bytes);
-    let heads: Vec<u64> = (0..count).map(|_| walk.u64()).collect();
-    let keys: Vec<usize> = (0..=count).map(|_| walk.u32() as usize).collect();
-    let offsets: Vec<usize> = (0..=count).map(|_| walk.u32() as usize).collect();
-    let separators = walk.take(keys[count]);
-    let prefix = walk.take(prefix_length);
-    walk.take(8);
-    walk.end();
+    let mut reader = Reader::new("index footer", &bytes[bytes.len() - 8..]);
+    let (count, prefix_length) = (reader.u32() as usize, reader.u32() as usize);
+    let mut reader = Reader::new("index", bytes);
+    let heads: Vec<u64> = (0..count).map(|_| reader.u64()).collect();
+    let keys: Vec<usize> = (0..=count).map(|_| reader.u32() as usize).collect();
+    let offsets: Vec<usize> = (0..=count).map(|_| reader.u32() as usize).collect();
+    let separators = reader.take(keys[count]);
+    let prefix = reader.take(prefix_length);
+    reader.take(8);
+    reader.finish();
     let entry = |i: usize| {
         let rest = &separators[keys[i]..keys[i + 1]];
-        assert_eq!(heads[i], head(rest, 0));
+        assert_eq!(heads[i], key_head(rest, 0));
         ([prefix, rest].concat(), offsets[i], offsets[i + 1])
     };
     assert_eq!(keys[0], 0);
@@ -150,31 +150,31 @@ pub struct Properties {
 }
 
 fn properties(bytes: &[u8]) -> Properties {
-    let mut walk = Walk::new("properties", bytes);
+    let mut reader = Reader::new("properties", bytes);
     let (mut info, mut numbers) = (None, BTreeMap::new());
-    while walk.at < bytes.len() {
-        let tag = walk.varint();
-        let mut value = Walk::new(format!("property {tag}"), walk.prefixed());
+    while reader.position < bytes.len() {
+        let tag = reader.varint();
+        let mut value = Reader::new(format!("property {tag}"), reader.prefixed());
         match tag {
-            1 => info = Some(table_info(&mut value)),
+            1 => info = Some(decode_table_info(&mut value)),
             2..=14 => drop(numbers.insert(tag, value.varint())),
             other => panic!("unknown property tag {other}"),
         }
-        value.end();
+        value.finish();
     }
-    walk.end();
+    reader.finish();
     assert!((2..=13).all(|tag| numbers.contains_key(&tag)));
     Properties { info: info.unwrap(), numbers }
 }
 
 /// Decodes a whole table, checks it against its metadata in the manifest, and returns its entries.
-pub fn decode(keyspace: u64, expected: &TableInfo, bytes: &[u8], met: &mut Met) -> Vec<Entry> {
+pub fn decode(keyspace: u64, expected: &TableInfo, bytes: &[u8], coverage: &mut TableCoverage) -> Vec<Entry> {
     // An ingested table keeps the id with which its checksums were computed, and its assigned
     // sequence number is added to those in the file.
-    let (id, raised) = expected.ingested.unwrap_or((expected.table_id, 0));
+    let (id, sequence_offset) = expected.ingested.unwrap_or((expected.table_id, 0));
     let footer = footer(id, bytes);
     let part = |(offset, length): (usize, usize)| {
-        let (kind, payload) = frame(id, offset, &bytes[offset..offset + length]);
+        let (kind, payload) = decode_frame(id, offset, &bytes[offset..offset + length]);
         assert_eq!(kind, 0, "the filter, index and properties must not be compressed");
         payload
     };
@@ -186,11 +186,11 @@ pub fn decode(keyspace: u64, expected: &TableInfo, bytes: &[u8], met: &mut Met) 
     if footer.partitioned {
         for (separator, offset, end) in &top {
             assert_eq!(*offset, at);
-            let (kind, payload) = frame(id, at, &bytes[at..*end]);
+            let (kind, payload) = decode_frame(id, at, &bytes[at..*end]);
             assert_eq!(kind, 0);
             blocks.extend(index(&payload));
             assert_eq!(blocks.last().map(|(last, ..)| last), Some(separator));
-            met.partitions += 1;
+            coverage.partitions += 1;
             at = *end;
         }
     } else {
@@ -205,32 +205,32 @@ pub fn decode(keyspace: u64, expected: &TableInfo, bytes: &[u8], met: &mut Met) 
     assert_eq!(footer.properties.0 + footer.properties.1 + 64, bytes.len());
 
     let mut entries = Vec::new();
-    let (mut largest, mut raw, mut end_before) = (0, 0, 0);
+    let (mut largest, mut raw, mut previous_end) = (0, 0, 0);
     let mut last: Option<(Vec<u8>, u64)> = None;
     for (number, (separator, offset, end)) in blocks.iter().enumerate() {
-        assert_eq!(*offset, end_before, "data blocks must be contiguous");
-        end_before = *end;
-        let (kind, block) = frame(id, *offset, &bytes[*offset..*end]);
-        met.blocks_by_compression[usize::from(kind)] += 1;
+        assert_eq!(*offset, previous_end, "data blocks must be contiguous");
+        previous_end = *end;
+        let (kind, block) = decode_frame(id, *offset, &bytes[*offset..*end]);
+        coverage.blocks_by_compression[usize::from(kind)] += 1;
         largest = largest.max(block.len());
         raw += block.len();
-        let rows = data_block(&block);
-        assert!(number == 0 || blocks[number - 1].0 < rows[0].0, "a separator must be less than the next block's first key");
-        assert!(*separator >= rows[rows.len() - 1].0, "a separator must not be less than its block's last key");
-        for (key, sequence, kind, value) in rows {
-            assert!(raised == 0 || sequence == 0, "an ingested entry must have sequence number 0");
-            let sequence = sequence + raised;
-            if let Some((before, newer)) = &last {
-                assert!(*before < key || *before == key && *newer > sequence, "entries are out of order");
-                met.versions += usize::from(*before == key);
+        let block_entries = decode_data_block(&block);
+        assert!(number == 0 || blocks[number - 1].0 < block_entries[0].0, "a separator must be less than the next block's first key");
+        assert!(*separator >= block_entries[block_entries.len() - 1].0, "a separator must not be less than its block's last key");
+        for (key, sequence, kind, value) in block_entries {
+            assert!(sequence_offset == 0 || sequence == 0, "an ingested entry must have sequence number 0");
+            let sequence = sequence + sequence_offset;
+            if let Some((previous_key, previous_sequence)) = &last {
+                assert!(*previous_key < key || *previous_key == key && *previous_sequence > sequence, "entries are out of order");
+                coverage.versions += usize::from(*previous_key == key);
             }
-            met.tombstones += usize::from(kind == 0);
-            met.sequence_zero += usize::from(sequence == 0);
+            coverage.tombstones += usize::from(kind == 0);
+            coverage.sequence_zero += usize::from(sequence == 0);
             last = Some((key.clone(), sequence));
             entries.push(Entry { keyspace, key, sequence, kind, value });
         }
     }
-    assert_eq!(end_before, footer.data_end);
+    assert_eq!(previous_end, footer.data_end);
 
     let mut keys: Vec<&[u8]> = entries.iter().map(|entry| &entry.key[..]).collect();
     keys.dedup();
@@ -242,13 +242,13 @@ pub fn decode(keyspace: u64, expected: &TableInfo, bytes: &[u8], met: &mut Met) 
             assert!((1..=256).contains(&length));
             let prefixes = keys.iter().filter_map(|key| key.get(..length as usize));
             let prefixes: BTreeSet<&[u8]> = prefixes.collect();
-            met.prefixes += prefixes.len();
+            coverage.prefixes += prefixes.len();
             hashes.extend(prefixes.into_iter().map(|prefix| hash(prefix) ^ 0x9e37_79b9_7f4a_7c15));
         }
-        check_filter(&part(footer.filter), filter, &hashes, met);
+        check_filter(&part(footer.filter), filter, &hashes, coverage);
     } else {
         assert_eq!(filter, 0);
-        met.filters[0] += 1;
+        coverage.filters[0] += 1;
     }
 
     // Recompute the metadata from the entries, and compare it with the manifest and the properties.
@@ -270,13 +270,13 @@ pub fn decode(keyspace: u64, expected: &TableInfo, bytes: &[u8], met: &mut Met) 
         ingested: expected.ingested,
     };
     assert_eq!(found, *expected);
-    let mut told = TableInfo { file_bytes: found.tail_offset, ..found };
-    if told.ingested.take().is_some() {
+    let mut stored_info = TableInfo { file_bytes: found.tail_offset, ..found };
+    if stored_info.ingested.take().is_some() {
         // An ingested file is not rewritten, so its properties predate the ingest.
-        told = TableInfo { table_id: id, sequence_min: 0, sequence_max: 0, ..told };
-        told.applied = properties.info.applied;
+        stored_info = TableInfo { table_id: id, sequence_min: 0, sequence_max: 0, ..stored_info };
+        stored_info.applied = properties.info.applied;
     }
-    assert_eq!(told, properties.info);
+    assert_eq!(stored_info, properties.info);
     let number = |tag: u64| properties.numbers[&tag] as usize;
     assert_eq!(number(2), 1);
     assert!(expected.ingested.is_some() || number(6) == keyspace as usize);

@@ -5,7 +5,7 @@
 //! or invalid.
 
 /// The top bit of each of 8 bytes. It is set in every byte of a varint except the last.
-const GOES_ON: u64 = 0x8080_8080_8080_8080;
+const CONTINUATION_BITS: u64 = 0x8080_8080_8080_8080;
 
 /// Appends `number` as a varint: 7 bits per byte, least significant first.
 #[inline]
@@ -27,10 +27,10 @@ pub fn varint_front(number: u64) -> ([u8; 8], usize) {
     let word = (word & 0x0000_3fff_0000_3fff) | ((word & 0x0fff_c000_0fff_c000) << 2);
     let word = (word & 0x007f_007f_007f_007f) | ((word & 0x3f80_3f80_3f80_3f80) << 1);
     if number >> 56 != 0 {
-        return ((word | GOES_ON).to_le_bytes(), 8);
+        return ((word | CONTINUATION_BITS).to_le_bytes(), 8);
     }
     let last = (word | 1).ilog2() / 8;
-    ((word | (GOES_ON & ((1 << (8 * last)) - 1))).to_le_bytes(), last as usize + 1)
+    ((word | (CONTINUATION_BITS & ((1 << (8 * last)) - 1))).to_le_bytes(), last as usize + 1)
 }
 
 fn put_long_varint(bytes: &mut Vec<u8>, number: u64) {
@@ -56,8 +56,8 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     }
     match bytes.first_chunk::<8>().map(|word| u64::from_le_bytes(*word)) {
         // Incarnation numbers, counters and lengths take up to 5 bytes. Decode them without a loop.
-        Some(word) if word & GOES_ON != GOES_ON => {
-            let length = (!word & GOES_ON).trailing_zeros() as usize / 8 + 1;
+        Some(word) if word & CONTINUATION_BITS != CONTINUATION_BITS => {
+            let length = (!word & CONTINUATION_BITS).trailing_zeros() as usize / 8 + 1;
             let word = word & (u64::MAX >> (64 - 8 * length));
             if word >> (8 * (length - 1)) == 0 {
                 return None;
@@ -148,22 +148,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn varints_of_any_lengths_are_passed_over_whatever_follows() {
+    fn skip_varints_handles_all_lengths_and_trailing_bytes() {
         for lengths in 0..1000 {
             let mut bytes = Vec::new();
             for digit in [1, 10, 100] {
                 put_varint(&mut bytes, 1 << (7 * (lengths / digit % 10)));
             }
             assert_eq!(skip_varints::<3>(&mut &bytes[..bytes.len() - 1]), None);
-            for behind in [&[][..], &[0; 16], &[0xff; 16]] {
-                let mut rest = &[&bytes, behind].concat()[..];
-                assert_eq!((skip_varints::<3>(&mut rest), rest), (Some(()), behind));
+            for trailing in [&[][..], &[0; 16], &[0xff; 16]] {
+                let mut rest = &[&bytes, trailing].concat()[..];
+                assert_eq!((skip_varints::<3>(&mut rest), rest), (Some(()), trailing));
             }
         }
     }
 
     #[test]
-    fn a_number_has_one_encoding_and_comes_back() {
+    fn varints_round_trip_and_reject_overlong_encodings() {
         let powers = (0..64).map(|bits| 1 << bits);
         for number in powers.flat_map(|power: u64| [power - 1, power, !power, power | power >> 2]) {
             let mut bytes = Vec::new();

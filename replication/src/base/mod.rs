@@ -2,7 +2,7 @@
 //! encoding.
 
 pub(crate) mod budget;
-pub(crate) mod chunk;
+pub(crate) mod arena;
 pub mod coding;
 pub mod error;
 pub mod id_map;

@@ -22,62 +22,62 @@ macro_rules! bugs {
 }
 
 bugs! {
-    QuorumOneShort = "write-quorum-of-one":
+    WriteQuorumOfOne = "write-quorum-of-one":
         "a write is acknowledged as soon as one replica has it, at any consistency level";
-    HintCounts = "hint-counts-as-ack":
+    HintCountsAsAck = "hint-counts-as-ack":
         "an unreachable replica counts as an acknowledgement, because it will receive a hint";
     ReadRepairSkipped = "read-repair-skipped":
         "a read does not write the merged record back to stale replicas";
-    BirthReused = "incarnation-reused":
+    IncarnationReused = "incarnation-reused":
         "a restarted node reuses its previous incarnation number";
-    LifeGoesOn = "incarnation-not-renewed":
+    IncarnationNotRenewed = "incarnation-not-renewed":
         "a replica that dropped a tablet keeps its incarnation, and assigns dots too early";
-    NewMembersNotWritten = "new-replicas-not-written":
+    NewReplicasNotWritten = "new-replicas-not-written":
         "writes go only to the old replicas while a tablet moves";
-    CopiedFromOne = "copied-from-one-replica":
+    CopiedFromOneReplica = "copied-from-one-replica":
         "a new replica stops copying after it has synchronized with one old replica";
-    TombstoneByClock = "tombstone-purged-early":
+    TombstonePurgedEarly = "tombstone-purged-early":
         "tombstones are purged by age, even if some replicas have not seen them";
-    DamageIsAbsence = "corruption-read-as-missing":
+    CorruptionReadAsMissing = "corruption-read-as-missing":
         "a corrupt record is treated as missing";
-    RetryIsNew = "retry-not-deduplicated":
+    RetryNotDeduplicated = "retry-not-deduplicated":
         "a retried write is applied again as a new write";
     ContextIgnored = "context-ignored":
         "a write also replaces siblings that are not in its causal context";
-    LatestWinsAlways = "siblings-discarded":
+    SiblingsDiscarded = "siblings-discarded":
         "concurrent writes are always resolved by last-writer-wins";
-    NothingLearnt = "read-phase-skipped":
+    ReadPhaseSkipped = "read-phase-skipped":
         "a linearizable write skips its initial read";
-    OneIsQuorum = "read-quorum-of-one":
+    ReadQuorumOfOne = "read-quorum-of-one":
         "a quorum read returns the first replica's response";
-    ExchangeOneWay = "anti-entropy-one-way":
+    AntiEntropyOneWay = "anti-entropy-one-way":
         "anti-entropy pulls missing records but never pushes any";
     ReadRepairNotAwaited = "read-repair-not-awaited":
         "a read responds before its read repair has completed";
     SwitchNotFenced = "switch-not-fenced":
         "a tablet move finishes before the old replicas have stopped serving reads";
-    ReplayCoordinated = "duplicate-coordinated":
+    DuplicateCoordinated = "duplicate-coordinated":
         "a forwarded write that is delivered twice is coordinated twice";
-    RecoveringAnswers = "read-during-rebuild":
+    ReadDuringRebuild = "read-during-rebuild":
         "a replica that lost its records serves reads before it has been rebuilt";
-    ReadHeldByOneSet = "read-repair-one-replica-set":
+    ReadRepairOneReplicaSet = "read-repair-one-replica-set":
         "while a tablet moves, read repair waits for only one of the two replica sets";
-    BesideStays = "blind-write-keeps-siblings":
+    BlindWriteKeepsSiblings = "blind-write-keeps-siblings":
         "a blind write replaces only the siblings that its coordinator has";
-    SumForgotten = "merkle-update-skipped":
+    MerkleUpdateSkipped = "merkle-update-skipped":
         "the Merkle tree is not updated for records received from other replicas";
 }
 
 /// The enabled bug's index in `BUGS` plus 1, or 0 if no bug is enabled.
 #[cfg(planted)]
-static AWAKE: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
+static ENABLED: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
 
 /// Enables the named bug, or disables all bugs for `None`. Returns false if the name is unknown.
 #[cfg(planted)]
 pub fn wake(name: Option<&str>) -> bool {
-    let place = |name| BUGS.iter().position(|(bug, _)| *bug == name);
-    let Some(index) = name.map_or(Some(0), |name| Some(place(name)? + 1)) else { return false };
-    AWAKE.store(index, std::sync::atomic::Ordering::SeqCst);
+    let index_of = |name| BUGS.iter().position(|(bug, _)| *bug == name);
+    let Some(index) = name.map_or(Some(0), |name| Some(index_of(name)? + 1)) else { return false };
+    ENABLED.store(index, std::sync::atomic::Ordering::SeqCst);
     true
 }
 
@@ -85,10 +85,10 @@ pub fn wake(name: Option<&str>) -> bool {
 #[inline(always)]
 pub(crate) fn planted(bug: Bug) -> bool {
     #[cfg(planted)]
-    return AWAKE.load(std::sync::atomic::Ordering::Relaxed) == bug as usize + 1;
+    return ENABLED.load(std::sync::atomic::Ordering::Relaxed) == bug as usize + 1;
     #[cfg(not(planted))]
     {
-        let _asleep_for_ever = bug;
+        let _never_enabled = bug;
         false
     }
 }

@@ -64,14 +64,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_time_is_no_panic() {
+    fn maximum_timestamp_saturates() {
         assert_eq!(Timestamp(u64::MAX).next(), Timestamp(u64::MAX));
         assert!(Timestamp::from_millis(u64::MAX) > Timestamp::from_millis(u64::MAX >> 17));
         assert!(Timestamp::from_micros(u64::MAX) > Timestamp::from_micros(u64::MAX - 1));
     }
 
     #[test]
-    fn microseconds_follow_each_other_within_their_millisecond() {
+    fn microseconds_are_ordered_within_their_millisecond() {
         let times = [1999, 2000, 2001, 2999, 3000].map(Timestamp::from_micros);
         assert!(times.is_sorted() && times.map(Timestamp::millis) == [1, 2, 2, 2, 3]);
     }

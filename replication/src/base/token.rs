@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_token_lies_in_exactly_the_tablet_that_says_so() {
+    fn tablets_partition_the_ring() {
         for count in [1, 2, 256, TABLET_COUNT_MAX] {
             let tablets = Tablets::new(count).unwrap();
             let mut next = Some(0);
@@ -126,15 +126,15 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_that_cannot_be_cut_is_refused() {
+    fn invalid_tablet_count_is_rejected() {
         for count in [0, 3, TABLET_COUNT_MAX * 2, u32::MAX] {
-            let refused = Tablets::new(count).unwrap_err().to_string();
-            assert!(refused.contains("a power of two up to 65536"), "{refused}");
+            let message = Tablets::new(count).unwrap_err().to_string();
+            assert!(message.contains("a power of two up to 65536"), "{message}");
         }
     }
 
     #[test]
-    fn the_token_of_a_key_never_changes() {
+    fn token_hash_is_stable() {
         // Tokens are part of the disk and wire formats. With a different hash, no existing key
         // would be found.
         assert_eq!(Token::of(b"").0, 0x2d06_8005_38d3_94c2);

@@ -8,7 +8,7 @@ use super::keyspace::{Keyspace, Settings};
 use super::{Cluster, Phase};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
-use crate::placement::{Factor, Node, WEIGHT_MAX};
+use crate::placement::{ReplicationFactor, Node, WEIGHT_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ pub enum Command {
         /// The keyspace to change.
         keyspace: KeyspaceId,
         /// The new replication factor.
-        factor: Factor,
+        factor: ReplicationFactor,
     },
     /// Stops rebalancing until the next change of the nodes or the replication factor.
     ///
@@ -139,12 +139,12 @@ impl Cluster {
         if self.is_redundant(command) {
             return Ok(Outcome::Done);
         }
-        let (outcome, is_news) = self.carry_out(command)?;
+        let (outcome, needs_new_epoch) = self.execute(command)?;
         let epoch = Epoch(self.epoch.0 + 1);
         let nodes = &self.nodes;
         let adopted = |node| adopted_epoch(nodes, &self.adopted, node);
         let datacenter = |node: NodeId| nodes.get(&node).map(|node| &node.datacenter[..]);
-        let mut is_moved = false;
+        let mut has_advanced = false;
         for (id, keyspace) in &mut self.keyspaces {
             // Every command advances all keyspaces as far as possible, so only those whose inputs
             // this command changed can advance further.
@@ -166,10 +166,10 @@ impl Cluster {
             let keyspace = Keyspace::make_mut(keyspace);
             // One step may enable the next. The intermediate states are never visible.
             while keyspace.advance(adopted, datacenter, epoch) {
-                is_moved = true;
+                has_advanced = true;
             }
         }
-        if is_news || is_moved {
+        if needs_new_epoch || has_advanced {
             self.epoch = epoch;
         }
         Ok(outcome)
@@ -177,7 +177,7 @@ impl Cluster {
 
     /// Performs the change. Also returns whether it affects reads or writes, and therefore needs a
     /// new epoch.
-    fn carry_out(&mut self, command: &Command) -> Result<(Outcome, bool)> {
+    fn execute(&mut self, command: &Command) -> Result<(Outcome, bool)> {
         match command {
             Command::AddNode { weight, datacenter, rack } => {
                 self.last_node += 1;
@@ -185,24 +185,24 @@ impl Cluster {
                 let node = Node::new(id, *weight, datacenter, rack);
                 check_weight(&node)?;
                 self.nodes.insert(id, node);
-                self.aim()?;
+                self.update_goals()?;
                 Ok((Outcome::Node(id), true))
             }
             Command::ChangeNode(node) => {
                 check_weight(node)?;
-                self.must_have(node.id)?;
+                self.require_node(node.id)?;
                 self.nodes.insert(node.id, node.clone());
-                self.aim()?;
+                self.update_goals()?;
                 Ok((Outcome::Done, true))
             }
             Command::RemoveNode { node, is_dead } => {
-                self.must_have(*node)?;
+                self.require_node(*node)?;
                 if !is_dead && self.keyspaces.values().any(|keyspace| keyspace.is_held_by(*node)) {
                     return Err(Error::NodeHoldsData { node: *node });
                 }
                 self.nodes.remove(node);
                 self.adopted.remove(node);
-                self.aim()?;
+                self.update_goals()?;
                 Ok((Outcome::Done, true))
             }
             Command::CreateKeyspace(settings) => {
@@ -227,17 +227,17 @@ impl Cluster {
                 if let Some(keyspace) = self.keyspaces.get_mut(keyspace).map(Keyspace::make_mut) {
                     let old = std::mem::replace(&mut keyspace.settings.factor, factor.clone());
                     keyspace.old_factor.get_or_insert(old);
-                    keyspace.aim(&nodes)?;
+                    keyspace.update_goal(&nodes)?;
                 }
                 Ok((Outcome::Done, true))
             }
             Command::StopMoves => {
                 let nodes = self.node_list();
-                self.keyspaces_mut().try_for_each(|keyspace| keyspace.stay(&nodes))?;
+                self.keyspaces_mut().try_for_each(|keyspace| keyspace.stop_moves(&nodes))?;
                 Ok((Outcome::Done, false))
             }
             Command::Copied { keyspace, tablet, node, since } => {
-                self.note_copied(*keyspace, *tablet, *node, *since);
+                self.record_copied(*keyspace, *tablet, *node, *since);
                 Ok((Outcome::Done, false))
             }
             Command::Adopted { node, epoch } => {
@@ -251,7 +251,7 @@ impl Cluster {
     }
 
     /// Records that `node` has copied the tablet. Late and duplicate reports are ignored.
-    fn note_copied(&mut self, keyspace: KeyspaceId, tablet: TabletId, node: NodeId, since: Epoch) {
+    fn record_copied(&mut self, keyspace: KeyspaceId, tablet: TabletId, node: NodeId, since: Epoch) {
         if self.awaits_copy(keyspace, tablet, node, since)
             && let Some(keyspace) = self.keyspaces.get_mut(&keyspace)
         {
@@ -276,12 +276,12 @@ impl Cluster {
         self.nodes.values().cloned().collect()
     }
 
-    fn aim(&mut self) -> Result<()> {
+    fn update_goals(&mut self) -> Result<()> {
         let nodes = self.node_list();
-        self.keyspaces_mut().try_for_each(|keyspace| keyspace.aim(&nodes))
+        self.keyspaces_mut().try_for_each(|keyspace| keyspace.update_goal(&nodes))
     }
 
-    fn must_have(&self, node: NodeId) -> Result<()> {
+    fn require_node(&self, node: NodeId) -> Result<()> {
         match self.nodes.contains_key(&node) {
             true => Ok(()),
             false => Err(Error::NoSuchNode { node }),

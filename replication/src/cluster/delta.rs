@@ -8,7 +8,7 @@
 use super::{Cluster, Keyspace, Settings, Tablet};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
-use crate::placement::{Factor, Node, Placement};
+use crate::placement::{ReplicationFactor, Node, Placement};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ enum KeyspaceDelta {
     Changed {
         settings: Option<Settings>,
         goal: Option<Arc<Placement>>,
-        old_factor: Option<Factor>,
+        old_factor: Option<ReplicationFactor>,
         tablets: Vec<(TabletId, Tablet)>,
     },
 }
@@ -102,7 +102,7 @@ impl Cluster {
         let is_valid = match change {
             KeyspaceDelta::Dropped => self.keyspaces.remove(&id).is_some(),
             KeyspaceDelta::Replaced(keyspace) => {
-                let is_valid = keyspace.is_sound();
+                let is_valid = keyspace.is_valid();
                 self.keyspaces.insert(id, keyspace);
                 is_valid
             }
@@ -117,7 +117,7 @@ impl Cluster {
                 }
                 for (at, tablet) in tablets {
                     let slot =
-                        keyspace.tablets.get_mut(at.0 as usize).filter(|_| tablet.is_sound())?;
+                        keyspace.tablets.get_mut(at.0 as usize).filter(|_| tablet.is_valid())?;
                     *slot = tablet;
                 }
                 keyspace.has_matching_counts()

@@ -9,7 +9,7 @@ use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::token::{Tablets, Token};
-use crate::placement::{Factor, Node, Placement, Request, place};
+use crate::placement::{ReplicationFactor, Node, Placement, Request, place};
 use crate::version::Conflict;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -23,7 +23,7 @@ pub const RETRY_MS: u32 = 60_000;
 const RETRY_MS_MIN: u32 = 1000;
 /// Maximum number of tablets of a keyspace that one node copies concurrently. More would not finish
 /// sooner, and each copy delays tombstone garbage collection.
-const COPIES_AT_ONCE: usize = 4;
+const CONCURRENT_COPIES_MAX: usize = 4;
 
 /// The settings of a keyspace. Only the replication factor can change after creation.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -33,7 +33,7 @@ pub struct Settings {
     /// The name of the replication engine: `quorum`, `local` or a custom engine.
     pub engine: String,
     /// The number of replicas of each tablet (N).
-    pub factor: Factor,
+    pub factor: ReplicationFactor,
     /// The number of tablets. 256 suits clusters of up to 50 nodes.
     pub tablets: Tablets,
     /// How concurrent writes are resolved.
@@ -56,7 +56,7 @@ pub struct Keyspace {
     pub(super) tablets: Vec<Tablet>,
     /// The previous replication factor, kept after a change until all tablets have reached the
     /// goal.
-    pub(super) old_factor: Option<Factor>,
+    pub(super) old_factor: Option<ReplicationFactor>,
     #[serde(skip)]
     progress: ProgressCache,
 }
@@ -121,8 +121,8 @@ impl Keyspace {
 
     /// Returns whether the keyspace satisfies the invariants that commands maintain. Used to
     /// validate decoded data.
-    pub(super) fn is_sound(&self) -> bool {
-        self.has_matching_counts() && self.tablets.iter().all(Tablet::is_sound)
+    pub(super) fn is_valid(&self) -> bool {
+        self.has_matching_counts() && self.tablets.iter().all(Tablet::is_valid)
     }
 
     /// Returns whether the settings, the goal and the tablet list agree on the number of tablets.
@@ -185,12 +185,12 @@ impl Keyspace {
     }
 
     fn count_moves_left(&self) -> usize {
-        let is_there =
+        let is_at_goal =
             |tablet: &Tablet, goal| tablet.phase == Phase::Settled && same_nodes(&tablet.old, goal);
         self.tablets
             .iter()
             .zip(self.goal.lists())
-            .filter(|(tablet, goal)| !is_there(tablet, goal.1))
+            .filter(|(tablet, goal)| !is_at_goal(tablet, goal.1))
             .count()
     }
 
@@ -200,7 +200,7 @@ impl Keyspace {
     }
 
     /// Recomputes the target placement for `nodes` and the current replication factor.
-    pub(super) fn aim(&mut self, nodes: &[Node]) -> Result<()> {
+    pub(super) fn update_goal(&mut self, nodes: &[Node]) -> Result<()> {
         let (factor, tablets) = (&self.settings.factor, self.settings.tablets);
         // Start from the actual replicas, not the previous goal, which may not have been reached.
         let holders: Vec<Vec<NodeId>> = self.tablets.iter().map(Tablet::holders).collect();
@@ -211,7 +211,7 @@ impl Keyspace {
 
     /// Makes the current replicas the target placement, but still replaces removed nodes. Tablets
     /// that have already switched complete their migration.
-    pub(super) fn stay(&mut self, nodes: &[Node]) -> Result<()> {
+    pub(super) fn stop_moves(&mut self, nodes: &[Node]) -> Result<()> {
         let lists = self.tablets.iter().map(|tablet| match tablet.phase {
             Phase::Settled | Phase::Copying => &tablet.old,
             Phase::Switched => &tablet.new,
@@ -230,36 +230,36 @@ impl Keyspace {
         if self.settings.factor.replica_count() as usize != most {
             let old = self.old_factor.take();
             let old = old.filter(|factor| factor.replica_count() as usize == most);
-            self.settings.factor = old.unwrap_or(Factor::Total(most as u16));
+            self.settings.factor = old.unwrap_or(ReplicationFactor::Total(most as u16));
         }
-        self.replace_gone(nodes)
+        self.replace_removed_nodes(nodes)
     }
 
     /// Replaces removed nodes in the target placement, and changes nothing else.
-    fn replace_gone(&mut self, nodes: &[Node]) -> Result<()> {
+    fn replace_removed_nodes(&mut self, nodes: &[Node]) -> Result<()> {
         let datacenters: HashMap<NodeId, &str> =
             nodes.iter().map(|node| (node.id, &node.datacenter[..])).collect();
-        let is_gone = |node: &NodeId| !datacenters.contains_key(node);
-        if !self.goal.nodes().iter().any(is_gone) {
+        let is_removed = |node: &NodeId| !datacenters.contains_key(node);
+        if !self.goal.nodes().iter().any(is_removed) {
             return Ok(());
         }
         let (factor, tablets) = (&self.settings.factor, self.settings.tablets);
         let holders = self.goal.holders();
-        let whole = place(&Request { nodes, factor, tablets, holders: &holders })?;
+        let full_placement = place(&Request { nodes, factor, tablets, holders: &holders })?;
         let mut lists = Vec::new();
         for (id, list) in self.goal.lists() {
-            let (mut mended, whole) = (list.to_vec(), whole.replicas(id));
-            while let Some(at) = mended.iter().position(is_gone) {
-                let near = |set: &[NodeId], node: &NodeId| {
+            let (mut repaired, full_placement) = (list.to_vec(), full_placement.replicas(id));
+            while let Some(at) = repaired.iter().position(is_removed) {
+                let count_in_datacenter = |set: &[NodeId], node: &NodeId| {
                     set.iter().filter(|it| datacenters.get(it) == datacenters.get(node)).count()
                 };
-                let others = || whole.iter().filter(|node| !mended.contains(node));
+                let others = || full_placement.iter().filter(|node| !repaired.contains(node));
                 // Prefer a node in a datacenter that has lost a replica.
-                let lacking = others().find(|node| near(&mended, node) < near(whole, node));
+                let lacking = others().find(|node| count_in_datacenter(&repaired, node) < count_in_datacenter(full_placement, node));
                 let Some(new) = lacking.or_else(|| others().next()).copied() else { break };
-                mended[at] = new;
+                repaired[at] = new;
             }
-            lists.extend(mended);
+            lists.extend(repaired);
         }
         self.goal = Arc::new(Placement::from_lists(tablets, self.goal.replica_count(), lists)?);
         Ok(())
@@ -273,7 +273,7 @@ impl Keyspace {
     ) -> bool {
         self.moving().any(|tablet| {
             tablet.phase == Phase::Switched
-                && !can_be_read(&tablet.old, |node| adopted(node) < tablet.since, &datacenter)
+                && !has_stale_read_quorum(&tablet.old, |node| adopted(node) < tablet.since, &datacenter)
         })
     }
 
@@ -296,9 +296,9 @@ impl Keyspace {
             match tablet.phase {
                 Phase::Switched => {
                     let since = tablet.since;
-                    let is_open =
-                        can_be_read(&tablet.old, |node| adopted(node) < since, &datacenter);
-                    if !is_open || planted(Bug::SwitchNotFenced) {
+                    let is_readable =
+                        has_stale_read_quorum(&tablet.old, |node| adopted(node) < since, &datacenter);
+                    if !is_readable || planted(Bug::SwitchNotFenced) {
                         *tablet = Tablet::settled(std::mem::take(&mut tablet.new), next);
                         is_changed = true;
                     }
@@ -324,7 +324,7 @@ impl Keyspace {
                 Phase::Settled => {
                     let (old, new, copied) = (tablet.old.clone(), goal.to_vec(), Vec::new());
                     let moving = Tablet { phase: Phase::Copying, old, new, copied, since: next };
-                    let is_busy = |node| copying.get(&node).is_some_and(|it| *it >= COPIES_AT_ONCE);
+                    let is_busy = |node| copying.get(&node).is_some_and(|it| *it >= CONCURRENT_COPIES_MAX);
                     if moving.copying().any(is_busy) {
                         continue;
                     }
@@ -345,16 +345,16 @@ impl Keyspace {
 /// the old `members`, overall or within one datacenter.
 ///
 /// `serves` returns whether a node may still accept such reads.
-fn can_be_read<'a>(
+fn has_stale_read_quorum<'a>(
     members: &[NodeId],
     serves: impl Fn(NodeId) -> bool,
     datacenter: impl Fn(NodeId) -> Option<&'a str>,
 ) -> bool {
     let serving: Vec<NodeId> = members.iter().copied().filter(|node| serves(*node)).collect();
-    let near =
+    let count_in_datacenter =
         |set: &[NodeId], node| set.iter().filter(|it| datacenter(**it) == datacenter(node)).count();
     members.len() - serving.len() <= members.len() / 2
-        || serving.iter().any(|node| near(&serving, *node) > near(members, *node) / 2)
+        || serving.iter().any(|node| count_in_datacenter(&serving, *node) > count_in_datacenter(members, *node) / 2)
 }
 
 fn same_nodes(a: &[NodeId], b: &[NodeId]) -> bool {

@@ -43,7 +43,7 @@ mod tests;
 
 pub use command::{Command, Outcome};
 pub use keyspace::{Keyspace, NAME_BYTES_MAX, RETRY_MS, Settings};
-pub use tablet::{Members, Phase, Tablet};
+pub use tablet::{ReplicaSet, Phase, Tablet};
 
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
@@ -152,7 +152,7 @@ impl Cluster {
         };
         let cluster: Cluster = postcard::from_bytes(body)
             .map_err(|error| Error::malformed("cluster", error.to_string()))?;
-        match cluster.keyspaces.iter().find(|(_, keyspace)| !keyspace.is_sound()) {
+        match cluster.keyspaces.iter().find(|(_, keyspace)| !keyspace.is_valid()) {
             Some((id, _)) => Err(Error::malformed("cluster", format!("invalid tablets in keyspace {id}"))),
             None => Ok(cluster),
         }

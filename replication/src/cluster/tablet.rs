@@ -33,7 +33,7 @@ pub struct Tablet {
 ///
 /// During a migration there are two sets, and a write must reach its consistency level in both.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Members<'a> {
+pub struct ReplicaSet<'a> {
     /// The replicas that count towards a read's consistency level.
     pub read: &'a [NodeId],
     /// The sets in which a write must reach its consistency level. The second is empty unless the
@@ -51,12 +51,12 @@ impl Tablet {
 
     /// Returns whether the tablet satisfies the invariants that commands maintain. Used to validate
     /// decoded data.
-    pub(super) fn is_sound(&self) -> bool {
-        let is_set = |list: &[NodeId]| (1..list.len()).all(|at| !list[..at].contains(&list[at]));
+    pub(super) fn is_valid(&self) -> bool {
+        let is_distinct = |list: &[NodeId]| (1..list.len()).all(|at| !list[..at].contains(&list[at]));
         !self.old.is_empty()
             && self.new.is_empty() == (self.phase == Phase::Settled)
-            && is_set(&self.old)
-            && is_set(&self.new)
+            && is_distinct(&self.old)
+            && is_distinct(&self.new)
     }
 
     /// Returns the migration phase.
@@ -65,15 +65,15 @@ impl Tablet {
     }
 
     /// Returns the replicas that currently serve reads and writes.
-    pub fn members(&self) -> Members<'_> {
+    pub fn members(&self) -> ReplicaSet<'_> {
         let (old, new) = (&self.old[..], &self.new[..]);
         let (read, write) = match self.phase {
             Phase::Settled => (old, [old, &[][..]]),
-            Phase::Copying if planted(Bug::NewMembersNotWritten) => (old, [old, &[][..]]),
+            Phase::Copying if planted(Bug::NewReplicasNotWritten) => (old, [old, &[][..]]),
             Phase::Copying => (old, [old, new]),
             Phase::Switched => (new, [old, new]),
         };
-        Members { read, write, since: self.since }
+        ReplicaSet { read, write, since: self.since }
     }
 
     /// Returns the replicas in the new set that still have to copy the tablet.
@@ -84,10 +84,10 @@ impl Tablet {
     pub fn copying(&self) -> impl Iterator<Item = NodeId> + '_ {
         let majority = |set: &[NodeId]| set.len() / 2 + 1;
         let leaving = self.old.iter().filter(|node| !self.new.contains(node)).count();
-        let is_met = leaving < 2 && majority(&self.old) + majority(&self.new) > self.old.len();
+        let quorums_overlap = leaving < 2 && majority(&self.old) + majority(&self.new) > self.old.len();
         let is_copying = self.phase == Phase::Copying;
         let missing = move |node: &&NodeId| {
-            is_copying && !(is_met && self.old.contains(node)) && !self.copied.contains(node)
+            is_copying && !(quorums_overlap && self.old.contains(node)) && !self.copied.contains(node)
         };
         self.new.iter().filter(missing).copied()
     }
@@ -109,7 +109,7 @@ impl Tablet {
     }
 }
 
-impl<'a> Members<'a> {
+impl<'a> ReplicaSet<'a> {
     /// Returns every replica that receives writes, without duplicates.
     pub fn all(&self) -> impl Iterator<Item = NodeId> + use<'a> {
         let [old, new] = self.write;

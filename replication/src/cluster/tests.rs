@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::base::token::Tablets;
-use crate::placement::Factor;
+use crate::placement::ReplicationFactor;
 use crate::version::Conflict;
 
 /// Returns a command that is usually valid in `cluster`. `draw(n)` returns a number below `n`.
@@ -10,7 +10,7 @@ fn random_command(cluster: &Cluster, draw: &mut impl FnMut(usize) -> usize) -> C
     let node = NodeId(1 + draw(cluster.last_node as usize + 1) as u64);
     let keyspace = KeyspaceId(1 + draw(cluster.last_keyspace as usize + 1) as u32);
     let datacenter = format!("dc{}", draw(2));
-    let factor = Factor::Total(1 + draw(3) as u16);
+    let factor = ReplicationFactor::Total(1 + draw(3) as u16);
     let mut copies = Vec::new();
     for (keyspace, state) in cluster.keyspaces() {
         for (tablet, state) in state.tablets() {

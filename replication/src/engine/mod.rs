@@ -27,22 +27,22 @@
 //! The process can crash at any time. All state outside the store is then lost, and `start` is
 //! called on a new engine.
 
-mod answer;
+mod response;
 mod request;
-mod scope;
+mod context;
 
-pub use answer::{Answer, Found, Page, Receipt, Refusal, Value};
+pub use response::{Response, Found, Page, Receipt, RequestError, Value};
 pub use request::{
     ENTRY_COUNT_MAX, Entry, Level, PAGE_BYTES_MAX, Read, Request, VALUE_BYTES_MAX, WRITE_BYTES_MAX,
-    What, Write,
+    ReadTarget, Write,
 };
-pub use scope::{Action, Identity, Now, RequestId, Scope, Ticket, Timers};
+pub use context::{Action, Identity, Now, RequestId, EngineContext, Ticket, Timers};
 
-pub(crate) use scope::put_envelope;
+pub(crate) use context::put_envelope;
 
 use crate::base::ids::{Epoch, NodeId};
 use crate::store::{Reply, StoreError};
-use crate::version::Glance;
+use crate::version::RecordView;
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -77,12 +77,12 @@ pub trait DirectReads: std::fmt::Debug + Send + Sync {
     /// example because a change since `begin` has invalidated the token.
     fn end<'a>(
         &self,
-        word: u32,
+        token: u32,
         key: &[u8],
         level: Level,
         stored: Option<&'a [u8]>,
         wall_ms: u64,
-    ) -> Option<Glance<'a>>;
+    ) -> Option<RecordView<'a>>;
 }
 
 /// A replication engine: the protocol that replicates one keyspace, as it runs on one node.
@@ -91,29 +91,29 @@ pub trait Engine: std::fmt::Debug {
     fn capabilities(&self) -> Capabilities;
 
     /// Starts the engine. Called once, before it receives any event.
-    fn start(&mut self, scope: &mut Scope<'_>);
+    fn start(&mut self, scope: &mut EngineContext<'_>);
 
     /// Handles a client request. The engine must call [`EngineContext::respond`] for it exactly
     /// once.
-    fn request(&mut self, scope: &mut Scope<'_>, id: RequestId, request: Request);
+    fn request(&mut self, scope: &mut EngineContext<'_>, id: RequestId, request: Request);
 
     /// Handles a message from this keyspace's engine on another node. `epoch` is the sender's epoch
     /// at the time of sending. Messages may be lost, delayed or duplicated.
-    fn receive(&mut self, scope: &mut Scope<'_>, from: NodeId, epoch: Epoch, message: Bytes);
+    fn receive(&mut self, scope: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes);
 
     /// Handles the reply to the [`EngineContext::store`] call that was made with `token`.
-    fn stored(&mut self, scope: &mut Scope<'_>, token: u64, reply: Result<Reply, StoreError>);
+    fn stored(&mut self, scope: &mut EngineContext<'_>, token: u64, reply: Result<Reply, StoreError>);
 
     /// Handles the expiry of a timer set with [`EngineContext::wake_after`]. It may be slightly
     /// late.
-    fn wake(&mut self, scope: &mut Scope<'_>, token: u64);
+    fn wake(&mut self, scope: &mut EngineContext<'_>, token: u64);
 
     /// Handles a change of the cluster state. The context holds the new state.
-    fn cluster_changed(&mut self, scope: &mut Scope<'_>);
+    fn cluster_changed(&mut self, scope: &mut EngineContext<'_>);
 
     /// Called instead of [`Engine::cluster_changed`] for a new epoch in which neither this keyspace
     /// nor any node changed. The default forwards to it; most engines have nothing to do.
-    fn other_keyspace_changed(&mut self, scope: &mut Scope<'_>) {
+    fn other_keyspace_changed(&mut self, scope: &mut EngineContext<'_>) {
         self.cluster_changed(scope);
     }
 
@@ -124,7 +124,7 @@ pub trait Engine: std::fmt::Debug {
 
     /// Called when the keyspace is dropped, before its data is deleted. The engine must respond to
     /// all pending requests now.
-    fn dropped(&mut self, scope: &mut Scope<'_>);
+    fn dropped(&mut self, scope: &mut EngineContext<'_>);
 
     /// Returns the fast path for reads, or `None` if the engine has none or has not started.
     fn direct_reads(&self) -> Option<Arc<dyn DirectReads>> {

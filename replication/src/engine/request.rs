@@ -1,9 +1,9 @@
 //! Client requests: reads, writes, consistency levels and size limits.
 
-use super::Refusal;
+use super::RequestError;
 use crate::base::time::Timestamp;
 use crate::store::{Key, Span};
-use crate::version::{OperationId, Seen};
+use crate::version::{OperationId, CausalContext};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -16,12 +16,12 @@ pub const ENTRY_COUNT_MAX: usize = 1024;
 pub const WRITE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of version vector entries, and of operation ids, in a causal context. A key has
 /// one entry per node incarnation that wrote it, and one operation id per sibling.
-const SEEN_COUNT_MAX: usize = 1 << 16;
+const CONTEXT_ENTRY_COUNT_MAX: usize = 1 << 16;
 /// Maximum size of a page of a scan, not counting its last entry.
 pub const PAGE_BYTES_MAX: u32 = 4 << 20;
 
 /// The default request timeout.
-const TIMEOUT_MS: u32 = 1000;
+const DEFAULT_TIMEOUT_MS: u32 = 1000;
 
 /// The consistency level: how many replicas must acknowledge a write, or respond to a read, before
 /// the client gets a response.
@@ -67,7 +67,7 @@ pub struct Entry {
     /// - `None` is a blind write, which replaces the existing values. At a quorum level, that
     ///   includes every write acknowledged before this one.
     /// - [`CausalContext::EMPTY`] replaces nothing, so the value becomes a sibling of the others.
-    pub seen: Option<Seen>,
+    pub seen: Option<CausalContext>,
     /// The expiry time, in milliseconds since the Unix epoch.
     pub expires: Option<u64>,
 }
@@ -116,7 +116,7 @@ impl Write {
     /// Creates an unsynced write with a timeout of 1 s and no operation id.
     pub fn new(entries: Vec<Entry>, level: Level) -> Write {
         let (operation, age_ms, taken) = (OperationId::NONE, None, None);
-        let (is_synced, timeout_ms, after) = (false, TIMEOUT_MS, Timestamp(0));
+        let (is_synced, timeout_ms, after) = (false, DEFAULT_TIMEOUT_MS, Timestamp(0));
         Write { entries, operation, age_ms, level, is_synced, timeout_ms, taken, after }
     }
 
@@ -125,13 +125,13 @@ impl Write {
     ///
     /// # Errors
     /// [`RequestError::Invalid`], which names the violated limit.
-    pub fn check(&self) -> Result<(), Refusal> {
+    pub fn check(&self) -> Result<(), RequestError> {
         let Some(first) = self.entries.first() else {
-            return Err(Refusal::invalid("a write without entries is not allowed"));
+            return Err(RequestError::invalid("a write without entries is not allowed"));
         };
         if self.entries.len() > ENTRY_COUNT_MAX {
             let detail = format!("the write has {} entries; the limit is {ENTRY_COUNT_MAX}", self.entries.len());
-            return Err(Refusal::invalid(detail));
+            return Err(RequestError::invalid(detail));
         }
         let partition = first.key.parts().map(|parts| parts.0);
         let (mut keys, mut bytes) = (BTreeSet::new(), 0);
@@ -139,29 +139,29 @@ impl Write {
             let length = entry.value.as_ref().map_or(0, Bytes::len);
             if length > VALUE_BYTES_MAX {
                 let detail = format!("a value has {length} bytes; the limit is {VALUE_BYTES_MAX}");
-                return Err(Refusal::invalid(detail));
+                return Err(RequestError::invalid(detail));
             }
             bytes += length;
             if partition.is_none() || entry.key.parts().map(|parts| parts.0) != partition {
-                return Err(Refusal::invalid("all entries of a write must be in one partition"));
+                return Err(RequestError::invalid("all entries of a write must be in one partition"));
             }
-            let named = entry
+            let context_entry_count = entry
                 .seen
                 .as_ref()
                 .map_or(0, |seen| seen.operations.len().max(seen.context.last_dots().count()));
-            if named > SEEN_COUNT_MAX {
+            if context_entry_count > CONTEXT_ENTRY_COUNT_MAX {
                 let detail = format!(
-                    "a context has {named} entries; the limit is {SEEN_COUNT_MAX}, so pass back only contexts that a node returned"
+                    "a context has {context_entry_count} entries; the limit is {CONTEXT_ENTRY_COUNT_MAX}, so pass back only contexts that a node returned"
                 );
-                return Err(Refusal::invalid(detail));
+                return Err(RequestError::invalid(detail));
             }
             if self.entries.len() > 1 && !keys.insert(entry.key.stored()) {
-                return Err(Refusal::invalid("the write contains the same key twice"));
+                return Err(RequestError::invalid("the write contains the same key twice"));
             }
         }
         if bytes > WRITE_BYTES_MAX {
             let detail = format!("the values of the write total {bytes} bytes; the limit is {WRITE_BYTES_MAX}");
-            return Err(Refusal::invalid(detail));
+            return Err(RequestError::invalid(detail));
         }
         Ok(())
     }
@@ -169,7 +169,7 @@ impl Write {
 
 /// The keys that a read covers.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub enum What {
+pub enum ReadTarget {
     /// A point read of up to [`ENTRY_COUNT_MAX`] distinct keys in one tablet.
     Keys(Vec<Key>),
     /// An ordered scan of a key range within one tablet, such as a partition.
@@ -186,7 +186,7 @@ pub enum What {
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Read {
     /// The keys to read.
-    pub what: What,
+    pub what: ReadTarget,
     /// The consistency level.
     pub level: Level,
     /// The timeout, capped at the keyspace's [`retry_ms`](crate::cluster::Settings::retry_ms).
@@ -196,14 +196,14 @@ pub struct Read {
 impl Read {
     /// Creates a point read of keys in one partition, with a timeout of 1 s.
     pub fn keys(keys: Vec<Key>, level: Level) -> Read {
-        Read { what: What::Keys(keys), level, timeout_ms: TIMEOUT_MS }
+        Read { what: ReadTarget::Keys(keys), level, timeout_ms: DEFAULT_TIMEOUT_MS }
     }
 
     /// Returns the key if this is a point read of exactly one key.
     pub fn only_key(&self) -> Option<&Key> {
         match &self.what {
-            What::Keys(keys) => <&[Key; 1]>::try_from(&keys[..]).ok().map(|[key]| key),
-            What::Span { .. } => None,
+            ReadTarget::Keys(keys) => <&[Key; 1]>::try_from(&keys[..]).ok().map(|[key]| key),
+            ReadTarget::Span { .. } => None,
         }
     }
 }
@@ -213,12 +213,12 @@ impl Request {
     ///
     /// # Errors
     /// [`RequestError::Invalid`], which names the violated limit.
-    pub fn check(&self) -> Result<(), Refusal> {
+    pub fn check(&self) -> Result<(), RequestError> {
         match self {
             Request::Write(write) => write.check(),
-            Request::Read(Read { what: What::Keys(keys), .. }) if keys.len() > ENTRY_COUNT_MAX => {
+            Request::Read(Read { what: ReadTarget::Keys(keys), .. }) if keys.len() > ENTRY_COUNT_MAX => {
                 let detail = format!("the read has {} keys; the limit is {ENTRY_COUNT_MAX}", keys.len());
-                Err(Refusal::invalid(detail))
+                Err(RequestError::invalid(detail))
             }
             Request::Read(_) => Ok(()),
         }

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_process_without_a_majority_inherits_or_waits_or_guesses() {
+    fn estimate_without_majority_is_inherited_unknown_or_provisional() {
         let tie = || samples(&[HOUR_MS, 0], 3);
         let next = |samples| Estimate::None.next(samples);
         assert_eq!(

@@ -20,7 +20,7 @@ const REMEMBER_DOWN: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 struct Identity {
     node: NodeId,
-    birth: u64,
+    incarnation: u64,
 }
 
 impl foca::Identity for Identity {
@@ -29,7 +29,7 @@ impl foca::Identity for Identity {
     fn renew(&self) -> Option<Identity> {
         // Incarnation numbers count seconds, so no spare values are reserved between those of real
         // processes. Use the next number.
-        Some(Identity { birth: self.birth + 1, ..*self })
+        Some(Identity { incarnation: self.incarnation + 1, ..*self })
     }
 
     fn addr(&self) -> NodeId {
@@ -37,7 +37,7 @@ impl foca::Identity for Identity {
     }
 
     fn win_addr_conflict(&self, adversary: &Identity) -> bool {
-        self.birth > adversary.birth
+        self.incarnation > adversary.incarnation
     }
 }
 
@@ -73,7 +73,7 @@ impl std::fmt::Debug for Gossip {
 impl Gossip {
     /// Creates the gossip state for a newly started process.
     pub fn new(own: Incarnation, seed: u64) -> Gossip {
-        let identity = Identity { node: own.node, birth: own.birth };
+        let identity = Identity { node: own.node, incarnation: own.birth };
         let mut config = Config::new_lan(NonZeroU32::new(8).unwrap_or(NonZeroU32::MIN));
         config.remove_down_after = Some(REMEMBER_DOWN);
         let foca = Foca::new(identity, config, SmallRng::seed_from_u64(seed), PostcardCodec);
@@ -88,8 +88,8 @@ impl Gossip {
     /// Announces this node to `node` in order to join the gossip group.
     pub fn announce(&mut self, node: NodeId) -> Vec<GossipAction> {
         // Only the node id is used to address a packet.
-        let to = Identity { node, birth: 0 };
-        let _cannot_fail_but_for_size = self.foca.announce(to, &mut self.runtime);
+        let to = Identity { node, incarnation: 0 };
+        let _fails_only_if_oversized = self.foca.announce(to, &mut self.runtime);
         self.actions()
     }
 
@@ -102,7 +102,7 @@ impl Gossip {
 
     /// Handles an expired timer.
     pub fn wake(&mut self, timer: GossipTimer) -> Vec<GossipAction> {
-        let _stale_ones_are_refused = self.foca.handle_timer(timer.0, &mut self.runtime);
+        let _fails_if_stale = self.foca.handle_timer(timer.0, &mut self.runtime);
         self.actions()
     }
 
@@ -117,8 +117,8 @@ impl Gossip {
         }
         while let Some(notification) = self.runtime.to_notify() {
             match notification {
-                OwnedNotification::MemberUp(who) => actions.push(GossipAction::Up(who.node)),
-                OwnedNotification::MemberDown(who) => actions.push(GossipAction::Down(who.node)),
+                OwnedNotification::MemberUp(identity) => actions.push(GossipAction::Up(identity.node)),
+                OwnedNotification::MemberDown(identity) => actions.push(GossipAction::Down(identity.node)),
                 _ => {}
             }
         }

@@ -17,10 +17,10 @@
 
 mod clock;
 mod gossip;
-mod moments;
+mod counter_history;
 mod peers;
 
 pub use clock::{ClusterTime, SKEW_MAX_MS};
 pub use gossip::{Gossip, GossipAction, GossipTimer};
-pub use moments::Moments;
+pub use counter_history::CounterHistory;
 pub use peers::{HEARTBEAT_US, Heartbeat, Peers};

@@ -21,29 +21,29 @@ pub const HEARTBEAT_US: u64 = 100_000;
 /// probability 10^-8.
 const PHI_MAX: f64 = 8.0;
 /// The weight of a new interval in the exponential moving average.
-const WEIGHT: f64 = 0.1;
+const INTERVAL_WEIGHT: f64 = 0.1;
 /// A longer gap between ticks means that this node was paused and could not observe its peers.
-const HELD_UP_US: u64 = 2 * HEARTBEAT_US;
+const PAUSE_THRESHOLD_US: u64 = 2 * HEARTBEAT_US;
 
 #[derive(Clone, Copy, Debug)]
 struct Peer {
-    last_heard_us: u64,
+    last_heartbeat_us: u64,
     /// The moving average of the heartbeat interval. It is at least [`HEARTBEAT_US`], because
     /// otherwise a burst of delayed heartbeats would make the next one overdue immediately.
     mean_interval_us: f64,
     /// The first incarnation number of the peer's current process, or 0 before its first heartbeat.
-    birth: u64,
+    process: u64,
     clock: PeerClock,
     /// False for a sender that is not in the cluster as this node knows it. Its clock has no vote.
     is_member: bool,
     /// The minimum of (local receive time - peer's send time) in the current window and in the
     /// previous one. This is the minimum latency plus the offset between the two monotonic clocks.
-    quickest_us: [i64; 2],
-    span_end_us: u64,
+    min_transit_us: [i64; 2],
+    window_end_us: u64,
 }
 
 /// The length of a window for `min_transit_us`. Old samples expire because the clocks drift.
-const SPAN_US: u64 = 5_000_000;
+const TRANSIT_WINDOW_US: u64 = 5_000_000;
 
 /// The message that each node periodically sends to every peer.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -62,11 +62,11 @@ pub struct Heartbeat {
 /// Tracks the reachability and the clocks of the other nodes, and estimates the cluster time.
 #[derive(Clone, Debug, Default)]
 pub struct Peers {
-    seen: BTreeMap<NodeId, Peer>,
+    by_node: BTreeMap<NodeId, Peer>,
     last_tick_us: u64,
     /// The local wall clock minus the monotonic clock, as of the last time that a majority of the
     /// reachable clocks agreed with it.
-    right_offset_ms: Option<i64>,
+    verified_offset_ms: Option<i64>,
     /// The number of other nodes in the cluster, or `None` before the cluster is known.
     member_count: Option<usize>,
     estimate: Estimate,
@@ -77,37 +77,37 @@ pub struct Peers {
 impl Peers {
     /// Records a heartbeat from `node`. Heartbeats from an earlier process of that node are
     /// ignored.
-    pub fn heard(&mut self, node: NodeId, steady_us: u64, beat: Heartbeat) {
-        self.heard_with_trailer(node, steady_us, beat, &[]);
+    pub fn record_heartbeat(&mut self, node: NodeId, steady_us: u64, beat: Heartbeat) {
+        self.record_heartbeat_with_trailer(node, steady_us, beat, &[]);
     }
 
     /// Like [`Peers::record_heartbeat`], with the bytes that [`Peers::put_trailer`] appended to the
     /// heartbeat.
-    pub fn heard_with_trailer(
+    pub fn record_heartbeat_with_trailer(
         &mut self,
         node: NodeId,
         steady_us: u64,
         beat: Heartbeat,
         trailer: &[u8],
     ) {
-        let peer = self.seen.entry(node).or_insert_with(|| Peer::new(steady_us));
-        if beat.birth < peer.birth {
+        let peer = self.by_node.entry(node).or_insert_with(|| Peer::new(steady_us));
+        if beat.birth < peer.process {
             return;
         }
-        if beat.birth > peer.birth {
-            (peer.birth, peer.quickest_us) = (beat.birth, [i64::MAX; 2]);
+        if beat.birth > peer.process {
+            (peer.process, peer.min_transit_us) = (beat.birth, [i64::MAX; 2]);
         }
-        let interval = steady_us.saturating_sub(peer.last_heard_us);
+        let interval = steady_us.saturating_sub(peer.last_heartbeat_us);
         let interval = (interval as f64).min(4.0 * HEARTBEAT_US as f64);
-        let mean = peer.mean_interval_us + WEIGHT * (interval - peer.mean_interval_us);
+        let mean = peer.mean_interval_us + INTERVAL_WEIGHT * (interval - peer.mean_interval_us);
         peer.mean_interval_us = mean.max(HEARTBEAT_US as f64);
-        peer.last_heard_us = steady_us;
-        if steady_us >= peer.span_end_us {
-            peer.span_end_us = steady_us + SPAN_US;
-            peer.quickest_us = [i64::MAX, peer.quickest_us[0]];
+        peer.last_heartbeat_us = steady_us;
+        if steady_us >= peer.window_end_us {
+            peer.window_end_us = steady_us + TRANSIT_WINDOW_US;
+            peer.min_transit_us = [i64::MAX, peer.min_transit_us[0]];
         }
-        let took = (steady_us as i64).wrapping_sub(beat.steady_us as i64);
-        peer.quickest_us[0] = peer.quickest_us[0].min(took);
+        let transit = (steady_us as i64).wrapping_sub(beat.steady_us as i64);
+        peer.min_transit_us[0] = peer.min_transit_us[0].min(transit);
         let confirmed = trailer.first_chunk().map(|bytes| i64::from_le_bytes(*bytes));
         peer.clock.sample(steady_us, beat.steady_us, beat.wall_ms, confirmed);
     }
@@ -124,8 +124,8 @@ impl Peers {
 
     /// Returns the first incarnation number of the node's current process, or 0 if no heartbeat has
     /// arrived.
-    pub fn birth(&self, node: NodeId) -> u64 {
-        self.seen.get(&node).map_or(0, |peer| peer.birth)
+    pub fn process(&self, node: NodeId) -> u64 {
+        self.by_node.get(&node).map_or(0, |peer| peer.process)
     }
 
     /// Returns how much longer a message was in transit than the fastest recent heartbeat.
@@ -133,20 +133,20 @@ impl Peers {
     /// `process` identifies the sender's process by its first incarnation number, and `sent_us` is
     /// the send time on that process's monotonic clock. Returns `None` if no heartbeat has arrived
     /// from that process, or if one has arrived from a later process.
-    pub fn delay_us(&self, node: NodeId, birth: u64, steady_us: u64, sent_us: u64) -> Option<u64> {
-        let [new, old] = self.seen.get(&node).filter(|peer| peer.birth == birth)?.quickest_us;
+    pub fn delay_us(&self, node: NodeId, process: u64, steady_us: u64, sent_us: u64) -> Option<u64> {
+        let [new, old] = self.by_node.get(&node).filter(|peer| peer.process == process)?.min_transit_us;
         let quickest = Some(new.min(old)).filter(|quickest| *quickest != i64::MAX)?;
-        let took = (steady_us as i64).wrapping_sub(sent_us as i64);
-        Some(u64::try_from(took.saturating_sub(quickest)).unwrap_or(0))
+        let transit = (steady_us as i64).wrapping_sub(sent_us as i64);
+        Some(u64::try_from(transit.saturating_sub(quickest)).unwrap_or(0))
     }
 
     /// Detects pauses of this node, and excludes them from each peer's silence. Must be called at
     /// least every [`HEARTBEAT_US`].
     pub fn tick(&mut self, steady_us: u64) {
-        let unseen_us = steady_us.saturating_sub(self.last_tick_us).saturating_sub(HELD_UP_US);
-        if unseen_us > 0 {
-            for peer in self.seen.values_mut() {
-                peer.last_heard_us = peer.last_heard_us.saturating_add(unseen_us).min(steady_us);
+        let paused_us = steady_us.saturating_sub(self.last_tick_us).saturating_sub(PAUSE_THRESHOLD_US);
+        if paused_us > 0 {
+            for peer in self.by_node.values_mut() {
+                peer.last_heartbeat_us = peer.last_heartbeat_us.saturating_add(paused_us).min(steady_us);
             }
         }
         self.last_tick_us = steady_us;
@@ -157,18 +157,18 @@ impl Peers {
     /// A node that has never sent one counts as reachable until [`Peers::expect`] starts its
     /// timeout.
     pub fn is_reachable(&self, node: NodeId, steady_us: u64) -> bool {
-        self.seen.get(&node).is_none_or(|peer| self.phi(peer, steady_us) < PHI_MAX)
+        self.by_node.get(&node).is_none_or(|peer| self.phi(peer, steady_us) < PHI_MAX)
     }
 
     /// Returns whether `node` has timed out without ever sending a heartbeat.
     pub fn is_silent(&self, node: NodeId) -> bool {
-        self.birth(node) == 0 && !self.is_reachable(node, self.last_tick_us)
+        self.process(node) == 0 && !self.is_reachable(node, self.last_tick_us)
     }
 
     /// Registers `node` as a member of the cluster, and starts its timeout if it has not sent a
     /// heartbeat yet.
     pub fn expect(&mut self, node: NodeId, steady_us: u64) {
-        let peer = self.seen.entry(node).or_insert_with(|| Peer::new(steady_us));
+        let peer = self.by_node.entry(node).or_insert_with(|| Peer::new(steady_us));
         if !std::mem::replace(&mut peer.is_member, true) {
             *self.member_count.get_or_insert(0) += 1;
         }
@@ -176,8 +176,8 @@ impl Peers {
 
     /// Removes the nodes that are no longer in the cluster.
     pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
-        self.seen.retain(|node, _| is_member(*node));
-        self.member_count = Some(self.seen.values().filter(|peer| peer.is_member).count());
+        self.by_node.retain(|node, _| is_member(*node));
+        self.member_count = Some(self.by_node.values().filter(|peer| peer.is_member).count());
     }
 
     /// Returns how far the local wall clock is from the median of all reachable clocks, including
@@ -186,9 +186,9 @@ impl Peers {
         // Compare offsets from the monotonic clock, so that a jump of the local wall clock shows
         // immediately.
         let own = (wall_ms as i64).wrapping_sub((steady_us / 1000) as i64);
-        let heard = self.seen.values().filter(|peer| self.phi(peer, steady_us) < PHI_MAX);
-        let heard = heard.filter(|peer| peer.has_clock());
-        let offsets = heard.map(|peer| peer.clock.offset_ms().wrapping_sub(own));
+        let reachable = self.by_node.values().filter(|peer| self.phi(peer, steady_us) < PHI_MAX);
+        let reachable = reachable.filter(|peer| peer.has_clock());
+        let offsets = reachable.map(|peer| peer.clock.offset_ms().wrapping_sub(own));
         let mut offsets: Vec<i64> = offsets.chain([0]).collect();
         offsets.sort_unstable();
         let (low, high) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
@@ -198,9 +198,9 @@ impl Peers {
         };
         // If the two middle clocks disagree, either could be wrong. Assume that the local clock is,
         // unless it was confirmed earlier and has not jumped since.
-        let was_right =
-            self.right_offset_ms.is_some_and(|right| right.abs_diff(own) <= SKEW_MAX_MS);
-        if low.abs_diff(high) <= SKEW_MAX_MS || was_right { near } else { far }
+        let was_verified =
+            self.verified_offset_ms.is_some_and(|right| right.abs_diff(own) <= SKEW_MAX_MS);
+        if low.abs_diff(high) <= SKEW_MAX_MS || was_verified { near } else { far }
     }
 
     /// Returns the cluster time in microseconds, or the local wall clock while that is unknown.
@@ -250,14 +250,14 @@ impl Peers {
     /// Like [`Peers::own_clock_skew_ms`], for a peer. Returns `None` if the peer is unreachable.
     pub fn peer_clock_skew_ms(&self, node: NodeId, steady_us: u64) -> Option<i64> {
         let ClusterTime::Offset(offset) = self.cluster_time() else { return None };
-        let peer = self.seen.get(&node).filter(|peer| peer.has_clock())?;
+        let peer = self.by_node.get(&node).filter(|peer| peer.has_clock())?;
         (self.phi(peer, steady_us) < PHI_MAX).then(|| peer.clock.offset_ms().wrapping_sub(offset))
     }
 
     fn clock_samples(&self, steady_us: u64, wall_ms: u64, member_count: usize) -> Samples {
         let clocks = vec![offset_ms(steady_us, wall_ms)];
         let mut samples = Samples { clocks, node_count: member_count + 1, ..Samples::default() };
-        let members = self.seen.values().filter(|peer| peer.is_member);
+        let members = self.by_node.values().filter(|peer| peer.is_member);
         for peer in members.filter(|peer| self.phi(peer, steady_us) < PHI_MAX) {
             if peer.has_clock() {
                 samples.clocks.push(peer.clock.offset_ms());
@@ -281,19 +281,19 @@ impl Peers {
                 _ => 0,
             };
         }
-        let heard = self.seen.values().filter(|peer| self.phi(peer, steady_us) < PHI_MAX);
+        let reachable = self.by_node.values().filter(|peer| self.phi(peer, steady_us) < PHI_MAX);
         let own = (wall_ms as i64).wrapping_sub((steady_us / 1000) as i64);
         let agrees =
             |peer: &&Peer| peer.has_clock() && peer.clock.offset_ms().abs_diff(own) <= SKEW_MAX_MS;
         let (mut count, mut agreeing) = (1, 1);
-        for peer in heard {
+        for peer in reachable {
             count += 1;
             agreeing += usize::from(agrees(&peer));
         }
         if agreeing > count / 2 && agreeing > 1 {
-            self.right_offset_ms = Some(own);
+            self.verified_offset_ms = Some(own);
         } else if count - agreeing > count / 2 {
-            self.right_offset_ms = None;
+            self.verified_offset_ms = None;
         }
     }
 
@@ -306,8 +306,8 @@ impl Peers {
     /// long, assuming exponentially distributed heartbeat intervals.
     fn phi(&self, peer: &Peer, steady_us: u64) -> f64 {
         // The first step after a pause runs before `tick` has detected the pause.
-        let seen_us = steady_us.min(self.last_tick_us.saturating_add(HELD_UP_US));
-        let silence = seen_us.saturating_sub(peer.last_heard_us) as f64;
+        let observed_us = steady_us.min(self.last_tick_us.saturating_add(PAUSE_THRESHOLD_US));
+        let silence = observed_us.saturating_sub(peer.last_heartbeat_us) as f64;
         silence / (peer.mean_interval_us * std::f64::consts::LN_10)
     }
 }
@@ -316,19 +316,19 @@ impl Peer {
     /// Creates the state for a peer that has not sent a heartbeat yet.
     fn new(steady_us: u64) -> Peer {
         Peer {
-            last_heard_us: steady_us,
+            last_heartbeat_us: steady_us,
             mean_interval_us: HEARTBEAT_US as f64,
-            birth: 0,
+            process: 0,
             clock: PeerClock::default(),
             is_member: false,
-            quickest_us: [i64::MAX; 2],
-            span_end_us: 0,
+            min_transit_us: [i64::MAX; 2],
+            window_end_us: 0,
         }
     }
 
     /// Returns true once a heartbeat has supplied a reading of the peer's clocks.
     fn has_clock(&self) -> bool {
-        self.quickest_us != [i64::MAX; 2]
+        self.min_transit_us != [i64::MAX; 2]
     }
 }
 
@@ -342,47 +342,47 @@ mod tests {
         Heartbeat { birth: 1, wall_ms, steady_us, named: None }
     }
 
-    fn steady(seconds: u64) -> Peers {
+    fn peers_with_regular_heartbeats(seconds: u64) -> Peers {
         let mut peers = Peers::default();
         for count in 0..seconds * 10 {
             peers.tick(count * HEARTBEAT_US);
-            peers.heard(PEER, count * HEARTBEAT_US, beat(1000, 77 + count * HEARTBEAT_US));
+            peers.record_heartbeat(PEER, count * HEARTBEAT_US, beat(1000, 77 + count * HEARTBEAT_US));
         }
         peers
     }
 
     #[test]
-    fn silence_convicts_and_a_word_acquits() {
-        let mut peers = steady(10);
+    fn silent_peer_is_unreachable_until_next_heartbeat() {
+        let mut peers = peers_with_regular_heartbeats(10);
         assert!(peers.is_reachable(PEER, 10_500_000));
         for count in 100..200 {
             peers.tick(count * HEARTBEAT_US);
         }
         assert!(!peers.is_reachable(PEER, 20_000_000));
-        peers.heard(PEER, 20_000_000, beat(1000, 20_000_000));
+        peers.record_heartbeat(PEER, 20_000_000, beat(1000, 20_000_000));
         assert!(peers.is_reachable(PEER, 20_100_000));
         assert!(peers.is_reachable(NodeId(9), 0), "an unregistered node counts as reachable");
     }
 
     #[test]
-    fn a_pause_of_this_node_convicts_nobody() {
-        let mut peers = steady(10);
+    fn local_pause_keeps_peers_reachable() {
+        let mut peers = peers_with_regular_heartbeats(10);
         peers.tick(60_000_000);
         assert!(peers.is_reachable(PEER, 60_000_000));
     }
 
     #[test]
-    fn the_first_request_after_a_pause_finds_everybody() {
+    fn peers_are_reachable_before_first_tick_after_pause() {
         // The request arrives before the tick that detects the pause.
-        let mut peers = steady(10);
+        let mut peers = peers_with_regular_heartbeats(10);
         assert!(peers.is_reachable(PEER, 60_000_000));
         peers.tick(60_000_000);
         assert!(peers.is_reachable(PEER, 61_000_000));
     }
 
     #[test]
-    fn a_node_that_is_always_late_still_sees_who_is_dead() {
-        let mut peers = steady(10);
+    fn late_ticks_still_detect_dead_peer() {
+        let mut peers = peers_with_regular_heartbeats(10);
         for count in 1..=40 {
             peers.tick(10_000_000 + count * 250_000);
         }
@@ -390,38 +390,38 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_that_were_held_up_and_come_all_at_once_convict_nobody() {
+    fn heartbeat_burst_keeps_peer_reachable() {
         // A link stalls for several seconds and then delivers a burst, with intervals close to 0.
-        let mut peers = steady(10);
+        let mut peers = peers_with_regular_heartbeats(10);
         for _ in 0..50 {
-            peers.heard(PEER, 14_000_000, beat(1000, 14_000_000));
+            peers.record_heartbeat(PEER, 14_000_000, beat(1000, 14_000_000));
         }
         peers.tick(14_000_000);
         assert!(peers.is_reachable(PEER, 14_150_000));
     }
 
     #[test]
-    fn a_clock_at_the_end_of_time_is_only_wrong() {
+    fn extreme_peer_clock_counts_as_skewed() {
         let mut peers = Peers::default();
-        peers.heard(PEER, 0, beat(1 << 63, u64::MAX));
+        peers.record_heartbeat(PEER, 0, beat(1 << 63, u64::MAX));
         assert!(!peers.can_trust_clock(0, 0), "either of two disagreeing clocks may be wrong");
-        peers.heard(NodeId(3), 0, beat(0, 0));
+        peers.record_heartbeat(NodeId(3), 0, beat(0, 0));
         assert!(peers.can_trust_clock(0, 0));
         assert!(peers.delay_us(PEER, 1, 0, 1 << 63).is_some());
     }
 
     #[test]
-    fn the_clock_that_is_alone_is_the_wrong_one() {
+    fn minority_clock_is_not_trusted() {
         let mut peers = Peers::default();
         for node in 2..=4 {
-            peers.heard(NodeId(node), 0, beat(4_600_000, 0));
+            peers.record_heartbeat(NodeId(node), 0, beat(4_600_000, 0));
         }
         assert_eq!(peers.skew_ms(0, 1_000_000), 3_600_000);
         assert!(!peers.can_trust_clock(0, 1_000_000));
         assert!(peers.can_trust_clock(0, 4_600_100), "the local clock was corrected");
         let mut peers = Peers::default();
-        peers.heard(NodeId(2), 0, beat(4_600_000, 0));
-        peers.heard(NodeId(3), 0, beat(1_000_001, 0));
+        peers.record_heartbeat(NodeId(2), 0, beat(4_600_000, 0));
+        peers.record_heartbeat(NodeId(3), 0, beat(1_000_001, 0));
         assert!(peers.can_trust_clock(0, 1_000_000), "only a peer's clock is wrong");
         peers.check_clock(0, 1_000_000);
         peers.retain(|node| node == NodeId(2));
@@ -431,18 +431,18 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_at_the_end_of_time_is_no_panic() {
+    fn extreme_clock_values_do_not_panic() {
         for wall_ms in [0, i64::MAX as u64, 1 << 63, u64::MAX] {
             let mut peers = Peers::default();
-            peers.heard(PEER, 0, beat(wall_ms, u64::MAX));
-            peers.heard(NodeId(3), 0, beat(wall_ms, 0));
+            peers.record_heartbeat(PEER, 0, beat(wall_ms, u64::MAX));
+            peers.record_heartbeat(NodeId(3), 0, beat(wall_ms, 0));
             assert!(!peers.can_trust_clock(0, 1_000_000));
         }
     }
 
     #[test]
-    fn a_late_message_is_told_from_a_clock_that_is_off() {
-        let peers = steady(10);
+    fn message_delay_excludes_clock_offset() {
+        let peers = peers_with_regular_heartbeats(10);
         assert_eq!(peers.delay_us(PEER, 1, 10_000_000, 77 + 10_000_000), Some(0));
         assert_eq!(peers.delay_us(PEER, 1, 10_400_000, 77 + 10_000_000), Some(400_000));
         assert_eq!(peers.delay_us(NodeId(9), 1, 0, 0), None);
@@ -457,7 +457,7 @@ mod tests {
             let (steady_us, wall_ms) = (received_ms * 1000, 1_000_000 + received_ms);
             peers.tick(steady_us);
             for node in others {
-                peers.heard(node, steady_us, beat(1_000_000 + sent_ms, sent_ms * 1000));
+                peers.record_heartbeat(node, steady_us, beat(1_000_000 + sent_ms, sent_ms * 1000));
             }
             peers.check_clock(steady_us, wall_ms);
             assert_eq!(peers.own_clock_skew_ms(steady_us, wall_ms), Some(0));
@@ -466,19 +466,19 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_begins_anew_is_not_late_for_ever() {
+    fn peer_restart_resets_delay_baseline() {
         // A restart resets the peer's monotonic clock. With the old baseline, the requests that it
         // forwards would appear to be hours old.
-        let mut peers = steady(10);
+        let mut peers = peers_with_regular_heartbeats(10);
         assert_eq!(
             peers.delay_us(PEER, 2, 10_500_000, 0),
             None,
             "the new process has not sent a heartbeat yet"
         );
-        peers.heard(PEER, 10_500_000, Heartbeat { birth: 2, ..beat(1000, 3) });
+        peers.record_heartbeat(PEER, 10_500_000, Heartbeat { birth: 2, ..beat(1000, 3) });
         assert_eq!(peers.delay_us(PEER, 2, 10_500_100, 103), Some(0));
         assert_eq!(peers.delay_us(PEER, 1, 10_500_100, 9_000_000), None, "the message is from the previous process");
-        peers.heard(PEER, 10_500_200, beat(1000, 9_000_000));
+        peers.record_heartbeat(PEER, 10_500_200, beat(1000, 9_000_000));
         assert_eq!(peers.delay_us(PEER, 2, 10_500_300, 303), Some(0));
     }
 }

@@ -1,7 +1,7 @@
 //! Control messages, which nodes exchange independently of any keyspace: heartbeats, gossip and the
 //! cluster state.
 
-use super::{BEAT, GOSSIP, Node};
+use super::{HEARTBEAT, GOSSIP, Node};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
 use crate::engine::{Action, Now, put_envelope};
@@ -43,21 +43,21 @@ impl Node {
         let Ok((control, trailer)) = postcard::take_from_bytes::<Control>(body) else { return };
         match control {
             Control::Heartbeat(beat) => {
-                self.peers.heard_with_trailer(from, now.steady_us, beat, trailer);
+                self.peers.record_heartbeat_with_trailer(from, now.steady_us, beat, trailer);
                 if let Some(last) = beat.named.filter(|last| last.incarnation.node == from) {
-                    self.moments.note(now.steady_us, last);
+                    self.counter_history.record(now.steady_us, last);
                 }
                 if epoch < self.cluster.epoch() {
-                    self.tell(now, from, epoch, actions);
+                    self.send_cluster_state(now, from, epoch, actions);
                 }
             }
             Control::Gossip(packet) => {
                 if let Some(gossip) = &mut self.gossip {
-                    let wanted = gossip.receive(&packet);
-                    self.carry_out_gossip(now, wanted, actions);
+                    let gossip_actions = gossip.receive(&packet);
+                    self.apply_gossip_actions(now, gossip_actions, actions);
                 }
             }
-            Control::Behind => self.tell(now, from, epoch, actions),
+            Control::Behind => self.send_cluster_state(now, from, epoch, actions),
             Control::Cluster(bytes) => {
                 if let Ok(cluster) = Cluster::decode(&bytes) {
                     self.adopt(now, cluster, actions);
@@ -67,8 +67,8 @@ impl Node {
     }
 
     /// Sends the cluster state to a peer that is at the outdated `epoch`, if a copy is due.
-    pub(super) fn tell(&mut self, now: Now, to: NodeId, epoch: Epoch, actions: &mut Vec<Action>) {
-        if self.laggards.should_send(now.steady_us, to, epoch, self.cluster.tablet_count()) {
+    pub(super) fn send_cluster_state(&mut self, now: Now, to: NodeId, epoch: Epoch, actions: &mut Vec<Action>) {
+        if self.lagging_peers.should_send(now.steady_us, to, epoch, self.cluster.tablet_count()) {
             let cluster = Bytes::from(self.cluster.encode());
             self.send_control(to, &Control::Cluster(cluster), actions);
         }
@@ -76,40 +76,40 @@ impl Node {
 
     /// Runs the periodic work: sends heartbeats, updates the failure detector, reports the adopted
     /// epoch, and joins the gossip group if necessary.
-    pub(super) fn beat(&mut self, now: Now, actions: &mut Vec<Action>) {
-        self.set_timer(now.steady_us + HEARTBEAT_US, BEAT);
+    pub(super) fn on_heartbeat_timer(&mut self, now: Now, actions: &mut Vec<Action>) {
+        self.set_timer(now.steady_us + HEARTBEAT_US, HEARTBEAT);
         self.peers.tick(now.steady_us);
         self.peers.check_clock(now.steady_us, now.wall_ms());
         let others = self.cluster.nodes().map(|node| node.id).filter(|id| *id != self.id);
         let others: Vec<NodeId> = others.collect();
-        self.moments.tick(now.steady_us);
+        self.counter_history.tick(now.steady_us);
         // A dot with counter 0 still covers all earlier incarnations.
-        let named = self.identity.last_dot();
-        if let Some(last) = named {
-            self.moments.note(now.steady_us, last);
+        let last_dot = self.identity.last_dot();
+        if let Some(last) = last_dot {
+            self.counter_history.record(now.steady_us, last);
         }
         for node in &others {
             let (birth, steady_us, wall_ms) =
                 (self.identity.process(), now.steady_us, now.wall_ms());
-            let beat = Heartbeat { birth, wall_ms, steady_us, named };
+            let beat = Heartbeat { birth, wall_ms, steady_us, named: last_dot };
             self.send_control(*node, &Control::Heartbeat(beat), actions);
         }
-        self.say_adopted(actions);
+        self.report_epoch(actions);
         if let Some(gossip) = &mut self.gossip
             && gossip.is_alone()
         {
-            let wanted = others.iter().flat_map(|node| gossip.announce(*node)).collect();
-            self.carry_out_gossip(now, wanted, actions);
+            let gossip_actions = others.iter().flat_map(|node| gossip.announce(*node)).collect();
+            self.apply_gossip_actions(now, gossip_actions, actions);
         }
     }
 
-    pub(super) fn carry_out_gossip(
+    pub(super) fn apply_gossip_actions(
         &mut self,
         now: Now,
-        wanted: Vec<GossipAction>,
+        gossip_actions: Vec<GossipAction>,
         actions: &mut Vec<Action>,
     ) {
-        for action in wanted {
+        for action in gossip_actions {
             match action {
                 GossipAction::Send(to, packet) => {
                     self.send_control(to, &Control::Gossip(packet), actions);

@@ -23,44 +23,44 @@
 
 mod control;
 mod journal;
-mod laggards;
+mod lagging_peers;
 
 use crate::base::budget::Budgets;
-use crate::base::chunk::Chunk;
+use crate::base::arena::BytesArena;
 use crate::base::coding::take_varint;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::{Cluster, Command, Phase};
 use crate::engine::{
-    Action, DirectReads, Engine, Identity, Level, Now, Read, Refusal, Request, RequestId, Scope,
+    Action, DirectReads, Engine, Identity, Level, Now, Read, RequestError, Request, RequestId, EngineContext,
     Ticket, Timers, Write,
 };
-use crate::membership::{Gossip, GossipTimer, HEARTBEAT_US, Moments, Peers};
+use crate::membership::{Gossip, GossipTimer, HEARTBEAT_US, CounterHistory, Peers};
 use crate::store::{Call, Change, Reply, Span, StoreError, Table};
 use crate::version::Incarnation;
 use bytes::{Buf, Bytes};
 use control::Control;
 use journal::Journal;
-use laggards::Laggards;
+use lagging_peers::LaggingPeers;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// The origin of incarnation numbers, in Unix seconds: the start of 2026. Small numbers keep
 /// records short.
-const BIRTHS_SINCE_S: u64 = 1_767_225_600;
+const INCARNATION_ORIGIN_S: u64 = 1_767_225_600;
 /// Maximum number of deferred messages from newer epochs. Further messages are dropped, and their
 /// senders retransmit them.
-const WAITING_COUNT_MAX: usize = 1024;
+const DEFERRED_COUNT_MAX: usize = 1024;
 /// Maximum total size of the deferred messages, not counting the last one.
-const WAITING_BYTES_MAX: usize = 16 << 20;
+const DEFERRED_BYTES_MAX: usize = 16 << 20;
 
-const BIRTH_KEY: &[u8] = b"birth";
+const INCARNATION_KEY: &[u8] = b"birth";
 
 /// Tokens for the node's own store calls and timers.
 const LOAD: u64 = 1;
-const BORN: u64 = 2;
-const BEAT: u64 = 3;
-const SAVED: u64 = 4;
+const INCARNATION: u64 = 2;
+const HEARTBEAT: u64 = 3;
+const SAVE: u64 = 4;
 const GOSSIP: u64 = 1 << 32;
 
 /// An input to [`Node::step`].
@@ -96,10 +96,10 @@ pub enum Event {
 }
 
 /// A function that creates a replication engine by name. It returns `None` for an unknown name.
-pub type MakeEngine = fn(&str) -> Option<Box<dyn Engine + Send>>;
+pub type EngineFactory = fn(&str) -> Option<Box<dyn Engine + Send>>;
 
 /// Creates one of the built-in engines, `quorum` or `local`. Returns `None` for any other name.
-pub fn make_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
+pub fn create_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
     match name {
         "quorum" => Some(Box::new(crate::quorum::Quorum::new())),
         "local" => Some(Box::new(crate::local::Local::new())),
@@ -111,17 +111,17 @@ pub fn make_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
 pub struct Node {
     id: NodeId,
     seed: u64,
-    make: MakeEngine,
+    engine_factory: EngineFactory,
     identity: Identity,
     /// The latest incarnation number.
-    birth: u64,
+    incarnation_number: u64,
     cluster: Cluster,
     /// The state that the engines were last notified of.
     announced: Cluster,
     journal: Journal,
     engines: BTreeMap<KeyspaceId, Box<dyn Engine + Send>>,
     peers: Peers,
-    moments: Moments,
+    counter_history: CounterHistory,
     gossip: Option<Gossip>,
     gossip_timers: BTreeMap<u64, GossipTimer>,
     gossip_count: u64,
@@ -129,31 +129,31 @@ pub struct Node {
     down: BTreeSet<NodeId>,
     timers: Timers,
     /// Messages from newer epochs, held until this node learns their epoch.
-    waiting: VecDeque<(NodeId, Bytes)>,
+    deferred: VecDeque<(NodeId, Bytes)>,
     /// The state loaded from the store and the newest state received, held until the first
     /// incarnation starts.
-    early: [Option<Cluster>; 2],
+    startup_states: [Option<Cluster>; 2],
     /// Dropped keyspaces whose data has not been deleted from the store yet.
     dropped: Vec<KeyspaceId>,
     /// The write of the cluster state that is in flight, if any.
-    saving: Option<Saving>,
+    pending_save: Option<PendingSave>,
     /// Whether the cluster state must be saved again after that write.
     is_unsaved: bool,
     /// The newest epoch that has been written to the store.
-    saved: Epoch,
+    saved_epoch: Epoch,
     /// The newest epoch that this node may report as adopted. It was synced to disk, or its sync
     /// failed because the disk was full.
-    kept: Epoch,
-    laggards: Laggards,
+    synced_epoch: Epoch,
+    lagging_peers: LaggingPeers,
     is_loaded: bool,
-    is_being_born: bool,
-    chunk: Chunk,
+    is_starting_incarnation: bool,
+    arena: BytesArena,
     budgets: Budgets,
 }
 
 /// A write of the cluster state that is in flight.
 #[derive(Clone, Copy, Debug)]
-struct Saving {
+struct PendingSave {
     epoch: Epoch,
     is_synced: bool,
     /// The number of dropped keyspaces whose data this write deletes.
@@ -172,37 +172,37 @@ impl std::fmt::Debug for Node {
 impl Node {
     /// Creates the node for a newly started process. The first step begins loading its state from
     /// the store. `seed` seeds the random choice of gossip targets.
-    pub fn new(id: NodeId, seed: u64, make: MakeEngine) -> Node {
+    pub fn new(id: NodeId, seed: u64, engine_factory: EngineFactory) -> Node {
         let mut timers = Timers::default();
         timers.set(0, Ticket { keyspace: None, token: LOAD });
         Node {
             id,
             seed,
-            make,
+            engine_factory,
             identity: Identity::default(),
-            birth: 0,
+            incarnation_number: 0,
             cluster: Cluster::default(),
             announced: Cluster::default(),
             journal: Journal::default(),
             engines: BTreeMap::new(),
             peers: Peers::default(),
-            moments: Moments::default(),
+            counter_history: CounterHistory::default(),
             gossip: None,
             gossip_timers: BTreeMap::new(),
             gossip_count: 0,
             down: BTreeSet::new(),
             timers,
-            waiting: VecDeque::new(),
-            early: [None, None],
+            deferred: VecDeque::new(),
+            startup_states: [None, None],
             dropped: Vec::new(),
-            saving: None,
+            pending_save: None,
             is_unsaved: false,
-            saved: Epoch(0),
-            kept: Epoch(0),
-            laggards: Laggards::default(),
+            saved_epoch: Epoch(0),
+            synced_epoch: Epoch(0),
+            lagging_peers: LaggingPeers::default(),
             is_loaded: false,
-            is_being_born: false,
-            chunk: Chunk::default(),
+            is_starting_incarnation: false,
+            arena: BytesArena::default(),
             budgets: Budgets::default(),
         }
     }
@@ -230,7 +230,7 @@ impl Node {
 
     /// Returns whether the node and the engines of all its keyspaces have loaded their state.
     pub fn is_ready(&self) -> bool {
-        self.was_born() && self.engines.values().all(|engine| engine.has_started())
+        self.has_started() && self.engines.values().all(|engine| engine.has_started())
     }
 
     /// Returns the nodes that gossip has declared down, or that have timed out without sending this
@@ -285,25 +285,25 @@ impl Node {
             }
             Event::Message { from, message } => self.receive(now, from, message, actions),
             Event::Stored { ticket: Ticket { keyspace: None, token }, reply } => {
-                self.loaded(now, token, reply, actions);
+                self.on_store_reply(now, token, reply, actions);
             }
             Event::Stored { ticket: Ticket { keyspace: Some(id), token }, reply } => {
-                self.with(now, id, actions, |engine, scope| engine.stored(scope, token, reply));
+                self.with_engine(now, id, actions, |engine, scope| engine.stored(scope, token, reply));
             }
             Event::Cluster(cluster) => self.adopt(now, cluster, actions),
             Event::Time => {}
         }
         while let Some(ticket) = self.timers.take_due(now.steady_us) {
             match ticket.keyspace {
-                Some(id) => self.with(now, id, actions, |engine, scope| {
+                Some(id) => self.with_engine(now, id, actions, |engine, scope| {
                     engine.wake(scope, ticket.token);
                 }),
                 None => self.wake(now, ticket.token, actions),
             }
         }
-        if self.is_loaded && !self.is_being_born && self.identity.incarnation().is_none() {
+        if self.is_loaded && !self.is_starting_incarnation && self.identity.incarnation().is_none() {
             // An engine has ended the current incarnation.
-            self.be_born(now, actions);
+            self.start_incarnation(now, actions);
         }
     }
 
@@ -315,20 +315,20 @@ impl Node {
         mut request: Request,
         actions: &mut Vec<Action>,
     ) {
-        let mut refuse = |refusal| {
-            let answer = crate::engine::Answer::Refused(refusal);
-            actions.push(Action::Answer { request: id, answer });
+        let mut reject = |error| {
+            let response = crate::engine::Response::Refused(error);
+            actions.push(Action::Answer { request: id, answer: response });
         };
         // Only the first incarnation is required here. Later ones affect only the assignment of
         // dots, so the node keeps serving between them.
-        if !self.was_born() {
-            return refuse(Refusal::Overloaded { retry_after_ms: 50 });
+        if !self.has_started() {
+            return reject(RequestError::Overloaded { retry_after_ms: 50 });
         }
-        if let Err(refusal) = request.check() {
-            return refuse(refusal);
+        if let Err(error) = request.check() {
+            return reject(error);
         }
         if matches!(&request, Request::Write(Write { taken: Some(_), .. })) {
-            return refuse(Refusal::invalid("the write's `taken` field is reserved for nodes; leave it unset"));
+            return reject(RequestError::invalid("the write's `taken` field is reserved for nodes; leave it unset"));
         }
         let Some(engine) = self.engines.get(&keyspace) else {
             let detail = match self.cluster.keyspace(keyspace) {
@@ -338,24 +338,24 @@ impl Node {
                 ),
                 Err(_) => format!("keyspace {keyspace} is not known on this node"),
             };
-            return refuse(Refusal::invalid(detail));
+            return reject(RequestError::invalid(detail));
         };
-        let can = engine.capabilities();
+        let capabilities = engine.capabilities();
         let (level, has_context, is_scan) = match &request {
             Request::Write(write) => {
                 (write.level, write.entries.iter().any(|entry| entry.seen.is_some()), false)
             }
             Request::Read(read) => {
-                (read.level, false, matches!(read.what, crate::engine::What::Span { .. }))
+                (read.level, false, matches!(read.what, crate::engine::ReadTarget::Span { .. }))
             }
         };
         let missing = match level {
-            Level::Linearizable if !can.linearizable => Some("linearizable reads and writes"),
-            Level::LocalQuorum | Level::EachQuorum if !can.datacenters => {
+            Level::Linearizable if !capabilities.linearizable => Some("linearizable reads and writes"),
+            Level::LocalQuorum | Level::EachQuorum if !capabilities.datacenters => {
                 Some("datacenter-aware consistency levels")
             }
-            _ if has_context && !can.siblings => Some("contexts"),
-            _ if is_scan && !can.scans => Some("scans"),
+            _ if has_context && !capabilities.siblings => Some("contexts"),
+            _ if is_scan && !capabilities.scans => Some("scans"),
             _ => None,
         };
         if let Some(missing) = missing {
@@ -363,7 +363,7 @@ impl Node {
             let name = settings.map_or("", |settings| &settings.engine);
             let detail =
                 format!("the replication engine {name:?} of this keyspace does not support {missing}");
-            return refuse(Refusal::invalid(detail));
+            return reject(RequestError::invalid(detail));
         }
         let retry_ms = self.cluster.keyspace(keyspace).map_or(0, |it| it.settings().retry_ms);
         let (Request::Write(Write { timeout_ms, .. }) | Request::Read(Read { timeout_ms, .. })) =
@@ -371,37 +371,37 @@ impl Node {
         // The protocol assumes that no message of a request is in flight for longer than
         // `retry_ms`.
         *timeout_ms = (*timeout_ms).min(retry_ms);
-        self.with(now, keyspace, actions, |engine, scope| engine.request(scope, id, request));
+        self.with_engine(now, keyspace, actions, |engine, scope| engine.request(scope, id, request));
     }
 
-    fn was_born(&self) -> bool {
+    fn has_started(&self) -> bool {
         self.identity.process() != 0
     }
 
     /// Runs `step` on the engine of keyspace `id`, if there is one.
-    fn with(
+    fn with_engine(
         &mut self,
         now: Now,
         id: KeyspaceId,
         actions: &mut Vec<Action>,
-        step: impl FnOnce(&mut dyn Engine, &mut Scope<'_>),
+        step: impl FnOnce(&mut dyn Engine, &mut EngineContext<'_>),
     ) {
         let Some(engine) = self.engines.get_mut(&id) else { return };
         let keyspace = self.cluster.keyspace(id).expect("an engine is removed together with its keyspace");
-        let mut scope = Scope {
+        let mut scope = EngineContext {
             now,
             node: self.id,
             id,
             cluster: &self.cluster,
             peers: &self.peers,
             identity: &mut self.identity,
-            moments: &mut self.moments,
+            moments: &mut self.counter_history,
             keyspace,
-            saved: self.saved,
-            kept: self.kept,
+            saved_epoch: self.saved_epoch,
+            synced_epoch: self.synced_epoch,
             timers: &mut self.timers,
             budgets: &self.budgets,
-            chunk: &mut self.chunk,
+            arena: &mut self.arena,
             actions,
         };
         step(&mut **engine, &mut scope);
@@ -421,27 +421,27 @@ impl Node {
             return self.receive_control(now, from, epoch, &message[envelope_bytes..], actions);
         }
         if epoch > self.cluster.epoch() {
-            let waiting_bytes: usize = self.waiting.iter().map(|(_, message)| message.len()).sum();
-            if self.waiting.len() < WAITING_COUNT_MAX && waiting_bytes < WAITING_BYTES_MAX {
-                self.waiting.push_back((from, message));
+            let deferred_bytes: usize = self.deferred.iter().map(|(_, message)| message.len()).sum();
+            if self.deferred.len() < DEFERRED_COUNT_MAX && deferred_bytes < DEFERRED_BYTES_MAX {
+                self.deferred.push_back((from, message));
             }
             return self.send_control(from, &Control::Behind, actions);
         }
         if epoch < self.cluster.epoch() {
-            self.tell(now, from, epoch, actions);
+            self.send_cluster_state(now, from, epoch, actions);
         }
         message.advance(envelope_bytes);
-        self.with(now, keyspace, actions, |engine, scope| {
+        self.with_engine(now, keyspace, actions, |engine, scope| {
             engine.receive(scope, from, epoch, message);
         });
     }
 
     /// Adopts `cluster` unless it is older than the current state, and updates the engines.
     fn adopt(&mut self, now: Now, cluster: Cluster, actions: &mut Vec<Action>) {
-        if !self.was_born() {
+        if !self.has_started() {
             // Defer this state until the saved one has been adopted. Comparing the two reveals the
             // keyspaces that were dropped in between.
-            let newest = &mut self.early[1];
+            let newest = &mut self.startup_states[1];
             if newest.as_ref().is_none_or(|newest| newest.epoch() <= cluster.epoch()) {
                 *newest = Some(cluster);
             }
@@ -454,10 +454,10 @@ impl Node {
             }
             return;
         }
-        let gone = self.cluster.keyspaces().map(|(id, _)| id);
-        let gone: Vec<KeyspaceId> = gone.filter(|id| cluster.keyspace(*id).is_err()).collect();
-        for id in gone {
-            self.with(now, id, actions, |engine, scope| engine.dropped(scope));
+        let dropped = self.cluster.keyspaces().map(|(id, _)| id);
+        let dropped: Vec<KeyspaceId> = dropped.filter(|id| cluster.keyspace(*id).is_err()).collect();
+        for id in dropped {
+            self.with_engine(now, id, actions, |engine, scope| engine.dropped(scope));
             self.engines.remove(&id);
             self.dropped.push(id);
         }
@@ -467,18 +467,18 @@ impl Node {
         for node in self.cluster.nodes().filter(|node| node.id != self.id) {
             self.peers.expect(node.id, now.steady_us);
         }
-        self.match_engines(now, actions);
+        self.start_new_engines(now, actions);
         let ids: Vec<KeyspaceId> = self.engines.keys().copied().collect();
         let before = std::mem::replace(&mut self.announced, self.cluster.clone());
         let has_same_nodes = before.nodes == self.cluster.nodes;
         for id in ids {
             let is_unchanged = has_same_nodes && self.cluster.has_same_keyspace(&before, id);
-            self.with(now, id, actions, |engine, scope| match is_unchanged {
+            self.with_engine(now, id, actions, |engine, scope| match is_unchanged {
                 true => engine.other_keyspace_changed(scope),
                 false => engine.cluster_changed(scope),
             });
         }
-        for (from, message) in std::mem::take(&mut self.waiting) {
+        for (from, message) in std::mem::take(&mut self.deferred) {
             self.receive(now, from, message, actions);
         }
     }
@@ -487,7 +487,7 @@ impl Node {
     /// a crash before that write, the node loads the old state and repeats the deletion.
     fn save(&mut self, actions: &mut Vec<Action>) {
         self.is_unsaved = true;
-        if self.saving.is_some() {
+        if self.pending_save.is_some() {
             return;
         }
         self.is_unsaved = false;
@@ -500,25 +500,25 @@ impl Node {
             changes.extend(saved.map(|span| Change::DeleteSpan(Table::System, span)));
         }
         let (epoch, is_synced) = (self.cluster.epoch(), self.cluster.is_moving());
-        self.saving = Some(Saving { epoch, is_synced, dropped_count: self.dropped.len() });
-        self.ask_store(SAVED, Call::Write { changes, is_synced }, actions);
+        self.pending_save = Some(PendingSave { epoch, is_synced, dropped_count: self.dropped.len() });
+        self.call_store(SAVE, Call::Write { changes, is_synced }, actions);
     }
 
     /// Creates and starts an engine for each keyspace that has none.
-    fn match_engines(&mut self, now: Now, actions: &mut Vec<Action>) {
+    fn start_new_engines(&mut self, now: Now, actions: &mut Vec<Action>) {
         let new = self.cluster.keyspaces().filter(|(id, _)| !self.engines.contains_key(id));
         let new =
-            new.filter_map(|(id, keyspace)| Some((id, (self.make)(&keyspace.settings().engine)?)));
+            new.filter_map(|(id, keyspace)| Some((id, (self.engine_factory)(&keyspace.settings().engine)?)));
         let new: Vec<(KeyspaceId, Box<dyn Engine + Send>)> = new.collect();
         for (id, engine) in new {
             self.engines.insert(id, engine);
-            self.with(now, id, actions, |engine, scope| engine.start(scope));
+            self.with_engine(now, id, actions, |engine, scope| engine.start(scope));
         }
     }
 
     /// Returns whether this node is an old replica of a tablet that switched at or before `epoch`.
     /// Such a migration waits for this node to adopt the epoch.
-    fn is_waited_for(&self, epoch: Epoch) -> bool {
+    fn is_adoption_awaited(&self, epoch: Epoch) -> bool {
         let mut tablets = self.cluster.keyspaces().flat_map(|(_, keyspace)| keyspace.moving());
         tablets.any(|tablet| {
             tablet.phase() == Phase::Switched
@@ -531,13 +531,13 @@ impl Node {
     ///
     /// The epoch must be synced first. Otherwise this node could restart with an older epoch and
     /// serve reads of a tablet whose writes now go elsewhere.
-    fn say_adopted(&mut self, actions: &mut Vec<Action>) {
-        if self.is_waited_for(self.kept) {
-            actions.push(Action::Propose(Command::Adopted { node: self.id, epoch: self.kept }));
+    fn report_epoch(&mut self, actions: &mut Vec<Action>) {
+        if self.is_adoption_awaited(self.synced_epoch) {
+            actions.push(Action::Propose(Command::Adopted { node: self.id, epoch: self.synced_epoch }));
         }
     }
 
-    fn ask_store(&mut self, token: u64, call: Call, actions: &mut Vec<Action>) {
+    fn call_store(&mut self, token: u64, call: Call, actions: &mut Vec<Action>) {
         actions.push(Action::Store { ticket: Ticket { keyspace: None, token }, call });
     }
 
@@ -546,7 +546,7 @@ impl Node {
     }
 
     /// Handles the reply to one of the node's own store calls.
-    fn loaded(
+    fn on_store_reply(
         &mut self,
         now: Now,
         token: u64,
@@ -555,46 +555,46 @@ impl Node {
     ) {
         match (token, reply) {
             (LOAD, Ok(Reply::Values(values))) => {
-                let word = |value: &Bytes| Some(u64::from_le_bytes(value[..].try_into().ok()?));
-                self.birth = values.iter().flatten().find_map(word).unwrap_or(0);
-                self.ask_store(LOAD, Journal::load_call(), actions);
+                let decode_u64 = |value: &Bytes| Some(u64::from_le_bytes(value[..].try_into().ok()?));
+                self.incarnation_number = values.iter().flatten().find_map(decode_u64).unwrap_or(0);
+                self.call_store(LOAD, Journal::load_call(), actions);
             }
             (LOAD, Ok(Reply::Page { entries, .. })) => {
                 self.is_loaded = true;
-                self.early[0] = self.journal.load(&entries);
-                self.be_born(now, actions);
+                self.startup_states[0] = self.journal.load(&entries);
+                self.start_incarnation(now, actions);
             }
             // The store may recover, so retry. The node serves no requests until then.
             (LOAD, _) => self.set_timer(now.steady_us + HEARTBEAT_US, LOAD),
-            (BORN, Ok(_)) => {
-                let incarnation = Incarnation { node: self.id, birth: self.birth };
+            (INCARNATION, Ok(_)) => {
+                let incarnation = Incarnation { node: self.id, birth: self.incarnation_number };
                 self.identity.begin(incarnation);
-                self.is_being_born = false;
+                self.is_starting_incarnation = false;
                 if self.gossip.is_none() {
                     self.gossip = Some(Gossip::new(incarnation, self.seed));
-                    self.set_timer(now.steady_us, BEAT);
-                    for cluster in std::mem::take(&mut self.early).into_iter().flatten() {
+                    self.set_timer(now.steady_us, HEARTBEAT);
+                    for cluster in std::mem::take(&mut self.startup_states).into_iter().flatten() {
                         self.adopt(now, cluster, actions);
                     }
                 }
             }
-            (BORN, Err(_)) => self.set_timer(now.steady_us + HEARTBEAT_US, BORN),
-            (SAVED, reply) => {
-                let Some(Saving { epoch, is_synced, dropped_count }) = self.saving.take() else {
+            (INCARNATION, Err(_)) => self.set_timer(now.steady_us + HEARTBEAT_US, INCARNATION),
+            (SAVE, reply) => {
+                let Some(PendingSave { epoch, is_synced, dropped_count }) = self.pending_save.take() else {
                     return;
                 };
                 // Do not wait for a full disk: it gains space only when tablets migrate away, which
                 // needs this report.
                 if is_synced && matches!(reply, Ok(_) | Err(StoreError::NoSpace)) {
-                    self.kept = epoch;
-                    self.say_adopted(actions);
+                    self.synced_epoch = epoch;
+                    self.report_epoch(actions);
                 }
                 if reply.is_err() {
                     self.journal.write_failed();
                     self.is_unsaved = true;
-                    return self.set_timer(now.steady_us + HEARTBEAT_US, SAVED);
+                    return self.set_timer(now.steady_us + HEARTBEAT_US, SAVE);
                 }
-                self.saved = epoch;
+                self.saved_epoch = epoch;
                 self.dropped.drain(..dropped_count);
                 if self.is_unsaved {
                     self.save(actions);
@@ -606,38 +606,38 @@ impl Node {
 
     /// Picks the next incarnation number and syncs it to disk. The incarnation starts when the
     /// write completes.
-    fn be_born(&mut self, now: Now, actions: &mut Vec<Action>) {
-        let seconds = (now.wall_ms() / 1000).saturating_sub(BIRTHS_SINCE_S);
-        self.birth = match planted(Bug::BirthReused) {
-            true => self.birth.max(1),
-            false => seconds.max(self.birth + 1),
+    fn start_incarnation(&mut self, now: Now, actions: &mut Vec<Action>) {
+        let seconds = (now.wall_ms() / 1000).saturating_sub(INCARNATION_ORIGIN_S);
+        self.incarnation_number = match planted(Bug::IncarnationReused) {
+            true => self.incarnation_number.max(1),
+            false => seconds.max(self.incarnation_number + 1),
         };
-        self.is_being_born = true;
-        self.write_birth(actions);
+        self.is_starting_incarnation = true;
+        self.write_incarnation(actions);
     }
 
-    fn write_birth(&mut self, actions: &mut Vec<Action>) {
-        let birth = Bytes::copy_from_slice(&self.birth.to_le_bytes());
-        let changes = vec![Change::Put(Table::System, Bytes::from_static(BIRTH_KEY), birth)];
-        self.ask_store(BORN, Call::Write { changes, is_synced: true }, actions);
+    fn write_incarnation(&mut self, actions: &mut Vec<Action>) {
+        let number = Bytes::copy_from_slice(&self.incarnation_number.to_le_bytes());
+        let changes = vec![Change::Put(Table::System, Bytes::from_static(INCARNATION_KEY), number)];
+        self.call_store(INCARNATION, Call::Write { changes, is_synced: true }, actions);
     }
 
     fn wake(&mut self, now: Now, token: u64, actions: &mut Vec<Action>) {
         match token {
             // A point read, because a store may keep the number elsewhere while its disk is full.
             LOAD => {
-                let keys = [Bytes::from_static(BIRTH_KEY)].into_iter().collect();
-                self.ask_store(LOAD, Call::Read(Table::System, keys), actions);
+                let keys = [Bytes::from_static(INCARNATION_KEY)].into_iter().collect();
+                self.call_store(LOAD, Call::Read(Table::System, keys), actions);
             }
-            BORN => self.write_birth(actions),
-            BEAT => self.beat(now, actions),
-            SAVED if self.is_unsaved => self.save(actions),
-            SAVED => {}
+            INCARNATION => self.write_incarnation(actions),
+            HEARTBEAT => self.on_heartbeat_timer(now, actions),
+            SAVE if self.is_unsaved => self.save(actions),
+            SAVE => {}
             _ => {
                 let timer = self.gossip_timers.remove(&token);
                 if let (Some(gossip), Some(timer)) = (&mut self.gossip, timer) {
-                    let wanted = gossip.wake(timer);
-                    self.carry_out_gossip(now, wanted, actions);
+                    let gossip_actions = gossip.wake(timer);
+                    self.apply_gossip_actions(now, gossip_actions, actions);
                 }
             }
         }

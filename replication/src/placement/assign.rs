@@ -39,16 +39,16 @@
 //! A candidate's hash is divided by its weight, as in rendezvous hashing (Thaler and Ravishankar,
 //! 1998), so that heavier nodes come early for more tablets.
 
-use super::fair::Fair;
+use super::fair_share::FairShare;
 use super::flow::Network;
-use super::zones::{Bounds, Member, Zones};
+use super::zones::{Bounds, WeightedNode, Zones};
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::token::Tablets;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Returns a hash of `tablet` and `salt` that is the same on every platform.
-pub(super) fn scatter(tablet: TabletId, salt: u64) -> u64 {
+pub(super) fn tablet_hash(tablet: TabletId, salt: u64) -> u64 {
     let mut bytes = [0; 12];
     bytes[..4].copy_from_slice(&tablet.0.to_le_bytes());
     bytes[4..].copy_from_slice(&salt.to_le_bytes());
@@ -56,9 +56,9 @@ pub(super) fn scatter(tablet: TabletId, salt: u64) -> u64 {
 }
 
 /// Returns all tablets in a deterministic pseudorandom order.
-pub(super) fn scattered(tablets: Tablets) -> Vec<TabletId> {
+pub(super) fn shuffled_tablets(tablets: Tablets) -> Vec<TabletId> {
     let mut order: Vec<TabletId> = tablets.all().collect();
-    order.sort_by_cached_key(|&tablet| scatter(tablet, u64::MAX));
+    order.sort_by_cached_key(|&tablet| tablet_hash(tablet, u64::MAX));
     order
 }
 
@@ -92,13 +92,13 @@ impl Vertices {
 /// `before` lists the current replicas of each tablet, and is empty for a new keyspace.
 pub(super) fn assign(
     zones: &Zones,
-    shares: &[Fair],
+    shares: &[FairShare],
     tablets: Tablets,
     before: &[&[NodeId]],
 ) -> Vec<Vec<u16>> {
     let vertices = Vertices::new(zones);
     let mut network = Network::new(vertices.count(tablets));
-    let order = scattered(tablets);
+    let order = shuffled_tablets(tablets);
     let mut choices = Vec::with_capacity(order.len());
     for (place, &tablet) in order.iter().enumerate() {
         let held = before.get(tablet.0 as usize).copied().unwrap_or_default();
@@ -118,7 +118,7 @@ pub(super) fn assign(
 
     let mut holders = vec![Vec::new(); order.len()];
     for (tablet, choices) in order.into_iter().zip(choices) {
-        let taken = choices.into_iter().filter(|&(edge, _)| network.carried(edge) == 1);
+        let taken = choices.into_iter().filter(|&(edge, _)| network.flow(edge) == 1);
         holders[tablet.0 as usize] = taken.map(|(_, node)| node).collect();
     }
     holders
@@ -126,8 +126,8 @@ pub(super) fn assign(
 
 /// Returns the rank of `node` for `tablet`: a hash divided by the node's weight. Lower ranks are
 /// tried first.
-fn draw(tablet: TabletId, node: &Member) -> (u64, NodeId) {
-    (scatter(tablet, node.id.0) / u64::from(node.weight), node.id)
+fn rank(tablet: TabletId, node: &WeightedNode) -> (u64, NodeId) {
+    (tablet_hash(tablet, node.id.0) / u64::from(node.weight), node.id)
 }
 
 fn sorted<K: Ord>(indices: Range<usize>, key: impl FnMut(&usize) -> K) -> Vec<usize> {
@@ -148,9 +148,9 @@ fn add_tablet(
     let spare = |bounds: Bounds| bounds.high - bounds.low;
     let first_datacenter = first + 1;
     let first_rack = first_datacenter + zones.datacenters.len();
-    let draws: Vec<(u64, NodeId)> = zones.nodes.iter().map(|node| draw(tablet, node)).collect();
+    let ranks: Vec<(u64, NodeId)> = zones.nodes.iter().map(|node| rank(tablet, node)).collect();
     // A zone has the best rank of its nodes.
-    let of_rack = |&rack: &usize| zones.racks[rack].nodes.clone().map(|node| draws[node]).min();
+    let of_rack = |&rack: &usize| zones.racks[rack].nodes.clone().map(|node| ranks[node]).min();
     let of_datacenter = |&datacenter: &usize| {
         zones.datacenters[datacenter].racks.clone().map(|rack| of_rack(&rack)).min()
     };
@@ -159,35 +159,35 @@ fn add_tablet(
     for datacenter in sorted(0..zones.datacenters.len(), of_datacenter) {
         let at = first_datacenter + datacenter;
         let datacenter = &zones.datacenters[datacenter];
-        let mut owed = datacenter.bounds.low;
-        free -= owed;
+        let mut unassigned_low = datacenter.bounds.low;
+        free -= unassigned_low;
         for rack in sorted(datacenter.racks.clone(), of_rack) {
             let below = first_rack + rack;
             let rack = &zones.racks[rack];
-            network.edge(Vertices::SOURCE, below, rack.bounds.low, 0);
-            network.edge(at, below, spare(rack.bounds), 0);
-            owed -= rack.bounds.low;
-            for node in sorted(rack.nodes.clone(), |&node| draws[node]) {
-                let edge = network.edge(below, Vertices::FIRST_NODE + node, 1, costs[node]);
+            network.add_edge(Vertices::SOURCE, below, rack.bounds.low, 0);
+            network.add_edge(at, below, spare(rack.bounds), 0);
+            unassigned_low -= rack.bounds.low;
+            for node in sorted(rack.nodes.clone(), |&node| ranks[node]) {
+                let edge = network.add_edge(below, Vertices::FIRST_NODE + node, 1, costs[node]);
                 choices.push((edge, node as u16));
             }
         }
-        network.edge(Vertices::SOURCE, at, owed, 0);
-        network.edge(first, at, spare(datacenter.bounds), 0);
+        network.add_edge(Vertices::SOURCE, at, unassigned_low, 0);
+        network.add_edge(first, at, spare(datacenter.bounds), 0);
     }
-    network.edge(Vertices::SOURCE, first, free, 0);
+    network.add_edge(Vertices::SOURCE, first, free, 0);
     choices
 }
 
 /// Adds the edges that limit each node to its fair share, rounded down or up.
-fn add_shares(network: &mut Network, shares: &[Fair], replica_count: u64) {
+fn add_shares(network: &mut Network, shares: &[FairShare], replica_count: u64) {
     let mut spare = replica_count;
     for (index, share) in shares.iter().enumerate() {
         let node = Vertices::FIRST_NODE + index;
-        network.edge(node, Vertices::SINK, share.floor(), 0);
-        network.edge(node, Vertices::SPARE, share.ceil() - share.floor(), 0);
+        network.add_edge(node, Vertices::SINK, share.floor(), 0);
+        network.add_edge(node, Vertices::SPARE, share.ceil() - share.floor(), 0);
         spare -= u64::from(share.floor());
     }
     // The cast is safe because `spare` is less than the number of nodes.
-    network.edge(Vertices::SPARE, Vertices::SINK, spare as u32, 0);
+    network.add_edge(Vertices::SPARE, Vertices::SINK, spare as u32, 0);
 }

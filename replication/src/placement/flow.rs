@@ -24,13 +24,13 @@ pub(super) struct Network {
     /// is its reverse.
     heads: Vec<u32>,
     /// The residual capacity of each residual edge.
-    room: Vec<u32>,
+    residual: Vec<u32>,
     /// The cost of each added edge.
     costs: Vec<i8>,
     /// The adjacency index: the edges out of vertex `v` are `outgoing[starts[v]..starts[v + 1]]`.
     starts: Vec<u32>,
-    leaving: Vec<u32>,
-    prices: Vec<i32>,
+    outgoing: Vec<u32>,
+    potentials: Vec<i32>,
     levels: Vec<u32>,
     /// For each vertex, the position of the next edge to try in the current blocking flow.
     cursors: Vec<u32>,
@@ -41,11 +41,11 @@ impl Network {
         Network {
             vertex_count,
             heads: Vec::new(),
-            room: Vec::new(),
+            residual: Vec::new(),
             costs: Vec::new(),
             starts: Vec::new(),
-            leaving: Vec::new(),
-            prices: Vec::new(),
+            outgoing: Vec::new(),
+            potentials: Vec::new(),
             levels: Vec::new(),
             cursors: Vec::new(),
         }
@@ -53,37 +53,37 @@ impl Network {
 
     /// Adds an edge and returns its index. An edge of capacity 0 has an index too, but never
     /// carries flow.
-    pub(super) fn edge(&mut self, tail: usize, head: usize, capacity: u32, cost: i8) -> usize {
+    pub(super) fn add_edge(&mut self, tail: usize, head: usize, capacity: u32, cost: i8) -> usize {
         debug_assert!(cost >= 0 && tail < self.vertex_count && head < self.vertex_count);
         self.heads.push(head as u32);
         self.heads.push(tail as u32);
-        self.room.push(capacity);
-        self.room.push(0);
+        self.residual.push(capacity);
+        self.residual.push(0);
         self.costs.push(cost);
         self.costs.len() - 1
     }
 
     /// Returns the flow on an added edge.
-    pub(super) fn carried(&self, edge: usize) -> u32 {
-        self.room[2 * edge + 1]
+    pub(super) fn flow(&self, edge: usize) -> u32 {
+        self.residual[2 * edge + 1]
     }
 
     /// Computes a minimum-cost maximum flow from `source` to `sink` and returns its value.
     pub(super) fn run(&mut self, source: usize, sink: usize) -> u64 {
-        self.index();
-        self.prices = vec![0; self.vertex_count];
+        self.build_adjacency();
+        self.potentials = vec![0; self.vertex_count];
         self.levels = vec![UNREACHED; self.vertex_count];
         let mut sent = 0;
-        while self.reprice(source, sink) {
-            while self.relevel(source, sink) {
-                sent += self.block(source, sink);
+        while self.update_potentials(source, sink) {
+            while self.build_levels(source, sink) {
+                sent += self.blocking_flow(source, sink);
             }
         }
         sent
     }
 
     /// Groups the edges by tail vertex, keeping their insertion order.
-    fn index(&mut self) {
+    fn build_adjacency(&mut self) {
         let mut starts = vec![0u32; self.vertex_count + 1];
         let tail = |edge: usize| self.heads[edge ^ 1] as usize;
         for edge in 0..self.heads.len() {
@@ -93,17 +93,17 @@ impl Network {
             starts[vertex + 1] += starts[vertex];
         }
         let mut next = starts.clone();
-        let mut leaving = vec![0u32; self.heads.len()];
+        let mut outgoing = vec![0u32; self.heads.len()];
         for edge in 0..self.heads.len() {
             let slot = &mut next[tail(edge)];
-            leaving[*slot as usize] = edge as u32;
+            outgoing[*slot as usize] = edge as u32;
             *slot += 1;
         }
-        (self.starts, self.leaving) = (starts, leaving);
+        (self.starts, self.outgoing) = (starts, outgoing);
     }
 
     fn edges_of(&self, vertex: usize) -> &[u32] {
-        &self.leaving[self.starts[vertex] as usize..self.starts[vertex + 1] as usize]
+        &self.outgoing[self.starts[vertex] as usize..self.starts[vertex + 1] as usize]
     }
 
     /// Returns the cost of an edge adjusted by the potentials of its ends. It is never negative for
@@ -112,12 +112,12 @@ impl Network {
     fn reduced_cost(&self, tail: usize, edge: usize) -> i32 {
         let cost = i32::from(self.costs[edge / 2]);
         let cost = if edge & 1 == 0 { cost } else { -cost };
-        cost + self.prices[tail] - self.prices[self.heads[edge] as usize]
+        cost + self.potentials[tail] - self.potentials[self.heads[edge] as usize]
     }
 
     /// Raises the potentials so that the shortest paths to the sink have reduced cost 0. Returns
     /// false if the sink is unreachable.
-    fn reprice(&mut self, source: usize, sink: usize) -> bool {
+    fn update_potentials(&mut self, source: usize, sink: usize) -> bool {
         let mut distances = vec![i32::MAX; self.vertex_count];
         let mut buckets = vec![vec![source as u32]];
         distances[source] = 0;
@@ -131,7 +131,7 @@ impl Network {
                 for &edge in self.edges_of(vertex) {
                     let edge = edge as usize;
                     let head = self.heads[edge] as usize;
-                    if self.room[edge] == 0 {
+                    if self.residual[edge] == 0 {
                         continue;
                     }
                     let reduced = self.reduced_cost(vertex, edge);
@@ -153,15 +153,15 @@ impl Network {
         if reached == i32::MAX {
             return false;
         }
-        for (price, distance) in self.prices.iter_mut().zip(distances) {
-            *price += min(distance, reached);
+        for (potential, distance) in self.potentials.iter_mut().zip(distances) {
+            *potential += min(distance, reached);
         }
         true
     }
 
     /// Computes the BFS level of each vertex over the residual edges of reduced cost 0. Returns
     /// false if they do not reach the sink.
-    fn relevel(&mut self, source: usize, sink: usize) -> bool {
+    fn build_levels(&mut self, source: usize, sink: usize) -> bool {
         self.levels.fill(UNREACHED);
         self.levels[source] = 0;
         let mut queue = Vec::with_capacity(self.vertex_count);
@@ -171,9 +171,9 @@ impl Network {
             let vertex = queue[at] as usize;
             at += 1;
             for slot in self.starts[vertex]..self.starts[vertex + 1] {
-                let edge = self.leaving[slot as usize] as usize;
+                let edge = self.outgoing[slot as usize] as usize;
                 let head = self.heads[edge] as usize;
-                if self.room[edge] > 0
+                if self.residual[edge] > 0
                     && self.levels[head] == UNREACHED
                     && self.reduced_cost(vertex, edge) == 0
                 {
@@ -186,7 +186,7 @@ impl Network {
     }
 
     /// Sends a blocking flow through the level graph and returns its value.
-    fn block(&mut self, source: usize, sink: usize) -> u64 {
+    fn blocking_flow(&mut self, source: usize, sink: usize) -> u64 {
         self.cursors.clear();
         self.cursors.extend_from_slice(&self.starts[..self.vertex_count]);
         let mut sent = 0;
@@ -194,11 +194,11 @@ impl Network {
         let mut vertex = source;
         loop {
             if vertex == sink {
-                sent += self.fill(&mut path);
+                sent += self.augment(&mut path);
                 vertex = path.last().map_or(source, |&edge| self.heads[edge as usize] as usize);
                 continue;
             }
-            if let Some(edge) = self.advance(vertex) {
+            if let Some(edge) = self.next_admissible_edge(vertex) {
                 path.push(edge);
                 vertex = self.heads[edge as usize] as usize;
                 continue;
@@ -214,11 +214,11 @@ impl Network {
 
     /// Returns the next edge out of `vertex` that goes up one level and has residual capacity and
     /// reduced cost 0.
-    fn advance(&mut self, vertex: usize) -> Option<u32> {
+    fn next_admissible_edge(&mut self, vertex: usize) -> Option<u32> {
         while self.cursors[vertex] < self.starts[vertex + 1] {
-            let edge = self.leaving[self.cursors[vertex] as usize];
+            let edge = self.outgoing[self.cursors[vertex] as usize];
             let head = self.heads[edge as usize] as usize;
-            if self.room[edge as usize] > 0
+            if self.residual[edge as usize] > 0
                 && self.levels[head] != UNREACHED
                 && self.levels[head] == self.levels[vertex] + 1
                 && self.reduced_cost(vertex, edge as usize) == 0
@@ -232,17 +232,17 @@ impl Network {
 
     /// Sends as much flow as possible along a path from source to sink, and returns the amount.
     /// Truncates the path before its first saturated edge.
-    fn fill(&mut self, path: &mut Vec<u32>) -> u64 {
-        let amount = path.iter().map(|&edge| self.room[edge as usize]).min().unwrap_or(0);
-        let mut whole = path.len();
+    fn augment(&mut self, path: &mut Vec<u32>) -> u64 {
+        let amount = path.iter().map(|&edge| self.residual[edge as usize]).min().unwrap_or(0);
+        let mut unsaturated_len = path.len();
         for (index, &edge) in path.iter().enumerate().rev() {
-            self.room[edge as usize] -= amount;
-            self.room[edge as usize ^ 1] += amount;
-            if self.room[edge as usize] == 0 {
-                whole = index;
+            self.residual[edge as usize] -= amount;
+            self.residual[edge as usize ^ 1] += amount;
+            if self.residual[edge as usize] == 0 {
+                unsaturated_len = index;
             }
         }
-        path.truncate(whole);
+        path.truncate(unsaturated_len);
         u64::from(amount)
     }
 }
@@ -252,20 +252,20 @@ mod tests {
     use super::*;
 
     /// Returns the value and cost of the minimum-cost maximum flow by enumerating all flows.
-    fn by_trying(edges: &[(usize, usize, u32, i8)], vertices: usize) -> (i64, i64) {
+    fn brute_force(edges: &[(usize, usize, u32, i8)], vertices: usize) -> (i64, i64) {
         let mut best = (0, 0);
         let mut flow = vec![0u32; edges.len()];
         loop {
             let mut balance = vec![0i64; vertices];
             let mut cost = 0;
-            for (&(tail, head, _, price), &amount) in edges.iter().zip(&flow) {
+            for (&(tail, head, _, unit_cost), &amount) in edges.iter().zip(&flow) {
                 balance[tail] -= i64::from(amount);
                 balance[head] += i64::from(amount);
-                cost += i64::from(price) * i64::from(amount);
+                cost += i64::from(unit_cost) * i64::from(amount);
             }
             let sent = balance[vertices - 1];
-            let kept = balance[1..vertices - 1].iter().all(|&b| b == 0);
-            if kept && (sent > best.0 || (sent == best.0 && cost < best.1)) {
+            let is_conserved = balance[1..vertices - 1].iter().all(|&b| b == 0);
+            if is_conserved && (sent > best.0 || (sent == best.0 && cost < best.1)) {
                 best = (sent, cost);
             }
             let mut digit = 0;
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flow_is_never_smaller_or_dearer_than_the_best_one() {
+    fn flow_matches_brute_force_optimum() {
         // Compare the value and cost with a brute-force search on small random networks.
         let mut state = 7u64;
         let mut draw = |below: u64| {
@@ -306,12 +306,12 @@ mod tests {
                 .collect();
             let mut network = Network::new(vertices);
             for &(tail, head, capacity, cost) in &edges {
-                network.edge(tail, head, capacity, cost);
+                network.add_edge(tail, head, capacity, cost);
             }
             let sent = network.run(0, vertices - 1) as i64;
             let cost = edges.iter().enumerate();
-            let cost: i64 = cost.map(|(i, e)| i64::from(e.3) * i64::from(network.carried(i))).sum();
-            assert_eq!((sent, cost), by_trying(&edges, vertices), "{edges:?}");
+            let cost: i64 = cost.map(|(i, e)| i64::from(e.3) * i64::from(network.flow(i))).sum();
+            assert_eq!((sent, cost), brute_force(&edges, vertices), "{edges:?}");
             moved += sent;
         }
         assert!(moved > 200, "the random networks carry too little flow to test the solver");

@@ -53,20 +53,20 @@ impl Placement {
         replica_count: u16,
         replicas: Vec<NodeId>,
     ) -> Result<Placement> {
-        let refuse = |detail: String| Err(Error::invalid_setting("placement", detail));
+        let invalid = |detail: String| Err(Error::invalid_setting("placement", detail));
         if replica_count == 0 || replica_count > REPLICA_COUNT_MAX {
-            return refuse(format!(
+            return invalid(format!(
                 "must have 1 to {REPLICA_COUNT_MAX} replicas per tablet, got {replica_count}"
             ));
         }
-        let wanted = u64::from(tablets.count()) * u64::from(replica_count);
-        if replicas.len() as u64 != wanted {
-            return refuse(format!("expected {wanted} node ids, got {}", replicas.len()));
+        let expected = u64::from(tablets.count()) * u64::from(replica_count);
+        if replicas.len() as u64 != expected {
+            return invalid(format!("expected {expected} node ids, got {}", replicas.len()));
         }
         for (tablet, list) in replicas.chunks_exact(usize::from(replica_count)).enumerate() {
-            let twice = |at: &usize| list[..*at].contains(&list[*at]);
-            if let Some(at) = (1..list.len()).find(twice) {
-                return refuse(format!("node {} appears twice in the list of t{tablet}", list[at]));
+            let is_duplicate = |at: &usize| list[..*at].contains(&list[*at]);
+            if let Some(at) = (1..list.len()).find(is_duplicate) {
+                return invalid(format!("node {} appears twice in the list of t{tablet}", list[at]));
             }
         }
         Ok(Placement { tablets, replica_count, replicas })

@@ -84,7 +84,7 @@
 //! ```
 
 mod assign;
-mod fair;
+mod fair_share;
 mod flow;
 mod map;
 mod order;
@@ -94,7 +94,7 @@ mod zones;
 
 pub use map::Placement;
 pub use shares::{Share, Shares};
-pub use zones::{Factor, NODE_COUNT_MAX, Node, REPLICA_COUNT_MAX, WEIGHT_MAX};
+pub use zones::{ReplicationFactor, NODE_COUNT_MAX, Node, REPLICA_COUNT_MAX, WEIGHT_MAX};
 
 use crate::base::error::{Error, Result};
 use crate::base::ids::NodeId;
@@ -110,7 +110,7 @@ pub struct Request<'a> {
     /// The nodes of the cluster, including draining ones (weight 0). Omit removed nodes.
     pub nodes: &'a [Node],
     /// The number of replicas per tablet.
-    pub factor: &'a Factor,
+    pub factor: &'a ReplicationFactor,
     /// The division of the token ring into tablets.
     pub tablets: Tablets,
     /// The current replicas of each tablet, primary first (see [`Placement::holders`]). The lists
@@ -146,7 +146,7 @@ pub fn place(request: &Request<'_>) -> Result<Placement> {
         let detail = format!("must be at most {PAIR_COUNT_MAX}, got {pairs}");
         return Err(Error::invalid_setting("tablets x nodes", detail));
     }
-    let shares = fair::fair_shares(&zones, tablet_count);
+    let shares = fair_share::fair_shares(&zones, tablet_count);
     let holders = assign::assign(&zones, &shares, request.tablets, request.holders);
     let lists = order::preference_lists(&zones, request.tablets, holders, request.holders);
     // `Zones::new` has checked that the count is at most `REPLICA_COUNT_MAX`.

@@ -10,7 +10,7 @@
 //! Among those, the minimum-cost flow keeps the most replicas in their previous position, because a
 //! change of leader causes a pause. Earlier positions take priority.
 
-use super::assign::{scatter, scattered};
+use super::assign::{tablet_hash, shuffled_tablets};
 use super::flow::Network;
 use super::zones::Zones;
 use crate::base::ids::{NodeId, TabletId};
@@ -31,12 +31,12 @@ pub(super) fn preference_lists(
 ) -> Vec<NodeId> {
     let width = zones.replica_count as usize;
     let mut lists = vec![NodeId(0); holders.len() * width];
-    for place in 0..width {
-        let chosen = choose(zones, tablets, &holders, |tablet| {
-            before.get(tablet.0 as usize).and_then(|list| list.get(place).copied())
+    for position in 0..width {
+        let chosen = choose_for_position(zones, tablets, &holders, |tablet| {
+            before.get(tablet.0 as usize).and_then(|list| list.get(position).copied())
         });
         for (tablet, node) in chosen.into_iter().enumerate() {
-            lists[tablet * width + place] = zones.nodes[usize::from(node)].id;
+            lists[tablet * width + position] = zones.nodes[usize::from(node)].id;
             holders[tablet].retain(|&holder| holder != node);
         }
     }
@@ -45,7 +45,7 @@ pub(super) fn preference_lists(
 
 /// Chooses one of each tablet's remaining `holders` for the next position, in proportion to the
 /// number of replicas per node. `before` returns the node that previously had the position.
-fn choose(
+fn choose_for_position(
     zones: &Zones,
     tablets: Tablets,
     holders: &[Vec<u16>],
@@ -56,15 +56,15 @@ fn choose(
     let mut network = Network::new(first_tablet + holders.len());
     let mut held = vec![0u32; node_count];
     let mut choices = Vec::new();
-    for tablet in scattered(tablets) {
+    for tablet in shuffled_tablets(tablets) {
         let index = tablet.0 as usize;
-        network.edge(SOURCE, first_tablet + index, 1, 0);
+        network.add_edge(SOURCE, first_tablet + index, 1, 0);
         let before = before(tablet);
         let mut candidates = holders[index].clone();
         candidates.sort_by_cached_key(|&node| {
             // Use a different salt than `assign`, so that the order is independent of the
             // assignment.
-            scatter(tablet, !zones.nodes[usize::from(node)].id.0)
+            tablet_hash(tablet, !zones.nodes[usize::from(node)].id.0)
         });
         for node in candidates {
             let at = usize::from(node);
@@ -73,19 +73,19 @@ fn choose(
             choices.push((
                 index,
                 node,
-                network.edge(first_tablet + index, FIRST_NODE + at, 1, cost),
+                network.add_edge(first_tablet + index, FIRST_NODE + at, 1, cost),
             ));
         }
     }
-    let left = holders.first().map_or(1, |holders| holders.len() as u32);
+    let remaining = holders.first().map_or(1, |holders| holders.len() as u32);
     let mut spare = holders.len() as u32;
     for (index, held) in held.into_iter().enumerate() {
         let node = FIRST_NODE + index;
-        network.edge(node, SINK, held / left, 0);
-        network.edge(node, SPARE, u32::from(held % left > 0), 0);
-        spare -= held / left;
+        network.add_edge(node, SINK, held / remaining, 0);
+        network.add_edge(node, SPARE, u32::from(held % remaining > 0), 0);
+        spare -= held / remaining;
     }
-    network.edge(SPARE, SINK, spare, 0);
+    network.add_edge(SPARE, SINK, spare, 0);
     let sent = network.run(SOURCE, SINK);
     assert_eq!(
         sent,
@@ -95,7 +95,7 @@ fn choose(
 
     let mut chosen = vec![0; holders.len()];
     for (tablet, node, edge) in choices {
-        if network.carried(edge) == 1 {
+        if network.flow(edge) == 1 {
             chosen[tablet] = node;
         }
     }

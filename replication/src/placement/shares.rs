@@ -1,8 +1,8 @@
 //! A report for operators that compares the replicas each node holds with its fair share.
 
-use super::fair::fair_shares;
+use super::fair_share::fair_shares;
 use super::map::Placement;
-use super::zones::{Factor, Node, Zones};
+use super::zones::{ReplicationFactor, Node, Zones};
 use crate::base::error::Result;
 use crate::base::ids::NodeId;
 use std::collections::HashMap;
@@ -43,7 +43,7 @@ impl Share {
 
     /// Returns whether the placement constraints make the ideal share differ from the share by
     /// weight.
-    pub fn is_bent(&self) -> bool {
+    pub fn is_constrained(&self) -> bool {
         (self.ideal - self.by_weight).abs() > 1e-9 * self.by_weight.max(1.0)
     }
 }
@@ -63,15 +63,15 @@ impl Shares {
     ///
     /// # Errors
     /// The same as [`place`](super::place) returns for invalid `nodes` or `factor`.
-    pub fn of(placement: &Placement, nodes: &[Node], factor: &Factor) -> Result<Shares> {
+    pub fn of(placement: &Placement, nodes: &[Node], factor: &ReplicationFactor) -> Result<Shares> {
         let zones = Zones::new(nodes, factor)?;
         let tablet_count = placement.tablets().count();
         let mut held: HashMap<NodeId, (u32, u32)> = HashMap::new();
         for (_, list) in placement.lists() {
-            for (place, node) in list.iter().enumerate() {
+            for (position, node) in list.iter().enumerate() {
                 let (replicas, primaries) = held.entry(*node).or_default();
                 *replicas += 1;
-                *primaries += u32::from(place == 0);
+                *primaries += u32::from(position == 0);
             }
         }
         let ideals: HashMap<NodeId, f64> = zones
@@ -80,7 +80,7 @@ impl Shares {
             .map(|node| node.id)
             .zip(fair_shares(&zones, tablet_count).into_iter().map(|fair| fair.value()))
             .collect();
-        let by_weight = weight_alone(nodes, factor, tablet_count, &ideals);
+        let by_weight = shares_by_weight(nodes, factor, tablet_count, &ideals);
         let mut shares = Vec::new();
         for node in nodes {
             let (replicas, primaries) = held.remove(&node.id).unwrap_or_default();
@@ -108,23 +108,23 @@ impl Shares {
 
     /// Returns the largest absolute [`Share::error_percent`] among the nodes that should hold data.
     pub fn error_percent_max(&self) -> f64 {
-        let aimed = self.nodes.iter().filter(|share| share.ideal > 0.0);
-        aimed.map(|share| share.error_percent().abs()).fold(0.0, f64::max)
+        let active = self.nodes.iter().filter(|share| share.ideal > 0.0);
+        active.map(|share| share.error_percent().abs()).fold(0.0, f64::max)
     }
 }
 
 /// Returns the share by weight alone of each node in `eligible`. Weights are compared across the
 /// cluster, or within each datacenter if the replication factor is per datacenter.
-fn weight_alone(
+fn shares_by_weight(
     nodes: &[Node],
-    factor: &Factor,
+    factor: &ReplicationFactor,
     tablet_count: u32,
-    able: &HashMap<NodeId, f64>,
+    eligible: &HashMap<NodeId, f64>,
 ) -> HashMap<NodeId, f64> {
     // Returns the group in which weights are compared, and its replication factor.
     let group = |datacenter: &str| match factor {
-        Factor::Total(count) => (String::new(), *count),
-        Factor::PerDatacenter(counts) => {
+        ReplicationFactor::Total(count) => (String::new(), *count),
+        ReplicationFactor::PerDatacenter(counts) => {
             (datacenter.to_owned(), counts.get(datacenter).copied().unwrap_or(0))
         }
     };
@@ -132,19 +132,19 @@ fn weight_alone(
     for node in nodes {
         *weights.entry(group(&node.datacenter).0).or_default() += u64::from(node.weight);
     }
-    let able = nodes.iter().filter(|node| able.contains_key(&node.id));
-    let deserved = able.map(|node| {
+    let eligible = nodes.iter().filter(|node| eligible.contains_key(&node.id));
+    let shares = eligible.map(|node| {
         let (name, count) = group(&node.datacenter);
         let replicas = f64::from(count) * f64::from(tablet_count);
         (node.id, replicas * f64::from(node.weight) / weights[&name] as f64)
     });
-    deserved.collect()
+    shares.collect()
 }
 
 /// Draws a bar for a fraction from 0 to 1, with a resolution of 1/8 character.
-fn bar(part: f64) -> String {
+fn bar(fraction: f64) -> String {
     const EIGHTHS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
-    let eighths = (part.clamp(0.0, 1.0) * (BAR_WIDTH * 8) as f64).round() as usize;
+    let eighths = (fraction.clamp(0.0, 1.0) * (BAR_WIDTH * 8) as f64).round() as usize;
     format!("{}{}", "█".repeat(eighths / 8), EIGHTHS[eighths % 8])
 }
 
@@ -162,24 +162,24 @@ impl fmt::Display for Shares {
             "{:<datacenter_width$}  {:<rack_width$}  {:>6}  {:>7}  {:>9}  {:>8}  {:>9}   {:>6}",
             "datacenter", "rack", "node", "weight", "primaries", "replicas", "ideal", "error"
         )?;
-        let (mut above, mut bent) = (None, false);
+        let (mut previous_zone, mut has_constrained) = (None, false);
         for share in &self.nodes {
-            let place = (&share.node.datacenter, &share.node.rack);
-            let repeated = above == Some(place);
-            let datacenter = match above {
-                Some((datacenter, _)) if datacenter == place.0 => "",
-                _ => place.0,
+            let zone = (&share.node.datacenter, &share.node.rack);
+            let repeated = previous_zone == Some(zone);
+            let datacenter = match previous_zone {
+                Some((datacenter, _)) if datacenter == zone.0 => "",
+                _ => zone.0,
             };
-            above = Some(place);
-            let mark = if share.is_bent() { "*" } else { " " };
-            bent |= share.is_bent();
+            previous_zone = Some(zone);
+            let mark = if share.is_constrained() { "*" } else { " " };
+            has_constrained |= share.is_constrained();
             let error = match share.error_percent() {
                 error if error.is_finite() => format!("{error:+.1}%"),
                 _ => "drains".to_owned(),
             };
             let row = format!(
                 "{datacenter:<datacenter_width$}  {:<rack_width$}  {:>6}  {:>7}  {:>9}  {:>8}  {:>9.1}{mark}  {error:>6}  {}",
-                if repeated { "" } else { place.1.as_str() },
+                if repeated { "" } else { zone.1.as_str() },
                 share.node.id.to_string(),
                 share.node.weight,
                 share.primaries,
@@ -197,7 +197,7 @@ impl fmt::Display for Shares {
             self.nodes.iter().filter(|share| share.replicas > 0).count(),
             self.error_percent_max()
         )?;
-        if bent {
+        if has_constrained {
             writeln!(
                 f,
                 "* share is not proportional to weight because of zone spreading or the limit of one replica per tablet"

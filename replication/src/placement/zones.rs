@@ -56,19 +56,19 @@ impl Node {
 
 /// The replication factor: the number of replicas of each tablet in a keyspace.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub enum Factor {
+pub enum ReplicationFactor {
     /// The total number of replicas, spread over the datacenters as evenly as their sizes allow.
     Total(u16),
     /// The number of replicas in each named datacenter. Other datacenters hold none.
     PerDatacenter(BTreeMap<String, u16>),
 }
 
-impl Factor {
+impl ReplicationFactor {
     /// Returns the number of replicas per tablet, across all datacenters.
     pub fn replica_count(&self) -> u32 {
         match self {
-            Factor::Total(count) => u32::from(*count),
-            Factor::PerDatacenter(counts) => {
+            ReplicationFactor::Total(count) => u32::from(*count),
+            ReplicationFactor::PerDatacenter(counts) => {
                 counts.values().fold(0, |sum: u32, &count| sum.saturating_add(u32::from(count)))
             }
         }
@@ -95,7 +95,7 @@ pub(super) struct Rack {
 }
 
 #[derive(Debug)]
-pub(super) struct Member {
+pub(super) struct WeightedNode {
     pub(super) id: NodeId,
     pub(super) weight: u32,
 }
@@ -105,7 +105,7 @@ pub(super) struct Member {
 pub(super) struct Zones {
     pub(super) datacenters: Vec<Datacenter>,
     pub(super) racks: Vec<Rack>,
-    pub(super) nodes: Vec<Member>,
+    pub(super) nodes: Vec<WeightedNode>,
     pub(super) replica_count: u32,
 }
 
@@ -115,7 +115,7 @@ impl Zones {
     /// # Errors
     /// Fails if there are too few nodes for the replication factor, if a node is listed twice, or
     /// if a value is out of range.
-    pub(super) fn new(nodes: &[Node], factor: &Factor) -> Result<Zones> {
+    pub(super) fn new(nodes: &[Node], factor: &ReplicationFactor) -> Result<Zones> {
         check_nodes(nodes)?;
         check_factor(factor)?;
         let mut tree: BTreeMap<&str, BTreeMap<&str, Vec<&Node>>> = BTreeMap::new();
@@ -124,8 +124,8 @@ impl Zones {
             racks.entry(&node.rack).or_default().push(node);
         }
         let datacenter_bounds = match factor {
-            Factor::Total(count) => spread(*count, &tree)?,
-            Factor::PerDatacenter(counts) => exact(counts, &mut tree)?,
+            ReplicationFactor::Total(count) => total_factor_bounds(*count, &tree)?,
+            ReplicationFactor::PerDatacenter(counts) => per_datacenter_bounds(counts, &mut tree)?,
         };
         let mut zones = Zones {
             datacenters: Vec::new(),
@@ -142,10 +142,10 @@ impl Zones {
     fn push_datacenter(&mut self, racks: BTreeMap<&str, Vec<&Node>>, bounds: Bounds) {
         let sizes: Vec<u32> = racks.values().map(|nodes| nodes.len() as u32).collect();
         let first_rack = self.racks.len();
-        for (mut nodes, bounds) in racks.into_values().zip(even(&sizes, bounds)) {
+        for (mut nodes, bounds) in racks.into_values().zip(even_bounds(&sizes, bounds)) {
             nodes.sort_by_key(|node| node.id);
             let first = self.nodes.len();
-            self.nodes.extend(nodes.iter().map(|n| Member { id: n.id, weight: n.weight }));
+            self.nodes.extend(nodes.iter().map(|n| WeightedNode { id: n.id, weight: n.weight }));
             self.racks.push(Rack { nodes: first..self.nodes.len(), bounds });
         }
         self.datacenters.push(Datacenter { racks: first_rack..self.racks.len(), bounds });
@@ -154,37 +154,37 @@ impl Zones {
 
 /// Returns the bounds for zones with the given numbers of nodes, spreading `total` replicas as
 /// evenly as the sizes allow.
-fn even(sizes: &[u32], total: Bounds) -> Vec<Bounds> {
-    let at_level = |level: u32| sizes.iter().map(|&size| size.min(level)).sum::<u32>();
+fn even_bounds(sizes: &[u32], total: Bounds) -> Vec<Bounds> {
+    let at_level = |level: u32| sizes.iter().map(|&node_count| node_count.min(level)).sum::<u32>();
     let largest = sizes.iter().copied().max().unwrap_or(0);
     // Find the highest level that `total.low` replicas fill. One more replica does not exceed the
     // next level.
     let level = (0..=largest).rev().find(|&level| at_level(level) <= total.low).unwrap_or(0);
     let next = if at_level(level) == total.high { level } else { level + 1 };
-    sizes.iter().map(|&size| Bounds { low: size.min(level), high: size.min(next) }).collect()
+    sizes.iter().map(|&node_count| Bounds { low: node_count.min(level), high: node_count.min(next) }).collect()
 }
 
 type Tree<'a> = BTreeMap<&'a str, BTreeMap<&'a str, Vec<&'a Node>>>;
 
-fn size(racks: &BTreeMap<&str, Vec<&Node>>) -> u32 {
+fn node_count(racks: &BTreeMap<&str, Vec<&Node>>) -> u32 {
     racks.values().map(|nodes| nodes.len() as u32).sum()
 }
 
 /// Returns the bounds of each datacenter for [`ReplicationFactor::Total`].
-fn spread(count: u16, tree: &Tree<'_>) -> Result<Vec<Bounds>> {
-    let sizes: Vec<u32> = tree.values().map(size).collect();
+fn total_factor_bounds(count: u16, tree: &Tree<'_>) -> Result<Vec<Bounds>> {
+    let sizes: Vec<u32> = tree.values().map(node_count).collect();
     let (wanted, found) = (u32::from(count), sizes.iter().sum());
     if found < wanted {
         return Err(Error::TooFewNodes { place: "the cluster".to_owned(), wanted, found });
     }
-    Ok(even(&sizes, Bounds { low: wanted, high: wanted }))
+    Ok(even_bounds(&sizes, Bounds { low: wanted, high: wanted }))
 }
 
 /// Returns the bounds of each datacenter for [`ReplicationFactor::PerDatacenter`], and removes the
 /// unnamed datacenters from `tree`.
-fn exact(counts: &BTreeMap<String, u16>, tree: &mut Tree<'_>) -> Result<Vec<Bounds>> {
+fn per_datacenter_bounds(counts: &BTreeMap<String, u16>, tree: &mut Tree<'_>) -> Result<Vec<Bounds>> {
     for (name, &count) in counts {
-        let (wanted, found) = (u32::from(count), tree.get(name.as_str()).map_or(0, size));
+        let (wanted, found) = (u32::from(count), tree.get(name.as_str()).map_or(0, node_count));
         if found < wanted {
             return Err(Error::TooFewNodes { place: format!("datacenter {name}"), wanted, found });
         }
@@ -215,16 +215,16 @@ fn check_nodes(nodes: &[Node]) -> Result<()> {
     Ok(())
 }
 
-fn check_factor(factor: &Factor) -> Result<()> {
-    let refuse = |detail: String| Err(Error::invalid_setting("replication factor", detail));
+fn check_factor(factor: &ReplicationFactor) -> Result<()> {
+    let invalid = |detail: String| Err(Error::invalid_setting("replication factor", detail));
     let count = factor.replica_count();
     if count == 0 || count > u32::from(REPLICA_COUNT_MAX) {
-        return refuse(format!("must be 1 to {REPLICA_COUNT_MAX}, got {count}"));
+        return invalid(format!("must be 1 to {REPLICA_COUNT_MAX}, got {count}"));
     }
-    if let Factor::PerDatacenter(counts) = factor
+    if let ReplicationFactor::PerDatacenter(counts) = factor
         && let Some((name, _)) = counts.iter().find(|(_, count)| **count == 0)
     {
-        return refuse(format!("must not be 0 for datacenter {name}; omit the datacenter instead"));
+        return invalid(format!("must not be 0 for datacenter {name}; omit the datacenter instead"));
     }
     Ok(())
 }
@@ -234,11 +234,11 @@ mod tests {
     use super::*;
 
     fn bounds(sizes: &[u32], low: u32, high: u32) -> Vec<(u32, u32)> {
-        even(sizes, Bounds { low, high }).iter().map(|b| (b.low, b.high)).collect()
+        even_bounds(sizes, Bounds { low, high }).iter().map(|b| (b.low, b.high)).collect()
     }
 
     #[test]
-    fn no_rack_is_doubled_while_another_is_empty() {
+    fn rack_bounds_are_as_even_as_sizes_allow() {
         // The bounds must be as even as the rack sizes allow.
         assert_eq!(bounds(&[4, 4, 4], 3, 3), [(1, 1), (1, 1), (1, 1)]);
         assert_eq!(bounds(&[4, 4, 4, 4], 3, 3), [(0, 1); 4]);

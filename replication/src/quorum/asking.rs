@@ -6,8 +6,8 @@ use super::exchange::Step;
 use super::message::{Joined, Message, Records};
 use super::{Quorum, RESEND_US};
 use crate::base::ids::NodeId;
-use crate::engine::Scope;
-use crate::version::{Dot, Floor};
+use crate::engine::EngineContext;
+use crate::version::{Dot, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -31,8 +31,8 @@ pub(super) enum Topic {
 pub(super) enum Reply {
     Joined(Joined),
     Page(Option<(Records, Option<Bytes>)>),
-    Sums(Vec<u64>, Floor),
-    Difference { records: Records, wanted: Vec<Bytes>, until: Option<Bytes>, floor: Floor },
+    Sums(Vec<u64>, Watermark),
+    Difference { records: Records, wanted: Vec<Bytes>, until: Option<Bytes>, floor: Watermark },
     Begun { last: Vec<Dot>, wall_ms: u64, has_graves: bool },
 }
 
@@ -60,7 +60,7 @@ impl Quorum {
     /// Asks; `message` makes the question out of its id.
     pub(super) fn ask(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         to: NodeId,
         topic: Topic,
         message: impl FnOnce(u64) -> Message,
@@ -75,7 +75,7 @@ impl Quorum {
     }
 
     /// An answer has come; to a question that is closed it is dropped.
-    pub(super) fn answered(&mut self, scope: &mut Scope<'_>, from: NodeId, id: u64, reply: Reply) {
+    pub(super) fn answered(&mut self, scope: &mut EngineContext<'_>, from: NodeId, id: u64, reply: Reply) {
         if self.questions.open.get(&id).is_none_or(|question| question.to != from) {
             return;
         }
@@ -84,7 +84,7 @@ impl Quorum {
         }
     }
 
-    pub(super) fn sweep_questions(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn sweep_questions(&mut self, scope: &mut EngineContext<'_>) {
         let now = scope.now.steady_us;
         let mut given_up = Vec::new();
         for (id, question) in &mut self.questions.open {
@@ -104,7 +104,7 @@ impl Quorum {
         }
     }
 
-    fn close(&mut self, scope: &mut Scope<'_>, question: Question, reply: Option<Reply>) {
+    fn close(&mut self, scope: &mut EngineContext<'_>, question: Question, reply: Option<Reply>) {
         match question.topic {
             Topic::Exchange(id, step) => self.exchange_answered(scope, id, step, reply),
             Topic::Hints(node, hints) => self.hints_answered(scope, node, hints, reply),

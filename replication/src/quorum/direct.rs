@@ -10,9 +10,9 @@ use super::Quorum;
 use super::replica::lock;
 use crate::base::ids::TabletId;
 use crate::base::token::Tablets;
-use crate::engine::{DirectReads, Level, Scope};
+use crate::engine::{DirectReads, Level, EngineContext};
 use crate::store::token_of;
-use crate::version::Glance;
+use crate::version::RecordView;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -126,18 +126,18 @@ impl DirectReads for Direct {
         level: Level,
         stored: Option<&'a [u8]>,
         wall_ms: u64,
-    ) -> Option<Glance<'a>> {
+    ) -> Option<RecordView<'a>> {
         if self.word(key) != word || level != Level::ONE && self.unsynced.may_have(key) {
             return None;
         }
-        let Some(record) = stored else { return Some(Glance::plain(None)) };
-        Glance::of(record, wall_ms)
+        let Some(record) = stored else { return Some(RecordView::unversioned(None)) };
+        RecordView::parse(record, wall_ms)
     }
 }
 
 impl Quorum {
     /// Makes what the threads that read will look at.
-    pub(super) fn open_direct_reads(&mut self, scope: &Scope<'_>) {
+    pub(super) fn open_direct_reads(&mut self, scope: &EngineContext<'_>) {
         let settings = scope.keyspace().settings();
         self.direct = Some(Arc::new(Direct {
             tablets: settings.tablets,
@@ -147,7 +147,7 @@ impl Quorum {
     }
 
     /// To be called after each change of who has a tablet, or whether it is whole here.
-    pub(super) fn look_at_direct_reads(&self, scope: &Scope<'_>) {
+    pub(super) fn look_at_direct_reads(&self, scope: &EngineContext<'_>) {
         let Some(direct) = &self.direct else { return };
         for tablet in direct.tablets.all() {
             let members = scope.members(tablet);

@@ -17,9 +17,9 @@ use super::writing::encode;
 use super::{Purpose, Quorum};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::Scope;
+use crate::engine::EngineContext;
 use crate::store::{Call, LEAVES_PER_TABLET, Leaf, Reply, Span, StoreError, Table};
-use crate::version::{Floor, Record};
+use crate::version::{Watermark, Record};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,7 +59,7 @@ pub(super) enum Step {
     /// Has asked what differs up to here; the rest comes after.
     Compare { rest: Option<Span>, leaf: Span },
     /// Joins what the other side had: this is how it had it.
-    Join { received: BTreeMap<Bytes, Bytes>, rest: Option<Span>, floor: Floor },
+    Join { received: BTreeMap<Bytes, Bytes>, rest: Option<Span>, floor: Watermark },
     /// Sends what the other side lacks.
     Push { rest: Option<Span> },
 }
@@ -73,7 +73,7 @@ pub(super) struct Exchange {
     /// By leaf.
     own: Vec<u64>,
     /// The other side's when it began.
-    floor: Floor,
+    floor: Watermark,
     /// To be compared.
     leaves: Vec<Leaf>,
     /// Being compared.
@@ -101,14 +101,14 @@ pub(super) struct Digest {
 impl Quorum {
     pub(super) fn begin_exchange(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         tablet: TabletId,
         peer: NodeId,
         party: Party,
     ) {
         let id = self.next_id();
         let since = scope.members(tablet).since;
-        let (own, leaves, floor) = (Vec::new(), Vec::new(), Floor::NONE);
+        let (own, leaves, floor) = (Vec::new(), Vec::new(), Watermark::NONE);
         let exchange =
             Exchange { party, tablet, peer, since, own, floor, leaves, open: 0, has_failed: false };
         self.exchanges.insert(id, exchange);
@@ -120,7 +120,7 @@ impl Quorum {
     /// The store has answered a step.
     pub(super) fn exchange_read(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
         step: Step,
         reply: Result<Reply, StoreError>,
@@ -156,7 +156,7 @@ impl Quorum {
     /// The other side has answered a step, or has not.
     pub(super) fn exchange_answered(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
         step: Step,
         reply: Option<asking::Reply>,
@@ -223,11 +223,11 @@ impl Quorum {
     /// What differs is joined here; what the other side wants is looked up on the way.
     fn join_difference(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
         received: Records,
         wanted: Vec<Bytes>,
-        floor: Floor,
+        floor: Watermark,
         rest: Option<Span>,
     ) {
         if received.is_empty() && wanted.is_empty() {
@@ -245,7 +245,7 @@ impl Quorum {
         records.extend(wanted.into_iter().map(|key| (key, Record::default())));
         let received = received.into_iter().collect();
         let own =
-            self.exchanges.get(&id).map_or(Floor::NONE, |exchange| self.floor(exchange.tablet));
+            self.exchanges.get(&id).map_or(Watermark::NONE, |exchange| self.floor(exchange.tablet));
         let concern = Concern::Exchange(id, Box::new(Step::Join { received, rest, floor: own }));
         // Synced on both sides: whoever is told that the two are equal may forget something for it.
         self.work(
@@ -257,7 +257,7 @@ impl Quorum {
 
     pub(super) fn exchange_joined(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
         step: Step,
         joined: Joined,
@@ -279,7 +279,7 @@ impl Quorum {
             }
         };
         let records: Vec<(Bytes, Record)> = records.into_iter().filter(is_news).collect();
-        if records.is_empty() || planted(Bug::ExchangeOneWay) {
+        if records.is_empty() || planted(Bug::AntiEntropyOneWay) {
             return self.next_part(scope, id, rest);
         }
         let (records, floor) = (encode(&records), Some(floor));
@@ -289,7 +289,7 @@ impl Quorum {
     }
 
     /// Goes on in a leaf, or with the next one.
-    fn next_part(&mut self, scope: &mut Scope<'_>, id: u64, rest: Option<Span>) {
+    fn next_part(&mut self, scope: &mut EngineContext<'_>, id: u64, rest: Option<Span>) {
         let Some(exchange) = self.exchanges.get_mut(&id) else { return };
         match rest {
             Some(rest) if !exchange.has_failed => self.compare(scope, id, rest),
@@ -300,7 +300,7 @@ impl Quorum {
         }
     }
 
-    fn next_leaves(&mut self, scope: &mut Scope<'_>, id: u64) {
+    fn next_leaves(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let tablets = scope.keyspace().settings().tablets;
         while let Some(exchange) = self.exchanges.get_mut(&id)
             && exchange.open < LEAVES_AT_ONCE
@@ -315,12 +315,12 @@ impl Quorum {
         }
     }
 
-    fn compare(&mut self, scope: &mut Scope<'_>, id: u64, span: Span) {
+    fn compare(&mut self, scope: &mut EngineContext<'_>, id: u64, span: Span) {
         let call = Call::Scan(Table::Records(scope.id), span.clone(), PART_BYTES);
         self.ask_store(scope, Purpose::Exchange(id, Step::Own(span)), call);
     }
 
-    fn leaf_failed(&mut self, scope: &mut Scope<'_>, id: u64, is_leaf: bool) {
+    fn leaf_failed(&mut self, scope: &mut EngineContext<'_>, id: u64, is_leaf: bool) {
         let Some(exchange) = self.exchanges.get_mut(&id) else { return };
         exchange.has_failed = true;
         exchange.open -= usize::from(is_leaf);
@@ -329,7 +329,7 @@ impl Quorum {
         }
     }
 
-    fn end_exchange(&mut self, scope: &mut Scope<'_>, id: u64) {
+    fn end_exchange(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let Some(exchange) = self.exchanges.remove(&id) else { return };
         let is_equal = !exchange.has_failed;
         if is_equal && scope.members(exchange.tablet).contains(scope.node) {
@@ -350,7 +350,7 @@ impl Quorum {
     }
 
     /// Exchanges of tablets whose members have changed have come to nothing.
-    pub(super) fn replan_exchanges(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn replan_exchanges(&mut self, scope: &mut EngineContext<'_>) {
         let moved =
             self.exchanges.iter().filter(|(_, it)| scope.members(it.tablet).since != it.since);
         let moved: Vec<u64> = moved.map(|(id, _)| *id).collect();
@@ -363,12 +363,12 @@ impl Quorum {
     }
 
     /// A new member is answered once its move is on the device: a source that forgot the move would take writes behind the copy that are not sent there.
-    pub(super) fn take_digest(&mut self, scope: &mut Scope<'_>, digest: Digest) {
+    pub(super) fn take_digest(&mut self, scope: &mut EngineContext<'_>, digest: Digest) {
         let is_possible = digest.firsts.len() <= LEAVES_PER_TABLET as usize;
         if !is_possible || !self.is_asked_rightly(scope, digest.tablet, digest.epoch) {
             return;
         }
-        if !scope.may_forget_copy(digest.tablet, digest.from) {
+        if !scope.is_copy_epoch_unsynced(digest.tablet, digest.from) {
             return self.read_digest(scope, digest);
         }
         // However often it asks while the device hangs.
@@ -380,22 +380,22 @@ impl Quorum {
     }
 
     /// If the sync came too early, the question comes again. A device that fails is not waited for: its tablets have to get away from it.
-    pub(super) fn digest_synced(&mut self, scope: &mut Scope<'_>, digest: Digest, is_ok: bool) {
+    pub(super) fn digest_synced(&mut self, scope: &mut EngineContext<'_>, digest: Digest, is_ok: bool) {
         if self.is_asked_rightly(scope, digest.tablet, digest.epoch)
-            && !(is_ok && scope.may_forget_copy(digest.tablet, digest.from))
+            && !(is_ok && scope.is_copy_epoch_unsynced(digest.tablet, digest.from))
         {
             self.read_digest(scope, digest);
         }
     }
 
-    fn read_digest(&mut self, scope: &mut Scope<'_>, digest: Digest) {
+    fn read_digest(&mut self, scope: &mut EngineContext<'_>, digest: Digest) {
         let (call, floor) = (scan_sums(scope, digest.tablet), self.floor(digest.tablet));
         self.ask_store(scope, Purpose::Digest(digest, floor), call);
     }
 
     pub(super) fn take_compare(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         to: NodeId,
         epoch: Epoch,
         id: u64,
@@ -413,7 +413,7 @@ impl Quorum {
     }
 
     /// As `is_asked_rightly`, for a floor. A member that still copies has not seen what is under it, but may be asked what it was asked when it was a member before: it would take what it copies for old news.
-    pub(super) fn may_take_floor(&self, scope: &Scope<'_>, tablet: TabletId, epoch: Epoch) -> bool {
+    pub(super) fn may_take_floor(&self, scope: &EngineContext<'_>, tablet: TabletId, epoch: Epoch) -> bool {
         self.is_asked_rightly(scope, tablet, epoch)
             && scope.members(tablet).read.contains(&scope.node)
     }
@@ -421,7 +421,7 @@ impl Quorum {
     /// Only members answer, and only who knows the same members; and only if they have everything.
     pub(super) fn is_asked_rightly(
         &self,
-        scope: &Scope<'_>,
+        scope: &EngineContext<'_>,
         tablet: TabletId,
         epoch: Epoch,
     ) -> bool {
@@ -433,9 +433,9 @@ impl Quorum {
 }
 
 pub(super) fn answer_digest(
-    scope: &mut Scope<'_>,
+    scope: &mut EngineContext<'_>,
     digest: &Digest,
-    floor: Floor,
+    floor: Watermark,
     reply: Result<Reply, StoreError>,
 ) {
     let Digest { from, id, tablet, ref firsts, width, .. } = *digest;
@@ -450,11 +450,11 @@ pub(super) fn answer_digest(
 }
 
 pub(super) fn answer_compare(
-    scope: &mut Scope<'_>,
+    scope: &mut EngineContext<'_>,
     to: NodeId,
     id: u64,
     versions: &[(Bytes, u64)],
-    floor: Floor,
+    floor: Watermark,
     reply: Result<Reply, StoreError>,
 ) {
     let Ok(Reply::Page { entries, is_last }) = reply else { return };
@@ -474,7 +474,7 @@ pub(super) fn answer_compare(
     scope.send(to, &Message::Compared { id, records, wanted, until, floor }.encode());
 }
 
-fn scan_sums(scope: &Scope<'_>, tablet: TabletId) -> Call {
+fn scan_sums(scope: &EngineContext<'_>, tablet: TabletId) -> Call {
     let (first, next) = (Leaf::first(tablet), Leaf(Leaf::first(tablet).0 + LEAVES_PER_TABLET));
     let span = Span { start: first.stored(), end: Some(next.stored()) };
     Call::Scan(Table::Sums(scope.id), span, 1 << 20)

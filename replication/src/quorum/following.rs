@@ -6,9 +6,9 @@
 use super::message::{Records, Step, Steps};
 use super::replica::{Mark, Old};
 use crate::base::planted::{Bug, planted};
-use crate::engine::Scope;
+use crate::engine::EngineContext;
 use crate::store::{Call, Change, Keys, Leaf, Table, hash_of, token_of};
-use crate::version::{Floor, Record};
+use crate::version::{Watermark, Record};
 use bytes::Bytes;
 
 /// The steps from the old records of a write to its new ones, which are there `encoded`, too. There are none unless all of them have one value, and had.
@@ -34,15 +34,15 @@ pub(super) fn lead_to(records: &Records, steps: &Steps) -> bool {
         && records
             .iter()
             .zip(steps)
-            .all(|(record, step)| Record::has_known_form(&record.1) && step.is_to(record))
+            .all(|(record, step)| Record::has_supported_version(&record.1) && step.is_to(record))
 }
 
 /// Has the store take the steps if it holds what they begin with.
-pub(super) fn follow(scope: &Scope<'_>, keys: Keys, records: &Records, steps: &Steps) -> Call {
+pub(super) fn follow(scope: &EngineContext<'_>, keys: Keys, records: &Records, steps: &Steps) -> Call {
     let mut changes = Vec::with_capacity(2 * records.len());
     for ((key, record), step) in records.iter().zip(steps) {
         changes.push(Change::Put(Table::Records(scope.id), key.clone(), record.clone()));
-        if step.difference != 0 && !planted(Bug::SumForgotten) {
+        if step.difference != 0 && !planted(Bug::MerkleUpdateSkipped) {
             changes.push(add(scope, key, step.difference));
         }
         changes.extend(bury(scope, key, step.graves.0, step.graves.1));
@@ -53,7 +53,7 @@ pub(super) fn follow(scope: &Scope<'_>, keys: Keys, records: &Records, steps: &S
 
 /// True if joining comes to what the steps say, wherever no floor covers the new dots: one that does was made by bytes that were damaged on their way.
 pub(super) fn follows(
-    scope: &Scope<'_>,
+    scope: &EngineContext<'_>,
     old: &[Old<'_>],
     records: &Records,
     steps: &Steps,
@@ -65,7 +65,7 @@ pub(super) fn follows(
             return false;
         };
         let before = Mark::of(key, &own);
-        own.join(&new, conflict, &Floor::NONE, &Floor::NONE);
+        own.merge(&new, conflict, &Watermark::NONE, &Watermark::NONE);
         let after = Mark::of(key, &own);
         own == new
             && step.difference == after.hash.wrapping_sub(before.hash)
@@ -74,14 +74,14 @@ pub(super) fn follows(
 }
 
 /// Tells the leaf of a key that its sum is another one.
-pub(super) fn add(scope: &Scope<'_>, key: &Bytes, difference: u64) -> Change {
+pub(super) fn add(scope: &EngineContext<'_>, key: &Bytes, difference: u64) -> Change {
     let leaf = Leaf::of(scope.keyspace().settings().tablets, token_of(key));
     Change::Add(scope.id, leaf, difference as i64)
 }
 
 /// Digs a grave or fills it.
 pub(super) fn bury(
-    scope: &Scope<'_>,
+    scope: &EngineContext<'_>,
     key: &Bytes,
     was_grave: bool,
     is_grave: bool,

@@ -8,9 +8,9 @@ use super::{OVER_BUDGET, Origin, Purpose, Quorum, RESEND_US, saved, within_timeo
 use crate::base::budget::Charge;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
-use crate::engine::{Answer, Level, Receipt, Refusal, Scope, Write};
+use crate::engine::{Response, Level, Receipt, RequestError, EngineContext, Write};
 use crate::store::{Call, Change, Reply, Span, StoreError, Table};
-use crate::version::{OperationId, Seen};
+use crate::version::{OperationId, CausalContext};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -83,15 +83,15 @@ impl Quorum {
     /// Has another member make the write; `refusal` says why not this one, for the case that there is no other.
     pub(super) fn forward(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         origin: Origin,
         write: Write,
-        refusal: Option<Refusal>,
+        refusal: Option<RequestError>,
     ) {
         if let Origin::Peer(..) = origin {
             // Who has sent it here knows other members, or will know better soon.
-            let refusal = Refusal::Overloaded { retry_after_ms: 50 };
-            return self.reply(scope, origin, Answer::Refused(refusal));
+            let refusal = RequestError::Overloaded { retry_after_ms: 50 };
+            return self.reply(scope, origin, Response::Refused(refusal));
         }
         let Some(charge) = scope.budgets.forwards.try_charge(memory_bytes(&write)) else {
             return self.refuse_write(scope, origin, &write, OVER_BUDGET);
@@ -116,7 +116,7 @@ impl Quorum {
     }
 
     /// Asks the next member; if all were asked, ends with what the last one said.
-    fn try_next(&mut self, scope: &mut Scope<'_>, id: u64, last: Option<Refusal>) {
+    fn try_next(&mut self, scope: &mut EngineContext<'_>, id: u64, last: Option<RequestError>) {
         let number = self.next_id();
         let Some(forwarding) = self.forwards.open.get_mut(&id) else { return };
         let first = &forwarding.write.entries[0].key;
@@ -127,10 +127,10 @@ impl Quorum {
             *node != scope.node
                 && !forwarding.tried.contains(node)
                 && scope.is_reachable(*node)
-                && (!is_local || scope.is_near(*node))
+                && (!is_local || scope.is_in_same_datacenter(*node))
         };
         let others = members.read.iter().copied().filter(can_be_asked);
-        if let Some(node) = others.min_by_key(|node| !scope.is_near(*node)) {
+        if let Some(node) = others.min_by_key(|node| !scope.is_in_same_datacenter(*node)) {
             let now = scope.now.steady_us;
             let mut write = forwarding.write.clone();
             if forwarding.is_unknown || !forwarding.tried.is_empty() {
@@ -145,7 +145,7 @@ impl Quorum {
             forwarding.numbers.push(number);
             self.forwards.by_number.insert(number, id);
             let birth = scope.identity.process();
-            let to = scope.peers.birth(node);
+            let to = scope.peers.process(node);
             let message = Message::Forward { id: number, birth, sent_us: now, write, to };
             return scope.send_all([node], |bytes| message.put(bytes));
         }
@@ -161,21 +161,21 @@ impl Quorum {
         if !was_asked && write.level == Level::Any && !matches!(origin, Origin::Deferred(_)) {
             return self.defer(scope, origin, write);
         }
-        let unknown = Refusal::Unknown { operation: write.operation, acknowledged: 0 };
+        let unknown = RequestError::Unknown { operation: write.operation, acknowledged: 0 };
         let refusal = match last {
-            Some(Refusal::NoSpace) if is_unknown => self.blame_full_disks(origin, unknown),
+            Some(RequestError::NoSpace) if is_unknown => self.blame_full_disks(origin, unknown),
             _ if is_unknown => unknown,
             Some(refusal) => refusal,
-            None => Refusal::Unavailable { reachable: 0, members: members.read.len() as u8 },
+            None => RequestError::Unavailable { reachable: 0, members: members.read.len() as u8 },
         };
-        self.reply(scope, origin, Answer::Refused(refusal));
+        self.reply(scope, origin, Response::Refused(refusal));
     }
 
     /// Another node has a client's write that this one is to coordinate.
     #[expect(clippy::too_many_arguments, reason = "the fields of one message")]
     pub(super) fn take_forwarded(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         from: NodeId,
         id: u64,
         birth: u64,
@@ -183,10 +183,10 @@ impl Quorum {
         mut write: Write,
         to: u64,
     ) {
-        if to != scope.identity.process() && !planted(Bug::ReplayCoordinated) {
+        if to != scope.identity.process() && !planted(Bug::DuplicateCoordinated) {
             // An earlier process has had it, or may have, and has perhaps refused it. That is the last word.
-            let refusal = Refusal::Unknown { operation: write.operation, acknowledged: 0 };
-            return self.reply(scope, Origin::Peer(from, id), Answer::Refused(refusal));
+            let refusal = RequestError::Unknown { operation: write.operation, acknowledged: 0 };
+            return self.reply(scope, Origin::Peer(from, id), Response::Refused(refusal));
         }
         // Its sender may have given this message up and tried another node.
         let now_us = scope.now.steady_us;
@@ -197,42 +197,42 @@ impl Quorum {
         }
         match write.check() {
             Ok(()) => self.begin_write(scope, Origin::Peer(from, id), write),
-            Err(refusal) => self.reply(scope, Origin::Peer(from, id), Answer::Refused(refusal)),
+            Err(refusal) => self.reply(scope, Origin::Peer(from, id), Response::Refused(refusal)),
         }
     }
 
     pub(super) fn forward_answered(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         from: NodeId,
         number: u64,
-        answer: Answer,
+        answer: Response,
     ) {
         let Some(&id) = self.forwards.by_number.get(&number) else { return };
         let Some(forwarding) = self.forwards.open.get_mut(&id) else { return };
         match answer {
             // Somebody may still know, or will.
-            Answer::Refused(Refusal::Unknown { .. })
+            Response::Refused(RequestError::Unknown { .. })
                 if forwarding.answer_us > scope.now.steady_us =>
             {
                 forwarding.is_unknown = true;
             }
             // Another member would take it for a retry, only look for it, and leave it unknown.
-            Answer::Refused(refusal @ Refusal::Overloaded { .. })
+            Response::Refused(refusal @ RequestError::Overloaded { .. })
                 if forwarding.write.level == Level::Linearizable
                     && !forwarding.is_unknown
                     && forwarding.tried == [from] =>
             {
                 if let Some(forwarding) = self.forwards.remove(id) {
-                    self.reply(scope, forwarding.origin, Answer::Refused(refusal));
+                    self.reply(scope, forwarding.origin, Response::Refused(refusal));
                 }
             }
             // It has done nothing, and others may.
-            Answer::Refused(
-                refusal @ (Refusal::Overloaded { .. }
-                | Refusal::Unavailable { .. }
-                | Refusal::ClockSkew { .. }
-                | Refusal::NoSpace),
+            Response::Refused(
+                refusal @ (RequestError::Overloaded { .. }
+                | RequestError::Unavailable { .. }
+                | RequestError::ClockSkew { .. }
+                | RequestError::NoSpace),
             ) => {
                 if forwarding.tried.last() == Some(&from) {
                     self.try_next(scope, id, Some(refusal));
@@ -243,11 +243,11 @@ impl Quorum {
                 let operation = forwarding.write.operation;
                 let answer = match answer {
                     // This member has not made it, but one that was asked before may have.
-                    Answer::Refused(refusal)
+                    Response::Refused(refusal)
                         if forwarding.is_unknown
-                            && !matches!(refusal, Refusal::Forgotten | Refusal::Invalid { .. }) =>
+                            && !matches!(refusal, RequestError::Forgotten | RequestError::Invalid { .. }) =>
                     {
-                        Answer::Refused(Refusal::Unknown { operation, acknowledged: 0 })
+                        Response::Refused(RequestError::Unknown { operation, acknowledged: 0 })
                     }
                     answer => answer,
                 };
@@ -256,7 +256,7 @@ impl Quorum {
         }
     }
 
-    pub(super) fn sweep_forwards(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn sweep_forwards(&mut self, scope: &mut EngineContext<'_>) {
         let now = scope.now.steady_us;
         let due = self.forwards.open.iter().filter(|(_, it)| it.next_us.min(it.answer_us) <= now);
         let due: Vec<u64> = due.map(|(id, _)| *id).collect();
@@ -267,8 +267,8 @@ impl Quorum {
                 self.try_next(scope, id, None);
             } else if let Some(forwarding) = self.forwards.remove(id) {
                 let operation = forwarding.write.operation;
-                let refusal = Refusal::Unknown { operation, acknowledged: 0 };
-                self.reply(scope, forwarding.origin, Answer::Refused(refusal));
+                let refusal = RequestError::Unknown { operation, acknowledged: 0 };
+                self.reply(scope, forwarding.origin, Response::Refused(refusal));
             }
         }
         if self.deferred.may_exist && self.deferred.next_us <= now {
@@ -281,13 +281,13 @@ impl Quorum {
     }
 
     /// Keeps a write until a member can be reached. By then others may have written: it must not replace what its client cannot have seen.
-    fn defer(&mut self, scope: &mut Scope<'_>, origin: Origin, mut write: Write) {
+    fn defer(&mut self, scope: &mut EngineContext<'_>, origin: Origin, mut write: Write) {
         if let Some(refusal) = clock_refusal(scope) {
-            return self.reply(scope, origin, Answer::Refused(refusal));
+            return self.reply(scope, origin, Response::Refused(refusal));
         }
         write.taken = Some(scope.time_after(write.after));
         for entry in &mut write.entries {
-            entry.seen.get_or_insert(Seen::NOTHING);
+            entry.seen.get_or_insert(CausalContext::EMPTY);
         }
         let key = saved::write(scope.id, write.operation);
         let value = postcard::to_allocvec(&write).expect("a write can be encoded");
@@ -299,7 +299,7 @@ impl Quorum {
 
     pub(super) fn write_deferred(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         origin: Origin,
         write: Write,
         reply: Result<Reply, StoreError>,
@@ -307,11 +307,11 @@ impl Quorum {
         let answer = match reply {
             Ok(_) => {
                 (self.deferred.may_exist, self.deferred.is_new) = (true, true);
-                Answer::Written(Receipt { is_deferred: true, ..Receipt::default() })
+                Response::Written(Receipt { is_deferred: true, ..Receipt::default() })
             }
             Err(_) => {
                 let operation = write.operation;
-                Answer::Refused(Refusal::Unknown { operation, acknowledged: 0 })
+                Response::Refused(RequestError::Unknown { operation, acknowledged: 0 })
             }
         };
         self.reply(scope, origin, answer);
@@ -319,7 +319,7 @@ impl Quorum {
 
     pub(super) fn pass_on_deferred(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         reply: Result<Reply, StoreError>,
     ) {
         let Ok(Reply::Page { entries, is_last }) = reply else { return };
@@ -348,15 +348,15 @@ impl Quorum {
 
     pub(super) fn deferred_answered(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         operation: OperationId,
-        answer: &Answer,
+        answer: &Response,
     ) {
         if let Some((_, is_under_way)) = self.deferred.tried.get_mut(&operation) {
             *is_under_way = false;
         }
         // What no member takes would be refused for ever.
-        if matches!(answer, Answer::Written(_) | Answer::Refused(Refusal::Invalid { .. })) {
+        if matches!(answer, Response::Written(_) | Response::Refused(RequestError::Invalid { .. })) {
             self.deferred.tried.remove(&operation);
             let changes = vec![Change::Delete(Table::System, saved::write(scope.id, operation))];
             self.ask_store(scope, Purpose::Nobody, Call::Write { changes, is_synced: false });

@@ -9,7 +9,7 @@ use super::message::{Joined, Message, Records};
 use super::saved::{self, Missed};
 use super::{Purpose, Quorum};
 use crate::base::ids::{NodeId, TabletId};
-use crate::engine::Scope;
+use crate::engine::EngineContext;
 use crate::store::{Call, Change, Reply, StoreError, Table};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +59,7 @@ pub(super) struct Hints {
 impl Quorum {
     pub(super) fn note_missed<'a>(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         node: NodeId,
         tablet: TabletId,
         keys: impl Iterator<Item = &'a Bytes>,
@@ -83,7 +83,7 @@ impl Quorum {
     }
 
     /// At the start: for whom are there hints?
-    pub(super) fn load_hinted(&mut self, scope: &mut Scope<'_>, reply: Result<Reply, StoreError>) {
+    pub(super) fn load_hinted(&mut self, scope: &mut EngineContext<'_>, reply: Result<Reply, StoreError>) {
         let Ok(Reply::Page { entries, is_last }) = reply else {
             return self.unread.push(Purpose::HintedNodes);
         };
@@ -100,7 +100,7 @@ impl Quorum {
         self.load_ended(scope);
     }
 
-    pub(super) fn sweep_hints(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn sweep_hints(&mut self, scope: &mut EngineContext<'_>) {
         let now = scope.now.steady_us;
         // Also of nodes that have left the cluster: theirs can go.
         let due = self.hints.backlogs.iter_mut().filter(|(node, backlog)| {
@@ -125,7 +125,7 @@ impl Quorum {
 
     pub(super) fn hints_found(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         node: NodeId,
         reply: Result<Reply, StoreError>,
     ) {
@@ -177,7 +177,7 @@ impl Quorum {
 
     pub(super) fn deliver_hints(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         node: NodeId,
         mut page: Page,
         reply: Result<Reply, StoreError>,
@@ -208,7 +208,7 @@ impl Quorum {
 
     pub(super) fn hints_answered(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         node: NodeId,
         hints: Vec<Bytes>,
         reply: Option<asking::Reply>,
@@ -226,7 +226,7 @@ impl Quorum {
     /// An exchange has made up for everything that a tablet had missed there, or has failed.
     pub(super) fn hinted_tablet_done(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         node: NodeId,
         hint: Bytes,
         is_equal: bool,
@@ -239,7 +239,7 @@ impl Quorum {
         }
     }
 
-    fn remove_hints(&mut self, scope: &mut Scope<'_>, node: NodeId, mut hints: Vec<Bytes>) {
+    fn remove_hints(&mut self, scope: &mut EngineContext<'_>, node: NodeId, mut hints: Vec<Bytes>) {
         if let Some(backlog) = self.hints.backlogs.get_mut(&node) {
             hints.retain(|hint| !backlog.renewed.contains(hint));
             let bytes: usize = hints.iter().map(Bytes::len).sum();
@@ -256,7 +256,7 @@ impl Quorum {
         }
     }
 
-    fn hints_failed(&mut self, scope: &Scope<'_>, node: NodeId) {
+    fn hints_failed(&mut self, scope: &EngineContext<'_>, node: NodeId) {
         self.hints_done(node);
         if let Some(backlog) = self.hints.backlogs.get_mut(&node) {
             backlog.next_us = scope.now.steady_us + RETRY_US;

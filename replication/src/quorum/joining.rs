@@ -6,15 +6,15 @@ use super::message::{Records, Steps};
 use super::replica::tablet_of;
 use super::work::{Concern, Work};
 use crate::base::ids::{Epoch, NodeId};
-use crate::engine::Scope;
-use crate::version::{Floor, Record};
+use crate::engine::EngineContext;
+use crate::version::{Watermark, Record};
 use bytes::Bytes;
 
 impl Quorum {
     /// Who has sent the records and is told of the end.
     pub(super) fn sender(
         &self,
-        scope: &Scope<'_>,
+        scope: &EngineContext<'_>,
         (to, id): (NodeId, u64),
         records: &Records,
         is_blind: bool,
@@ -25,7 +25,7 @@ impl Quorum {
     }
 
     /// True if this node stores the key, and its sender knows the members.
-    fn takes(&self, scope: &Scope<'_>, epoch: Epoch, key: &Bytes) -> bool {
+    fn takes(&self, scope: &EngineContext<'_>, epoch: Epoch, key: &Bytes) -> bool {
         let tablet = tablet_of(scope, key);
         let is_member = scope.members(tablet).contains(scope.node);
         is_member && scope.is_current(tablet, epoch) && !self.recoveries.is_closed(tablet)
@@ -34,7 +34,7 @@ impl Quorum {
     /// Records of another replica with their steps: they are looked into only if this one holds others than it did.
     pub(super) fn take_steps(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         sender: Concern,
         epoch: Epoch,
         records: Records,
@@ -52,12 +52,12 @@ impl Quorum {
     /// Records of another replica.
     pub(super) fn take_records(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         sender: Concern,
         epoch: Epoch,
         records: Records,
         is_synced: bool,
-        floor: Option<Floor>,
+        floor: Option<Watermark>,
     ) {
         let mut decoded = Vec::with_capacity(records.len());
         for (key, encoded) in &records {
@@ -65,7 +65,7 @@ impl Quorum {
                 return;
             }
             decoded.push((key.clone(), Record::default()));
-            let record = decoded.last_mut().map(|(_, record)| record.fill(encoded));
+            let record = decoded.last_mut().map(|(_, record)| record.decode_in_place(encoded));
             if !matches!(record, Some(Ok(()))) {
                 return;
             }

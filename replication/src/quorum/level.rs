@@ -3,7 +3,7 @@
 //! A pure question over a set of members and what is said of each: who has acknowledged, or who could. While a tablet moves, a write asks it of the old set and of the new one.
 
 use crate::base::ids::NodeId;
-use crate::engine::{Level, Refusal};
+use crate::engine::{Level, RequestError};
 use std::collections::BTreeMap;
 
 /// Replicas that a level needs of a set, and from where.
@@ -62,15 +62,15 @@ pub(super) fn meets_quorums(
 }
 
 /// Refuses what could never be reached, whoever is up.
-pub(super) fn check(level: Level, members: &[NodeId]) -> Result<(), Refusal> {
+pub(super) fn check(level: Level, members: &[NodeId]) -> Result<(), RequestError> {
     match level {
         Level::Count(0) => {
-            Err(Refusal::invalid("level 0: at least one replica must have a write or be read"))
+            Err(RequestError::invalid("level 0: at least one replica must have a write or be read"))
         }
         Level::Count(count) if usize::from(count) > members.len() => {
             let detail =
                 format!("{count} replicas wanted of {}: the keyspace has no more", members.len());
-            Err(Refusal::invalid(detail))
+            Err(RequestError::invalid(detail))
         }
         _ => Ok(()),
     }

@@ -15,9 +15,9 @@
 use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
 use crate::base::error::{Error, Result};
 use crate::base::ids::TabletId;
-use crate::engine::{Answer, What, Write};
+use crate::engine::{Response, ReadTarget, Write};
 use crate::store::Span;
-use crate::version::{Dot, Floor};
+use crate::version::{Dot, Watermark};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -103,30 +103,30 @@ pub(super) enum Message {
     /// A client's write for a replica to coordinate, from this process of the sender to this one of the receiver (0 if it was not heard of yet), sent at this time of the sender's steady clock.
     Forward { id: u64, birth: u64, sent_us: u64, write: Write, to: u64 },
     /// How it ended.
-    Forwarded { id: u64, answer: Answer },
+    Forwarded { id: u64, answer: Response },
     /// Records to join. With the sender's floor an empty record says that the key was deleted and forgotten. Of a blind write, which is to replace whatever is there, the sender wants to hear what is.
-    Replicate { id: u64, records: Records, is_synced: bool, floor: Option<Floor>, is_blind: bool },
+    Replicate { id: u64, records: Records, is_synced: bool, floor: Option<Watermark>, is_blind: bool },
     /// To `Replicate`, `Follow` and `Leave`. `beside` are the records that hold more than the value of a blind write, without their values; `None` from a replica that has lost some of its own and cannot say.
     Replicated { id: u64, joined: Joined, beside: Option<Records> },
     /// What do you hold?
-    Fetch { id: u64, what: What },
+    Fetch { id: u64, what: ReadTarget },
     /// To `Fetch`: the records up to (and without) `until`; no `until` means to the end. `None` if it cannot be read, or must not be.
     Fetched { id: u64, page: Option<(Records, Option<Bytes>)> },
     /// Sums of the tablet's leaves, each over `width` leaves from one of `firsts` on (counted within the tablet).
     Digest { id: u64, tablet: TabletId, firsts: Vec<u16>, width: u16 },
     /// To `Digest`, with the floor under which the sums were made.
-    Digested { id: u64, sums: Vec<u64>, floor: Floor },
+    Digested { id: u64, sums: Vec<u64>, floor: Watermark },
     /// These are the versions that I hold in a span, all there are.
     Compare { id: u64, span: Span, versions: Vec<(Bytes, u64)> },
     /// To `Compare`: what differs or is missing on your side, and the keys that differ or are missing on mine; up to (and without) `until`. Of the wanted ones
     /// those whose writes are under the floor are not missing but deleted.
-    Compared { id: u64, records: Records, wanted: Vec<Bytes>, until: Option<Bytes>, floor: Floor },
+    Compared { id: u64, records: Records, wanted: Vec<Bytes>, until: Option<Bytes>, floor: Watermark },
     /// A round of anti-entropy begins. First forget what is under this floor, then say how far your writes have come.
-    Begin { id: u64, tablet: TabletId, floor: Floor, expired_before_ms: u64 },
+    Begin { id: u64, tablet: TabletId, floor: Watermark, expired_before_ms: u64 },
     /// To `Begin`. Graves are keys that could be forgotten under a higher floor.
     Begun { id: u64, last: Vec<Dot>, wall_ms: u64, has_graves: bool },
     /// The round has been through all replicas, and if it says so no other node has anything of the tablet.
-    Raise { tablet: TabletId, floor: Floor, expired_before_ms: u64, has_all: bool },
+    Raise { tablet: TabletId, floor: Watermark, expired_before_ms: u64, has_all: bool },
     /// You are no member of this tablet any more: have you handed over everything that you had of it?
     Leave { id: u64, tablet: TabletId },
     /// As `Replicate`, each record with its step.
@@ -240,7 +240,7 @@ fn take_replicate(whole: &Bytes, mut rest: &[u8]) -> Option<Message> {
     let (id, flags) = (take_varint(rest)?, take_u8(rest)?);
     let floor = match flags & HAS_FLOOR {
         0 => None,
-        _ => Some(Floor::decode(take_bytes(rest)?).ok()?),
+        _ => Some(Watermark::decode(take_bytes(rest)?).ok()?),
     };
     let records = take_records(whole, rest)?;
     let is_whole = rest.is_empty() && flags <= IS_SYNCED | HAS_FLOOR | IS_BLIND;
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn what_is_written_by_hand_comes_back_and_nothing_less_does() {
-        let mut floor = Floor::NONE;
+        let mut floor = Watermark::NONE;
         let incarnation = Incarnation { node: NodeId(3), birth: 300 };
         floor.raise(Dot { incarnation, counter: 70_000 });
         let record = |key: &'static [u8], record: &'static [u8]| {

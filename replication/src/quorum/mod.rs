@@ -45,10 +45,10 @@ use crate::base::id_map::IdMap;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::{
-    Answer, Capabilities, DirectReads, Engine, Level, Refusal, Request, RequestId, Scope,
+    Response, Capabilities, DirectReads, Engine, Level, RequestError, Request, RequestId, EngineContext,
 };
 use crate::store::{Call, Reply, StoreError, Table};
-use crate::version::{Floor, OperationId};
+use crate::version::{Watermark, OperationId};
 use bytes::Bytes;
 use message::{Joined, Message};
 use replica::{Replica, tablet_of};
@@ -69,7 +69,7 @@ const WORK_COUNT_MAX: usize = 100_000;
 const SWEEP: u64 = 0;
 
 /// The response to a request that does not fit the node's memory budget.
-const OVER_BUDGET: Refusal = Refusal::Overloaded { retry_after_ms: 50 };
+const OVER_BUDGET: RequestError = RequestError::Overloaded { retry_after_ms: 50 };
 
 /// Limits the queueing delay that a request waits for, so that it has time to retransmit.
 fn within_timeout(delay_us: u64, timeout_ms: u32) -> u64 {
@@ -116,11 +116,11 @@ enum Purpose {
     /// The records that hints speak of.
     HintedRecords(NodeId, hinting::Page),
     /// Another node's question for sums of leaves.
-    Digest(exchange::Digest, Floor),
+    Digest(exchange::Digest, Watermark),
     /// The sync that such a question of a new member waits for.
     DigestSync(exchange::Digest),
     /// Another node's question for what differs.
-    Compare { to: NodeId, id: u64, versions: Vec<(Bytes, u64)>, tablet: TabletId, floor: Floor },
+    Compare { to: NodeId, id: u64, versions: Vec<(Bytes, u64)>, tablet: TabletId, floor: Watermark },
     /// A step of an exchange.
     Exchange(u64, exchange::Step),
     /// Graves of a tablet that may go, and who waits for that.
@@ -195,7 +195,7 @@ impl Quorum {
     }
 
     /// Reads what earlier processes have left, from its beginning.
-    fn load(&mut self, scope: &mut Scope<'_>, purpose: Purpose) {
+    fn load(&mut self, scope: &mut EngineContext<'_>, purpose: Purpose) {
         let (span, bytes_max) = match purpose {
             Purpose::Floors => (saved::floors(scope.id), 1 << 20),
             Purpose::HintedNodes => (saved::hints(scope.id), 0),
@@ -205,14 +205,14 @@ impl Quorum {
     }
 
     /// Asks the store for something.
-    fn ask_store(&mut self, scope: &mut Scope<'_>, purpose: Purpose, call: Call) {
+    fn ask_store(&mut self, scope: &mut EngineContext<'_>, purpose: Purpose, call: Call) {
         let id = self.next_id();
         self.purposes.insert(id, purpose);
         scope.store(id, call);
     }
 
     /// Has the replica do something, unless the tablet is being dropped.
-    fn work(&mut self, scope: &mut Scope<'_>, concern: Concern, work: Work) {
+    fn work(&mut self, scope: &mut EngineContext<'_>, concern: Concern, work: Work) {
         let tablet = work.first_key().map(|key| tablet_of(scope, key));
         if tablet.is_some_and(|tablet| self.recoveries.is_closed(tablet)) {
             let done = work.refuse();
@@ -222,11 +222,11 @@ impl Quorum {
         self.replica.begin(scope, id, concern, work);
     }
 
-    fn floor(&self, tablet: TabletId) -> Floor {
+    fn floor(&self, tablet: TabletId) -> Watermark {
         self.replica.floors.get(&tablet.0.into()).cloned().unwrap_or_default()
     }
 
-    fn work_done(&mut self, scope: &mut Scope<'_>, concern: Concern, done: Done) {
+    fn work_done(&mut self, scope: &mut EngineContext<'_>, concern: Concern, done: Done) {
         match (concern, done) {
             (Concern::Write(id), done) => self.write_done(scope, id, done),
             (
@@ -267,7 +267,7 @@ impl Quorum {
 
     fn store_answered(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         purpose: Purpose,
         reply: Result<Reply, StoreError>,
     ) {
@@ -305,11 +305,11 @@ impl Quorum {
         }
     }
 
-    fn load_floors(&mut self, scope: &mut Scope<'_>, reply: Result<Reply, StoreError>) {
+    fn load_floors(&mut self, scope: &mut EngineContext<'_>, reply: Result<Reply, StoreError>) {
         match reply {
             Ok(Reply::Page { entries, is_last }) => {
                 for (key, value) in &entries {
-                    if let (Some(tablet), Ok(floor)) = (saved::tablet_of(key), Floor::decode(value))
+                    if let (Some(tablet), Ok(floor)) = (saved::tablet_of(key), Watermark::decode(value))
                     {
                         self.replica.floors.insert(tablet.0.into(), floor);
                     }
@@ -343,7 +343,7 @@ impl Quorum {
     }
 
     /// A part of the start is done.
-    fn load_ended(&mut self, scope: &Scope<'_>) {
+    fn load_ended(&mut self, scope: &EngineContext<'_>) {
         self.starting -= 1;
         self.look_at_direct_reads(scope);
     }
@@ -367,7 +367,7 @@ impl Engine for Quorum {
         Capabilities { siblings: true, linearizable: true, datacenters: true, scans: true }
     }
 
-    fn start(&mut self, scope: &mut Scope<'_>) {
+    fn start(&mut self, scope: &mut EngineContext<'_>) {
         // Births are seconds apart, or the process was short: no name of a message comes again, and no late answer is taken for that to another question. `tests/restarts.rs` sees it where it is not so; the simulator
         // needs more than some hundred clusters for that.
         self.last_id = scope.identity.process() << 24;
@@ -381,23 +381,23 @@ impl Engine for Quorum {
         self.look_for_transfers(scope);
     }
 
-    fn request(&mut self, scope: &mut Scope<'_>, id: RequestId, request: Request) {
+    fn request(&mut self, scope: &mut EngineContext<'_>, id: RequestId, request: Request) {
         if !self.is_ready() || self.request_count() >= REQUEST_COUNT_MAX {
-            return scope.refuse(id, Refusal::Overloaded { retry_after_ms: 50 });
+            return scope.respond_error(id, RequestError::Overloaded { retry_after_ms: 50 });
         }
         match request {
             Request::Write(write) => self.begin_write(scope, Origin::Client(id), write),
             Request::Read(read) if read.level == Level::Any => {
-                scope.refuse(
+                scope.respond_error(
                     id,
-                    Refusal::invalid("level ANY is for writes: a read asks at least one replica"),
+                    RequestError::invalid("level ANY is for writes: a read asks at least one replica"),
                 );
             }
             Request::Read(read) => self.begin_read(scope, Origin::Client(id), read),
         }
     }
 
-    fn receive(&mut self, scope: &mut Scope<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
+    fn receive(&mut self, scope: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
         // Bytes that are no message come from a newer version or a broken wire; the sender asks again and gives up.
         let Ok(message) = Message::decode(&message) else { return };
         if !self.is_ready() || self.work_count() >= WORK_COUNT_MAX && message.is_question() {
@@ -406,7 +406,7 @@ impl Engine for Quorum {
         match message {
             Message::Forward { id, birth, sent_us, write, to } => {
                 let heard = self.heard.entry(from).or_insert_with(replay::Heard::new);
-                if heard.is_new(birth, id) || planted(Bug::ReplayCoordinated) {
+                if heard.is_new(birth, id) || planted(Bug::DuplicateCoordinated) {
                     self.take_forwarded(scope, from, id, birth, sent_us, write, to);
                 }
             }
@@ -471,8 +471,8 @@ impl Engine for Quorum {
         }
     }
 
-    fn stored(&mut self, scope: &mut Scope<'_>, token: u64, reply: Result<Reply, StoreError>) {
-        if reply == Err(StoreError::Damaged) && !planted(Bug::DamageIsAbsence) {
+    fn stored(&mut self, scope: &mut EngineContext<'_>, token: u64, reply: Result<Reply, StoreError>) {
+        if reply == Err(StoreError::Damaged) && !planted(Bug::CorruptionReadAsMissing) {
             let of_job = self.replica.tablet(scope, token);
             let tablet = of_job.or_else(|| self.tablet_of_purpose(self.purposes.get(&token)?));
             if let Some(tablet) = tablet {
@@ -491,7 +491,7 @@ impl Engine for Quorum {
         }
     }
 
-    fn wake(&mut self, scope: &mut Scope<'_>, _token: u64) {
+    fn wake(&mut self, scope: &mut EngineContext<'_>, _token: u64) {
         scope.wake_after(SWEEP_US, SWEEP);
         if !self.is_ready() {
             for purpose in std::mem::take(&mut self.unread) {
@@ -514,7 +514,7 @@ impl Engine for Quorum {
         self.direct.clone().map(|direct| direct as Arc<dyn DirectReads>)
     }
 
-    fn cluster_changed(&mut self, scope: &mut Scope<'_>) {
+    fn cluster_changed(&mut self, scope: &mut EngineContext<'_>) {
         self.look_at_direct_reads(scope);
         self.replan_writes(scope);
         self.replan_reads(scope);
@@ -522,13 +522,13 @@ impl Engine for Quorum {
         self.look_for_transfers(scope);
     }
 
-    fn other_keyspace_changed(&mut self, _scope: &mut Scope<'_>) {}
+    fn other_keyspace_changed(&mut self, _scope: &mut EngineContext<'_>) {}
 
     fn has_started(&self) -> bool {
         self.is_ready()
     }
 
-    fn dropped(&mut self, scope: &mut Scope<'_>) {
+    fn dropped(&mut self, scope: &mut EngineContext<'_>) {
         self.end_direct_reads();
         let kept = self.purposes.values().filter_map(|purpose| match purpose {
             Purpose::Deferred(origin, _) => Some(*origin),
@@ -544,7 +544,7 @@ impl Engine for Quorum {
             .collect();
         waiting.sort_unstable();
         for request in waiting {
-            scope.answer(request, Answer::Refused(Refusal::dropped()));
+            scope.respond(request, Response::Refused(RequestError::dropped()));
         }
     }
 

@@ -16,10 +16,10 @@ use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::{
-    Answer, Found, Level, PAGE_BYTES_MAX, Page, Read, Refusal, Scope, Value, What,
+    Response, Found, Level, PAGE_BYTES_MAX, Page, Read, RequestError, EngineContext, Value, ReadTarget,
 };
 use crate::store::{Call, Key, Reply, StoreError, Table};
-use crate::version::{Conflict, Floor, Record};
+use crate::version::{Conflict, Watermark, Record};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -104,19 +104,19 @@ pub(super) fn page_of(keys: &[Bytes], reply: Result<Reply, StoreError>) -> Optio
 }
 
 /// Returns how much longer than usual a read waits before it asks again.
-fn delay_us(scope: &Scope<'_>, read: &Read) -> u64 {
+fn delay_us(scope: &EngineContext<'_>, read: &Read) -> u64 {
     within_timeout(scope.budgets.read_delay_us(), read.timeout_ms)
 }
 
 /// The tablet that a read looks at, if it is one.
-fn tablet_of(scope: &Scope<'_>, what: &What) -> Option<TabletId> {
+fn tablet_of(scope: &EngineContext<'_>, what: &ReadTarget) -> Option<TabletId> {
     let tablet = |token| scope.keyspace().tablet_of(token);
     match what {
-        What::Keys(keys) => {
+        ReadTarget::Keys(keys) => {
             let first = tablet(keys.first()?.token());
             keys.iter().all(|key| tablet(key.token()) == first).then_some(first)
         }
-        What::Span { span, .. } => {
+        ReadTarget::Span { span, .. } => {
             let first = tablet(span.first_token());
             (tablet(span.last_token()) == first).then_some(first)
         }
@@ -124,9 +124,9 @@ fn tablet_of(scope: &Scope<'_>, what: &What) -> Option<TabletId> {
 }
 
 impl Quorum {
-    pub(super) fn begin_read(&mut self, scope: &mut Scope<'_>, origin: Origin, read: Read) {
+    pub(super) fn begin_read(&mut self, scope: &mut EngineContext<'_>, origin: Origin, read: Read) {
         let Some(tablet) = tablet_of(scope, &read.what) else {
-            let refusal = Refusal::invalid("a read must name keys, or a span, of one tablet");
+            let refusal = RequestError::invalid("a read must name keys, or a span, of one tablet");
             return self.end_read(scope, origin, Err(refusal));
         };
         let members = scope.members(tablet);
@@ -139,7 +139,7 @@ impl Quorum {
         if !reached(scope, read.level, members.read, can_answer) {
             let reachable = members.read.iter().filter(|node| can_answer(**node)).count();
             let (reachable, members) = (reachable as u8, members.read.len() as u8);
-            let refusal = Refusal::Unavailable { reachable, members };
+            let refusal = RequestError::Unavailable { reachable, members };
             return self.end_read(scope, origin, Err(refusal));
         }
         let (id, now) = (self.next_id(), scope.now.steady_us);
@@ -162,20 +162,20 @@ impl Quorum {
     }
 
     /// Asks replicas, the nearest first.
-    fn ask_replicas(&mut self, scope: &mut Scope<'_>, id: u64, whom: Whom) {
+    fn ask_replicas(&mut self, scope: &mut EngineContext<'_>, id: u64, whom: Whom) {
         let Some(reading) = self.reads.get_mut(&id) else { return };
         let mut order = scope.members(reading.tablet).read.to_vec();
         if self.recoveries.contains(reading.tablet) {
             order.retain(|node| *node != scope.node);
         }
         if reading.read.level == Level::LocalQuorum {
-            order.retain(|node| scope.is_near(*node));
+            order.retain(|node| scope.is_in_same_datacenter(*node));
         }
         // Each read begins with another member, so that all have their share.
         let first = id as usize % order.len().max(1);
         order.rotate_left(first);
         order.sort_by_key(|node| {
-            (*node != scope.node, !scope.is_reachable(*node), !scope.is_near(*node))
+            (*node != scope.node, !scope.is_reachable(*node), !scope.is_in_same_datacenter(*node))
         });
         let is_done = |node: &NodeId| {
             reading.heard.iter().any(|holding| holding.node == *node)
@@ -214,19 +214,19 @@ impl Quorum {
     /// Another node, or a new member that copies, asks what is held here.
     pub(super) fn take_fetch(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         from: NodeId,
         epoch: Epoch,
         id: u64,
-        what: &What,
+        what: &ReadTarget,
     ) {
         let token = match what {
-            What::Keys(keys) => keys.first().map(Key::token),
-            What::Span { span, .. } => Some(span.first_token()),
+            ReadTarget::Keys(keys) => keys.first().map(Key::token),
+            ReadTarget::Span { span, .. } => Some(span.first_token()),
         };
         let Some(tablet) = token.map(|token| scope.keyspace().tablet_of(token)) else { return };
         let members = scope.members(tablet);
-        let is_whole = !self.recoveries.contains(tablet) || planted(Bug::RecoveringAnswers);
+        let is_whole = !self.recoveries.contains(tablet) || planted(Bug::ReadDuringRebuild);
         let is_served = members.read.contains(&scope.node) && is_whole;
         if !is_served || !scope.is_current(tablet, epoch) {
             return;
@@ -238,7 +238,7 @@ impl Quorum {
     /// Shows what is stored here, once it is on the device: a value that was read counts as held by whoever has shown it, and must not go with the power.
     pub(super) fn show_synced(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         to: NodeId,
         id: u64,
         page: Option<Shown>,
@@ -255,7 +255,7 @@ impl Quorum {
         self.ask_store(scope, Purpose::Shown { to, id, page }, sync);
     }
 
-    pub(super) fn show(&mut self, scope: &mut Scope<'_>, to: NodeId, id: u64, page: Option<Shown>) {
+    pub(super) fn show(&mut self, scope: &mut EngineContext<'_>, to: NodeId, id: u64, page: Option<Shown>) {
         if to == scope.node {
             self.read_answered(scope, id, to, page);
         } else {
@@ -265,7 +265,7 @@ impl Quorum {
 
     pub(super) fn read_answered(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
         node: NodeId,
         page: Option<Shown>,
@@ -288,20 +288,20 @@ impl Quorum {
         }
         let heard = |node| reading.heard.iter().any(|holding| holding.node == node);
         let members = scope.members(reading.tablet).read;
-        if reached(scope, reading.read.level, members, heard) || planted(Bug::OneIsQuorum) {
+        if reached(scope, reading.read.level, members, heard) || planted(Bug::ReadQuorumOfOne) {
             self.join_read(scope, id);
         }
     }
 
     /// Enough replicas were heard.
-    fn join_read(&mut self, scope: &mut Scope<'_>, id: u64) {
+    fn join_read(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let origin = self.reads.get(&id).map(|reading| reading.origin);
         let is_lookup = matches!(origin, Some(Origin::Write(id)) if self.is_lookup(id));
         let Some(reading) = self.reads.get_mut(&id) else { return };
         let conflict = scope.keyspace().settings().conflict;
         let Some((joined, until)) = join(&reading.heard, conflict) else {
             // A record that cannot be decoded passed the checksums of its replica: nothing here can mend that.
-            let refusal = Refusal::StoreFailed { detail: "a record is damaged".to_owned() };
+            let refusal = RequestError::StoreFailed { detail: "a record is damaged".to_owned() };
             let origin = reading.origin;
             self.reads.remove(&id);
             return self.end_read(scope, origin, Err(refusal));
@@ -346,7 +346,7 @@ impl Quorum {
     /// Brings a replica up to date.
     fn repair(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
         node: NodeId,
         records: Vec<(Bytes, Record)>,
@@ -356,7 +356,7 @@ impl Quorum {
             let work = Work::Join {
                 records,
                 encoded: Records::new(),
-                floor: Floor::NONE,
+                floor: Watermark::NONE,
                 is_synced: true,
             };
             return self.work(scope, Concern::Repair(id), work);
@@ -369,7 +369,7 @@ impl Quorum {
 
     pub(super) fn read_repaired(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
         node: NodeId,
         joined: Joined,
@@ -383,7 +383,7 @@ impl Quorum {
         }
     }
 
-    fn finish_read(&mut self, scope: &mut Scope<'_>, id: u64) {
+    fn finish_read(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let Some(reading) = self.reads.remove(&id) else { return };
         let now_ms = cluster_time_ms(scope);
         if now_ms.is_none() && reading.depends_on_time() {
@@ -401,7 +401,7 @@ impl Quorum {
             || scope.keyspace().settings().conflict == Conflict::LastWriterWins;
         let found = |key: Key, record: &Record| found(key, record, is_one, now_ms.unwrap_or(0));
         let entries = match &reading.read.what {
-            What::Keys(keys) => keys
+            ReadTarget::Keys(keys) => keys
                 .iter()
                 .map(|key| {
                     let at = joined.binary_search_by(|entry| entry.0.cmp(key.stored()));
@@ -409,7 +409,7 @@ impl Quorum {
                     found(key.clone(), at.map_or(&none, |at| &joined[at].1))
                 })
                 .collect(),
-            What::Span { .. } => joined
+            ReadTarget::Span { .. } => joined
                 .iter()
                 .filter_map(|(key, record)| {
                     let found = found(Key::from_stored(key.clone()).ok()?, record);
@@ -422,15 +422,15 @@ impl Quorum {
         self.end_read(scope, reading.origin, Ok(page));
     }
 
-    fn end_read(&mut self, scope: &mut Scope<'_>, origin: Origin, end: Result<Page, Refusal>) {
+    fn end_read(&mut self, scope: &mut EngineContext<'_>, origin: Origin, end: Result<Page, RequestError>) {
         match (origin, end) {
             (Origin::Write(id), Err(refusal)) => self.learnt(scope, id, Err(refusal)),
-            (origin, Ok(page)) => self.reply(scope, origin, Answer::Read(page)),
-            (origin, Err(refusal)) => self.reply(scope, origin, Answer::Refused(refusal)),
+            (origin, Ok(page)) => self.reply(scope, origin, Response::Read(page)),
+            (origin, Err(refusal)) => self.reply(scope, origin, Response::Refused(refusal)),
         }
     }
 
-    pub(super) fn sweep_reads(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn sweep_reads(&mut self, scope: &mut EngineContext<'_>) {
         if cluster_time_ms(scope).is_some() {
             let waiting = self.reads.iter().filter(|(_, it)| it.awaits_time).map(|(id, _)| *id);
             for id in waiting.collect::<Vec<u64>>() {
@@ -445,7 +445,7 @@ impl Quorum {
             if reading.answer_us <= now {
                 let (origin, heard) = (reading.origin, reading.heard.len() as u8);
                 self.reads.remove(&id);
-                self.end_read(scope, origin, Err(Refusal::TimedOut { heard }));
+                self.end_read(scope, origin, Err(RequestError::TimedOut { heard }));
                 continue;
             }
             reading.resend_us = scope.now.steady_us + RESEND_US + delay_us(scope, &reading.read);
@@ -467,7 +467,7 @@ impl Quorum {
     }
 
     /// A read whose tablet has other members now begins anew.
-    pub(super) fn replan_reads(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn replan_reads(&mut self, scope: &mut EngineContext<'_>) {
         let moved = self.reads.iter().filter(|(_, it)| scope.members(it.tablet).since != it.since);
         let moved: Vec<u64> = moved.map(|(id, _)| *id).collect();
         for id in moved {
@@ -493,17 +493,17 @@ impl Reading {
     }
 }
 
-fn cluster_time_ms(scope: &Scope<'_>) -> Option<u64> {
+fn cluster_time_ms(scope: &EngineContext<'_>) -> Option<u64> {
     let wall_us = scope.peers.cluster_time().wall_us(scope.now.steady_us, scope.now.wall_us)?;
     Some(wall_us / 1000)
 }
 
 /// True if so many members hold what was joined that every later read of the level meets it.
-fn is_held(scope: &Scope<'_>, reading: &Reading) -> bool {
+fn is_held(scope: &EngineContext<'_>, reading: &Reading) -> bool {
     let holds = |node| reading.holders.contains(&node);
     let level = reading.read.level;
     let members = scope.members(reading.tablet);
-    if planted(Bug::ReadHeldByOneSet) {
+    if planted(Bug::ReadRepairOneReplicaSet) {
         return reached(scope, level, members.read, holds);
     }
     members.write_sets().all(|set| {
@@ -512,14 +512,14 @@ fn is_held(scope: &Scope<'_>, reading: &Reading) -> bool {
     })
 }
 
-fn call(scope: &Scope<'_>, what: &What) -> (Vec<Bytes>, Call) {
+fn call(scope: &EngineContext<'_>, what: &ReadTarget) -> (Vec<Bytes>, Call) {
     let table = Table::Records(scope.id);
     match what {
-        What::Keys(keys) => {
+        ReadTarget::Keys(keys) => {
             let keys: Vec<Bytes> = keys.iter().map(|key| key.stored().clone()).collect();
             (keys.clone(), Call::Read(table, keys.into()))
         }
-        What::Span { span, bytes_max } => {
+        ReadTarget::Span { span, bytes_max } => {
             let bytes_max = (*bytes_max).min(PAGE_BYTES_MAX) as usize;
             (Vec::new(), Call::Scan(table, span.clone(), bytes_max))
         }
@@ -538,7 +538,7 @@ fn join(heard: &[Holding], conflict: Conflict) -> Option<(Keyed, Option<Bytes>)>
         match joined.get_mut(key) {
             Some((first, _)) if first == bytes => {}
             Some((_, record)) => {
-                record.join(&Record::decode(bytes).ok()?, conflict, &Floor::NONE, &Floor::NONE);
+                record.merge(&Record::decode(bytes).ok()?, conflict, &Watermark::NONE, &Watermark::NONE);
             }
             None => {
                 joined.insert(key.clone(), (bytes.clone(), Record::decode(bytes).ok()?));
@@ -572,5 +572,5 @@ fn found(key: Key, record: &Record, is_one: bool, wall_ms: u64) -> Found {
         record.live(wall_ms).into_iter().filter_map(value).collect()
     };
     let time = record.latest().map(|sibling| sibling.time).unwrap_or_default();
-    Found { key, values, seen: record.seen(), time }
+    Found { key, values, seen: record.causal_context(), time }
 }

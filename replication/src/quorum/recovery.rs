@@ -11,9 +11,9 @@
 use super::{Purpose, Quorum, saved};
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
-use crate::engine::Scope;
+use crate::engine::EngineContext;
 use crate::store::{Call, Change, LEAVES_PER_TABLET, Leaf, Reply, Span, StoreError, Table};
-use crate::version::Floor;
+use crate::version::Watermark;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -57,7 +57,7 @@ impl Recoveries {
 
 impl Quorum {
     /// The store has said that records of this tablet are damaged.
-    pub(super) fn damaged(&mut self, scope: &mut Scope<'_>, tablet: TabletId) {
+    pub(super) fn damaged(&mut self, scope: &mut EngineContext<'_>, tablet: TabletId) {
         let others = scope.members(tablet).read.iter().filter(|node| **node != scope.node).count();
         if others > 0 && !self.recoveries.is_closed(tablet) {
             self.recoveries.tablets.insert(tablet, Stage::Closing);
@@ -70,7 +70,7 @@ impl Quorum {
         }
     }
 
-    pub(super) fn sweep_recoveries(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn sweep_recoveries(&mut self, scope: &mut EngineContext<'_>) {
         let tablets = scope.keyspace().settings().tablets;
         // Of a tablet that lives elsewhere nothing is to be copied.
         let elsewhere = self.recoveries.tablets.iter().find(|(tablet, stage)| {
@@ -92,7 +92,7 @@ impl Quorum {
             })
             .collect();
         for tablet in idle {
-            if !planted(Bug::LifeGoesOn) {
+            if !planted(Bug::IncarnationNotRenewed) {
                 scope.identity.end();
             }
             self.lose_writes(scope, tablet);
@@ -108,7 +108,7 @@ impl Quorum {
 
     pub(super) fn tablet_dropped(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         tablet: TabletId,
         reply: Result<Reply, StoreError>,
     ) {
@@ -124,7 +124,7 @@ impl Quorum {
     }
 
     /// Everything that the others have is here, and on the device.
-    pub(super) fn recovered(&mut self, scope: &mut Scope<'_>, tablet: TabletId) {
+    pub(super) fn recovered(&mut self, scope: &mut EngineContext<'_>, tablet: TabletId) {
         self.recoveries.tablets.remove(&tablet);
         self.look_at_direct_reads(scope);
         let changes = vec![Change::Delete(Table::System, saved::recovery(scope.id, tablet))];
@@ -136,7 +136,7 @@ impl Quorum {
     /// At the start: tablets that had not come to the end of it.
     pub(super) fn load_recoveries(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         reply: Result<Reply, StoreError>,
     ) {
         let Ok(Reply::Page { entries, .. }) = reply else {
@@ -149,7 +149,7 @@ impl Quorum {
     }
 
     /// Forgets everything about a tablet; the changes that do so in the store.
-    pub(super) fn drop_tablet(&mut self, scope: &Scope<'_>, tablet: TabletId) -> Vec<Change> {
+    pub(super) fn drop_tablet(&mut self, scope: &EngineContext<'_>, tablet: TabletId) -> Vec<Change> {
         self.replica.floors.remove(&tablet.0.into());
         let span = Span::tablet(scope.keyspace().settings().tablets, tablet);
         let first = Leaf::first(tablet);
@@ -159,7 +159,7 @@ impl Quorum {
             Change::DeleteSpan(Table::Records(scope.id), span.clone()),
             Change::DeleteSpan(Table::Graves(scope.id), span),
             Change::DeleteSpan(Table::Sums(scope.id), leaves),
-            saved::floor(scope.id, tablet, &Floor::NONE),
+            saved::floor(scope.id, tablet, &Watermark::NONE),
         ]
     }
 }

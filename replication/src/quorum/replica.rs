@@ -21,9 +21,9 @@ use crate::base::id_map::IdMap;
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
-use crate::engine::{Identity, Refusal, Scope, VALUE_BYTES_MAX, Write};
+use crate::engine::{Identity, RequestError, EngineContext, VALUE_BYTES_MAX, Write};
 use crate::store::{Call, Change, Keys, Reply, Span, StoreError, Table};
-use crate::version::{Conflict, Dot, Floor, Put, Record, SIBLING_COUNT_MAX, Seen, Sibling};
+use crate::version::{Conflict, Dot, Watermark, Put, Record, SIBLING_COUNT_MAX, CausalContext, Sibling};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::hash_map::Entry;
@@ -96,16 +96,16 @@ pub(super) struct Replica {
     unkept: Vec<(JobId, u64)>,
     last_job: JobId,
     /// By the number of their tablet: looked at for each record.
-    pub(super) floors: IdMap<Floor>,
+    pub(super) floors: IdMap<Watermark>,
     /// Dots of jobs that the store does not have yet, rising as they were given out.
     unsettled: VecDeque<Dot>,
     /// Writes of nodes that are no members any more, as far as graves have them: what keeps these from being forgotten.
-    pub(super) foreign: BTreeMap<TabletId, Floor>,
+    pub(super) foreign: BTreeMap<TabletId, Watermark>,
 }
 
 impl Replica {
     /// The tablet that a job is about.
-    pub(super) fn tablet(&self, scope: &Scope<'_>, id: JobId) -> Option<TabletId> {
+    pub(super) fn tablet(&self, scope: &EngineContext<'_>, id: JobId) -> Option<TabletId> {
         self.jobs.get(&id)?.keys.first().map(|key| tablet_of(scope, key))
     }
 
@@ -128,7 +128,7 @@ impl Replica {
     }
 
     /// Takes a job, and asks the store under `id`.
-    pub(super) fn begin(&mut self, scope: &mut Scope<'_>, id: JobId, concern: Concern, work: Work) {
+    pub(super) fn begin(&mut self, scope: &mut EngineContext<'_>, id: JobId, concern: Concern, work: Work) {
         let mut keys: Keys = match &work {
             Work::Coordinate { write, .. } => {
                 write.entries.iter().map(|entry| entry.key.stored().clone()).collect()
@@ -185,7 +185,7 @@ impl Replica {
     }
 
     /// A job has all its locks: the store is asked for its records, or to take a step at once.
-    fn ask(&mut self, scope: &mut Scope<'_>, id: JobId) {
+    fn ask(&mut self, scope: &mut EngineContext<'_>, id: JobId) {
         let Some(job) = self.jobs.get(&id) else { return };
         let keys = job.keys.clone();
         let Work::Follow { records, steps, .. } = &job.work else {
@@ -199,7 +199,7 @@ impl Replica {
     /// The store has answered a job. What came of it: a coordinated write is named first and done later, or both at once if it changes nothing.
     pub(super) fn stored(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: JobId,
         reply: Result<Reply, StoreError>,
     ) -> (Option<Named>, Option<Ended>) {
@@ -215,7 +215,7 @@ impl Replica {
                 (None, None)
             }
             Ok(Reply::Page { .. }) => unreachable!("a job does not scan"),
-            Err(StoreError::Damaged) if planted(Bug::DamageIsAbsence) => {
+            Err(StoreError::Damaged) if planted(Bug::CorruptionReadAsMissing) => {
                 let count = self.jobs.get(&id).map_or(0, |job| job.keys.len());
                 self.run(scope, id, &vec![None; count])
             }
@@ -225,7 +225,7 @@ impl Replica {
 
     fn run(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: JobId,
         values: &[Option<Bytes>],
     ) -> (Option<Named>, Option<Ended>) {
@@ -238,7 +238,7 @@ impl Replica {
             let Some(records) = encoded.iter().map(decode).collect() else {
                 return (None, self.finish(scope, id, Some(StoreError::Failed)));
             };
-            job.work = Work::Join { records, encoded, floor: Floor::NONE, is_synced };
+            job.work = Work::Join { records, encoded, floor: Watermark::NONE, is_synced };
         }
         if let Work::Coordinate { write, .. } = &job.work
             && write.entries.iter().any(|entry| entry.seen.is_some())
@@ -256,12 +256,12 @@ impl Replica {
             job.records.push((key.clone(), Record::default()));
             let Some((_, record)) = job.records.last_mut() else { continue };
             let stored = value.as_ref();
-            if stored.is_some_and(|stored| record.fill(stored).is_err()) {
+            if stored.is_some_and(|stored| record.decode_in_place(stored).is_err()) {
                 job.records.clear();
                 return (None, self.finish(scope, id, Some(StoreError::Damaged)));
             }
             let is_plain =
-                matches!(record.siblings(), [only] if !only.is_again) && !record.awaits_names();
+                matches!(record.siblings(), [only] if !only.is_again) && !record.has_unresolved_retries();
             old.push(Old { stored, mark: Mark::of(key, record), is_plain });
         }
         if let Err(refusal) = change(&mut self.floors, &mut self.foreign, scope, job) {
@@ -284,9 +284,9 @@ impl Replica {
                 debug_assert!(follows(scope, &old, &records, &steps));
                 let seen = |entry: &crate::engine::Entry| {
                     let record = find(&job.records, entry.key.stored());
-                    record.map_or(Seen::NOTHING, |at| {
+                    record.map_or(CausalContext::EMPTY, |at| {
                         let record = &job.records[at].1;
-                        record.seen_by_writer(write.operation, || entry.seen.clone())
+                        record.causal_context_for_writer(write.operation, || entry.seen.clone())
                     })
                 };
                 let seen = write.entries.iter().map(seen).collect();
@@ -312,7 +312,7 @@ impl Replica {
     }
 
     /// The store has the changes of a job that is to be synced: others may go on with its keys.
-    fn made(&mut self, scope: &mut Scope<'_>, id: JobId) {
+    fn made(&mut self, scope: &mut EngineContext<'_>, id: JobId) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         job.is_made = true;
         let locks = job.locks.clone();
@@ -347,7 +347,7 @@ impl Replica {
 
     fn finish(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: JobId,
         error: Option<StoreError>,
     ) -> Option<Ended> {
@@ -384,7 +384,7 @@ impl Replica {
     }
 
     /// Ends a job.
-    fn release(&mut self, scope: &mut Scope<'_>, id: JobId) -> Option<Job> {
+    fn release(&mut self, scope: &mut EngineContext<'_>, id: JobId) -> Option<Job> {
         let job = self.jobs.remove(&id)?;
         if !job.is_made {
             self.unlock(scope, &job.locks);
@@ -393,7 +393,7 @@ impl Replica {
     }
 
     /// Gives locks to those who wait for them.
-    fn unlock(&mut self, scope: &mut Scope<'_>, locks: &[u64]) {
+    fn unlock(&mut self, scope: &mut EngineContext<'_>, locks: &[u64]) {
         for lock in locks {
             let Some(queue) = self.locks.get_mut(lock) else { continue };
             let Some(next) = queue.pop_front() else {
@@ -412,24 +412,24 @@ impl Replica {
 
 /// Changes the records of a job.
 fn change(
-    floors: &mut IdMap<Floor>,
-    foreign: &mut BTreeMap<TabletId, Floor>,
-    scope: &mut Scope<'_>,
+    floors: &mut IdMap<Watermark>,
+    foreign: &mut BTreeMap<TabletId, Watermark>,
+    scope: &mut EngineContext<'_>,
     job: &mut Job,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestError> {
     let conflict = scope.keyspace().settings().conflict;
-    let none = Floor::NONE;
+    let none = Watermark::NONE;
     match &job.work {
         Work::Coordinate { write, learnt, began_us, until_us } => {
-            if *until_us < scope.now.steady_us && !planted(Bug::RetryIsNew) {
-                return Err(Refusal::TimedOut { heard: 0 });
+            if *until_us < scope.now.steady_us && !planted(Bug::RetryNotDeduplicated) {
+                return Err(RequestError::TimedOut { heard: 0 });
             }
             // All keys of a write are of one partition.
             let tablet = job.keys.first().map(|key| tablet_of(scope, key));
             let floor = tablet.and_then(|tablet| floors.get(&tablet.0.into())).unwrap_or(&none);
             for (key, record) in learnt {
                 if let Some(at) = find(&job.records, key) {
-                    job.records[at].1.join(record, conflict, floor, &none);
+                    job.records[at].1.merge(record, conflict, floor, &none);
                 }
             }
             coordinate(scope, write, *began_us, &mut job.records, &mut job.dots, floor)?;
@@ -440,7 +440,7 @@ fn change(
                 let own = &mut job.records[at].1;
                 let tablet = tablet_of(scope, key);
                 let own_floor = floors.get(&tablet.0.into()).unwrap_or(&none);
-                own.join(record, conflict, own_floor, floor);
+                own.merge(record, conflict, own_floor, floor);
                 let latest = record.latest().map(|sibling| sibling.dot);
                 let is_there = |dot| own.siblings().iter().any(|sibling| sibling.dot == dot);
                 job.is_superseded |= conflict == Conflict::LastWriterWins
@@ -453,9 +453,9 @@ fn change(
                 let tablet = tablet_of(scope, key);
                 let floor = floors.entry(tablet.0.into()).or_default();
                 if *settles_names {
-                    record.settle_names(floor);
+                    record.resolve_retries(floor);
                 }
-                if record.can_be_forgotten(floor, *expired_before_ms) {
+                if record.can_be_purged(floor, *expired_before_ms) {
                     let times = record.siblings().iter().map(|sibling| sibling.time);
                     floor.time = times.max().unwrap_or_default().max(floor.time);
                     *record = Record::default();
@@ -474,21 +474,21 @@ fn change(
 
 /// What the store is to change so that it holds the records of the job, which have these marks, instead of the old ones. `encoded` are these records if somebody has encoded them.
 fn changes(
-    floors: &IdMap<Floor>,
-    scope: &mut Scope<'_>,
+    floors: &IdMap<Watermark>,
+    scope: &mut EngineContext<'_>,
     job: &Job,
     old: &[Old<'_>],
     marks: &[Mark],
     encoded: &Records,
 ) -> Vec<Change> {
     let records = Table::Records(scope.id);
-    let none = Floor::NONE;
+    let none = Watermark::NONE;
     let mut changes = Vec::with_capacity(2 * old.len());
     for (at, (old, (key, new))) in old.iter().zip(&job.records).enumerate() {
         let tablet = tablet_of(scope, key);
         let floor = floors.get(&tablet.0.into()).unwrap_or(&none);
         // What an old message brings of a key that was forgotten is forgotten at once.
-        let is_old_news = old.stored.is_none() && new.can_be_forgotten(floor, 0);
+        let is_old_news = old.stored.is_none() && new.can_be_purged(floor, 0);
         let stays = !new.is_empty() && !is_old_news;
         let encoded = stays.then(|| match (&job.work, encoded.get(at)) {
             (_, Some((_, encoded))) => encoded.clone(),
@@ -511,7 +511,7 @@ fn changes(
         } else if old.stored.is_some() {
             changes.push(Change::Delete(records, key.clone()));
         }
-        let is_heard = !(planted(Bug::SumForgotten) && matches!(job.work, Work::Join { .. }));
+        let is_heard = !(planted(Bug::MerkleUpdateSkipped) && matches!(job.work, Work::Join { .. }));
         if before.hash != after.hash && is_heard {
             changes.push(add(scope, key, after.hash.wrapping_sub(before.hash)));
         }
@@ -525,21 +525,21 @@ fn changes(
 
 /// Gives the entries of a write their dots, unless they had them before.
 fn coordinate(
-    scope: &mut Scope<'_>,
+    scope: &mut EngineContext<'_>,
     write: &Write,
     began_us: u64,
     records: &mut [(Bytes, Record)],
     dots: &mut SmallVec<[Dot; 1]>,
-    floor: &Floor,
-) -> Result<(), Refusal> {
+    floor: &Watermark,
+) -> Result<(), RequestError> {
     let conflict = scope.keyspace().settings().conflict;
     let known = |records: &[(Bytes, Record)]| {
-        records.iter().all(|(_, record)| record.knows(write.operation).is_some())
-            && !planted(Bug::RetryIsNew)
+        records.iter().all(|(_, record)| record.find_operation(write.operation).is_some())
+            && !planted(Bug::RetryNotDeduplicated)
     };
     if known(records) {
         if write.age_ms.is_some() {
-            records.iter_mut().for_each(|(_, record)| record.mark_again(write.operation));
+            records.iter_mut().for_each(|(_, record)| record.mark_retried(write.operation));
         }
         return Ok(());
     }
@@ -547,17 +547,17 @@ fn coordinate(
     if write.age_ms.is_some() {
         let now_us = scope.now.steady_us;
         let age_ms = age_ms(write.age_ms, began_us, now_us);
-        let mut before = scope.moments.before(now_us, u64::from(age_ms) * 1000);
+        let mut before = scope.moments.assigned_before(now_us, u64::from(age_ms) * 1000);
         // What is under it was named longer ago than anybody tries again.
-        before.join(floor);
+        before.merge(floor);
         // Should this one be refused, a later try may know more.
         let dots = records.iter().flat_map(|(_, record)| record.context().last_dots());
-        dots.for_each(|dot| scope.moments.note(now_us, dot));
+        dots.for_each(|dot| scope.moments.record(now_us, dot));
         let may_have_gone = |(_, record): &(Bytes, Record)| {
-            record.may_have_forgotten(&before) || record.is_full_of_names()
+            record.may_have_evicted(&before) || record.is_at_retry_limit()
         };
         if age_ms > retry_ms || records.iter().any(may_have_gone) {
-            return Err(Refusal::Forgotten);
+            return Err(RequestError::Forgotten);
         }
     }
     // Looked at again: reading may have taken some time.
@@ -567,25 +567,25 @@ fn coordinate(
     for entry in &write.entries {
         let Some(at) = find(records, entry.key.stored()) else { continue };
         let record = &mut records[at].1;
-        let is_known = record.knows(write.operation).is_some() && !planted(Bug::RetryIsNew);
+        let is_known = record.find_operation(write.operation).is_some() && !planted(Bug::RetryNotDeduplicated);
         if write.age_ms.is_some() && is_known {
             // Of its records not all have come here.
-            record.mark_again(write.operation);
+            record.mark_retried(write.operation);
             continue;
         }
         let Some(dot) = scope.identity.next_dot() else {
-            return Err(Refusal::Overloaded { retry_after_ms: 100 });
+            return Err(RequestError::Overloaded { retry_after_ms: 100 });
         };
         dots.push(dot);
         if entry.seen.as_ref().is_some_and(|seen| seen.context.covers(dot)) {
-            return Err(Refusal::invalid(
+            return Err(RequestError::invalid(
                 "a context that no answer has had: it knows writes to come",
             ));
         }
         if record.context().covers(dot) {
             // Somebody has passed back such a context elsewhere. Under this name the write would be taken for one that was replaced; in the next life it has another.
             scope.identity.end();
-            return Err(Refusal::Overloaded { retry_after_ms: 50 });
+            return Err(RequestError::Overloaded { retry_after_ms: 50 });
         }
         let latest = record.latest().map_or(Timestamp(0), |sibling| sibling.time);
         let next = latest.max(floor.time).next();
@@ -601,7 +601,7 @@ fn coordinate(
             siblings.iter().filter_map(|it| it.value.as_ref()).map(Bytes::len).sum::<usize>();
         if siblings.len() > SIBLING_COUNT_MAX || siblings.len() > 1 && bytes > VALUE_BYTES_MAX {
             let count = siblings.len() as u32 - 1;
-            return Err(Refusal::TooManySiblings { count });
+            return Err(RequestError::TooManySiblings { count });
         }
     }
     Ok(())
@@ -617,7 +617,7 @@ fn find(records: &[(Bytes, Record)], key: &Bytes) -> Option<usize> {
     records.binary_search_by(|entry| entry.0.cmp(key)).ok()
 }
 
-pub(super) fn tablet_of(scope: &Scope<'_>, key: &[u8]) -> TabletId {
+pub(super) fn tablet_of(scope: &EngineContext<'_>, key: &[u8]) -> TabletId {
     scope.keyspace().tablet_of(crate::store::token_of(key))
 }
 
@@ -629,7 +629,7 @@ pub(super) fn hash(key: &[u8], record: &Record) -> u64 {
 /// True if the record, or some of what it remembers, may be forgotten one day without another write.
 fn is_grave(record: &Record) -> bool {
     !record.is_empty()
-        && (record.awaits_names()
+        && (record.has_unresolved_retries()
             || record.siblings().iter().all(|it| it.value.is_none() || it.expires.is_some()))
 }
 

@@ -21,10 +21,10 @@ use super::work::{Concern, Work};
 use super::{Purpose, Quorum, saved};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::cluster::Phase;
-use crate::engine::Scope;
+use crate::engine::EngineContext;
 use crate::membership::SKEW_MAX_MS;
 use crate::store::{Call, Reply, Span, StoreError, Table};
-use crate::version::{Dot, Floor};
+use crate::version::{Dot, Watermark};
 use std::collections::BTreeMap;
 
 /// Pause between two rounds of one node.
@@ -70,7 +70,7 @@ struct Round {
     /// No other node has anything of the tablet.
     has_all: bool,
     /// The floor, if it is.
-    floor: Floor,
+    floor: Watermark,
     wall_ms: u64,
 }
 
@@ -78,7 +78,7 @@ struct Round {
 struct Proven {
     since: Epoch,
     ripe_us: u64,
-    floor: Floor,
+    floor: Watermark,
     expired_before_ms: u64,
     has_all: bool,
 }
@@ -115,12 +115,12 @@ impl Rounds {
 }
 
 /// This replica's limit for purging expired values. A round uses the lowest of all replicas.
-fn purge_horizon_ms(scope: &Scope<'_>) -> u64 {
+fn purge_horizon_ms(scope: &EngineContext<'_>) -> u64 {
     scope.peers.purge_horizon_ms(scope.now.steady_us, scope.now.wall_us)
 }
 
 impl Quorum {
-    pub(super) fn sweep_rounds(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn sweep_rounds(&mut self, scope: &mut EngineContext<'_>) {
         self.rounds.seen_us = scope.now.steady_us;
         self.raise_ripe(scope);
         if let Some(round) = &self.rounds.current {
@@ -150,7 +150,7 @@ impl Quorum {
         }
     }
 
-    fn begin_round(&mut self, scope: &mut Scope<'_>, tablet: TabletId) {
+    fn begin_round(&mut self, scope: &mut EngineContext<'_>, tablet: TabletId) {
         let members = scope.members(tablet);
         let others = members.read.iter().copied().filter(|node| *node != scope.node);
         let others: Vec<NodeId> = others.collect();
@@ -168,7 +168,7 @@ impl Quorum {
         let missing = others.len() + 1;
         let wall_ms = purge_horizon_ms(scope);
         let (has_graves, has_all) = (false, true);
-        let floor = Floor::NONE;
+        let floor = Watermark::NONE;
         let id = self.next_id();
         let round = Round {
             id,
@@ -201,12 +201,12 @@ impl Quorum {
     #[expect(clippy::too_many_arguments, reason = "the fields of one message")]
     pub(super) fn take_begin(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         from: NodeId,
         epoch: Epoch,
         id: u64,
         tablet: TabletId,
-        floor: &Floor,
+        floor: &Watermark,
         expired_before_ms: u64,
     ) {
         if self.may_take_floor(scope, tablet, epoch) {
@@ -216,7 +216,7 @@ impl Quorum {
 
     pub(super) fn round_begun(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
         reply: Option<asking::Reply>,
     ) {
@@ -236,7 +236,7 @@ impl Quorum {
     }
 
     /// Nodes that are members no more may be the only ones to have some of their writes. Until they have handed them over, nothing that they wrote counts as seen by all.
-    fn ask_leavers(&mut self, scope: &mut Scope<'_>) {
+    fn ask_leavers(&mut self, scope: &mut EngineContext<'_>) {
         let Some(round) = &mut self.rounds.current else { return };
         let (id, tablet, members) = (round.id, round.tablet, scope.members(round.tablet));
         let writes = |node| round.floor.dots().any(|dot| dot.incarnation.node == node);
@@ -249,7 +249,7 @@ impl Quorum {
         let (asked, silent): (Vec<NodeId>, Vec<NodeId>) =
             leavers.partition(|node| scope.is_reachable(*node));
         round.has_all = silent.is_empty();
-        silent.into_iter().for_each(|node| round.floor.forget(node));
+        silent.into_iter().for_each(|node| round.floor.remove_node(node));
         round.missing = asked.len();
         if asked.is_empty() {
             return self.next_exchange(scope);
@@ -261,7 +261,7 @@ impl Quorum {
 
     pub(super) fn leaver_answered(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
         node: NodeId,
         has_left: bool,
@@ -271,7 +271,7 @@ impl Quorum {
         };
         if !has_left {
             round.has_all = false;
-            round.floor.forget(node);
+            round.floor.remove_node(node);
         }
         round.missing -= 1;
         if round.missing == 0 {
@@ -279,7 +279,7 @@ impl Quorum {
         }
     }
 
-    fn next_exchange(&mut self, scope: &mut Scope<'_>) {
+    fn next_exchange(&mut self, scope: &mut EngineContext<'_>) {
         let Some(round) = &mut self.rounds.current else { return };
         match round.path.pop() {
             Some(node) => {
@@ -297,7 +297,7 @@ impl Quorum {
     }
 
     /// Has every member put on the device what it has stored.
-    fn sync_members(&mut self, scope: &mut Scope<'_>) {
+    fn sync_members(&mut self, scope: &mut EngineContext<'_>) {
         let Some(round) = &mut self.rounds.current else { return };
         let (round_id, members) = (round.id, scope.members(round.tablet));
         round.missing = members.all().count();
@@ -319,7 +319,7 @@ impl Quorum {
         }
     }
 
-    pub(super) fn round_synced(&mut self, scope: &mut Scope<'_>, id: u64, is_synced: bool) {
+    pub(super) fn round_synced(&mut self, scope: &mut EngineContext<'_>, id: u64, is_synced: bool) {
         let Some(round) = self.rounds.current.as_mut().filter(|round| round.id == id) else {
             return;
         };
@@ -331,7 +331,7 @@ impl Quorum {
         }
     }
 
-    pub(super) fn round_exchanged(&mut self, scope: &mut Scope<'_>, id: u64, is_equal: bool) {
+    pub(super) fn round_exchanged(&mut self, scope: &mut EngineContext<'_>, id: u64, is_equal: bool) {
         match &self.rounds.current {
             Some(round) if round.id == id && is_equal => self.next_exchange(scope),
             Some(round) if round.id == id => self.end_round(scope, false),
@@ -339,7 +339,7 @@ impl Quorum {
         }
     }
 
-    fn end_round(&mut self, scope: &mut Scope<'_>, is_equal: bool) {
+    fn end_round(&mut self, scope: &mut EngineContext<'_>, is_equal: bool) {
         let Some(round) = self.rounds.current.take() else { return };
         let now = scope.now.steady_us;
         self.rounds.next_us = now + PAUSE_US;
@@ -366,7 +366,7 @@ impl Quorum {
     }
 
     /// Tells all members of floors whose time has come.
-    fn raise_ripe(&mut self, scope: &mut Scope<'_>) {
+    fn raise_ripe(&mut self, scope: &mut EngineContext<'_>) {
         let now = scope.now.steady_us;
         let ripe = self.rounds.proven.iter().filter(|(_, proven)| proven.ripe_us <= now);
         let ripe: Vec<TabletId> = ripe.map(|(tablet, _)| *tablet).collect();
@@ -392,16 +392,16 @@ impl Quorum {
     /// Everything under the floor has been seen here: deletions under it are forgotten.
     pub(super) fn raise(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         tablet: TabletId,
-        floor: &Floor,
+        floor: &Watermark,
         expired_before_ms: u64,
         has_all: bool,
         asked_by: Option<(NodeId, u64)>,
     ) {
         let own = self.replica.floors.entry(tablet.0.into()).or_default();
         let before = own.clone();
-        own.join(floor);
+        own.merge(floor);
         let is_higher = *own != before;
         if is_higher {
             let changes = vec![saved::floor(scope.id, tablet, own)];
@@ -419,13 +419,13 @@ impl Quorum {
         }
     }
 
-    fn begin_burial(&mut self, scope: &mut Scope<'_>, tablet: TabletId) {
+    fn begin_burial(&mut self, scope: &mut EngineContext<'_>, tablet: TabletId) {
         let rest = Some(Span::tablet(scope.keyspace().settings().tablets, tablet));
         self.bury(scope, Burial { tablet, rest, has_graves: false });
     }
 
     /// Looks at the next graves, or ends.
-    pub(super) fn bury(&mut self, scope: &mut Scope<'_>, burial: Burial) {
+    pub(super) fn bury(&mut self, scope: &mut EngineContext<'_>, burial: Burial) {
         if let Some(rest) = burial.rest.clone() {
             let call = Call::Scan(Table::Graves(scope.id), rest, PAGE_BYTES);
             return self.ask_store(scope, Purpose::Graves(burial), call);
@@ -458,7 +458,7 @@ impl Quorum {
 
     pub(super) fn graves_found(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         mut burial: Burial,
         reply: Result<Reply, StoreError>,
     ) {

@@ -12,7 +12,7 @@
 
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
 use crate::store::{Change, Span, Table};
-use crate::version::{Floor, OperationId};
+use crate::version::{Watermark, OperationId};
 use bytes::Bytes;
 
 const FLOOR: u8 = b'f';
@@ -37,7 +37,7 @@ pub(super) enum Missed {
     Tablet,
 }
 
-pub(super) fn floor(keyspace: KeyspaceId, tablet: TabletId, floor: &Floor) -> Change {
+pub(super) fn floor(keyspace: KeyspaceId, tablet: TabletId, floor: &Watermark) -> Change {
     let mut key = vec![FLOOR];
     key.extend_from_slice(&keyspace.0.to_be_bytes());
     key.extend_from_slice(&tablet.0.to_be_bytes());

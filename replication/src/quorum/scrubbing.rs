@@ -4,7 +4,7 @@
 
 use super::{Purpose, Quorum};
 use crate::base::ids::TabletId;
-use crate::engine::Scope;
+use crate::engine::EngineContext;
 use crate::store::{Call, Reply, Span, StoreError, Table};
 
 /// Records that are read at a time.
@@ -22,7 +22,7 @@ pub(super) struct Scrub {
 }
 
 impl Quorum {
-    pub(super) fn sweep_scrub(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn sweep_scrub(&mut self, scope: &mut EngineContext<'_>) {
         if self.scrub.is_busy || self.scrub.next_us > scope.now.steady_us {
             return;
         }

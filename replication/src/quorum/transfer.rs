@@ -14,9 +14,9 @@ use super::{Purpose, Quorum};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::{Command, Tablet};
-use crate::engine::{Scope, What};
+use crate::engine::{EngineContext, ReadTarget};
 use crate::store::{Call, Reply, Span, StoreError, Table};
-use crate::version::{Floor, Record};
+use crate::version::{Watermark, Record};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Records that are copied together.
@@ -74,7 +74,7 @@ impl Transfers {
 }
 
 impl Quorum {
-    pub(super) fn sweep_transfers(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn sweep_transfers(&mut self, scope: &mut EngineContext<'_>) {
         let now = scope.now.steady_us;
         let due = self.transfers.copies.iter_mut();
         let due = due.filter(|(_, copying)| !copying.is_busy && copying.next_us <= now);
@@ -88,7 +88,7 @@ impl Quorum {
     }
 
     /// Which tablets come here, and which may have left something.
-    pub(super) fn look_for_transfers(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn look_for_transfers(&mut self, scope: &mut EngineContext<'_>) {
         let tablets = scope.keyspace().settings().tablets;
         let mut copies = std::mem::take(&mut self.transfers.copies);
         for (id, tablet) in scope.keyspace().tablets() {
@@ -98,7 +98,7 @@ impl Quorum {
                 if self.transfers.left.contains(&id) {
                     // It comes back, and may lack some of what this life has named: no later write of this life may be taken for one that has seen all before it.
                     self.transfers.left.clear();
-                    if !planted(Bug::LifeGoesOn) {
+                    if !planted(Bug::IncarnationNotRenewed) {
                         scope.identity.end();
                     }
                 }
@@ -115,10 +115,10 @@ impl Quorum {
                 let has_own = sources.contains(&scope.node) && !is_recovering;
                 let others = sources.iter().copied().filter(|node| *node != scope.node);
                 let mut others: Vec<NodeId> = others.collect();
-                others.sort_by_key(|node| !scope.is_near(*node));
-                let near_count = sources.iter().filter(|node| scope.is_near(**node)).count();
+                others.sort_by_key(|node| !scope.is_in_same_datacenter(*node));
+                let near_count = sources.iter().filter(|node| scope.is_in_same_datacenter(**node)).count();
                 let needed = |count: usize| match is_recovering {
-                    _ if planted(Bug::CopiedFromOne) => 1,
+                    _ if planted(Bug::CopiedFromOneReplica) => 1,
                     _ if count == 0 => 0,
                     true => count - (count / 2 + 1) + 1,
                     false => count / 2 + 1 - usize::from(has_own),
@@ -142,14 +142,14 @@ impl Quorum {
     }
 
     /// The next step of a copy.
-    fn copy_on(&mut self, scope: &mut Scope<'_>, tablet: TabletId) {
+    fn copy_on(&mut self, scope: &mut EngineContext<'_>, tablet: TabletId) {
         let Some(copying) = self.transfers.copies.get_mut(&tablet) else { return };
         let can_be_asked =
             |node: &&NodeId| scope.is_reachable(**node) && !copying.equal.contains(node);
-        let is_enough = planted(Bug::CopiedFromOne) && !copying.equal.is_empty();
+        let is_enough = planted(Bug::CopiedFromOneReplica) && !copying.equal.is_empty();
         // What only members had that are gone for good is gone with them: nobody waits for it.
         let is_left = |node: &&NodeId| scope.cluster.node(**node).is_some();
-        let is_near = |node: &&NodeId| scope.is_near(**node);
+        let is_near = |node: &&NodeId| scope.is_in_same_datacenter(**node);
         let left = copying.sources.iter().filter(is_left);
         let needed = copying.needed.min(left.clone().count());
         let needed_near = copying.needed_near.min(left.filter(is_near).count());
@@ -163,7 +163,7 @@ impl Quorum {
         match (&copying.rest, next.copied()) {
             (Some(rest), Some(source)) => {
                 copying.is_busy = true;
-                let what = What::Span { span: rest.clone(), bytes_max: PAGE_BYTES };
+                let what = ReadTarget::Span { span: rest.clone(), bytes_max: PAGE_BYTES };
                 let topic = Topic::Copy(copying.id);
                 self.ask(scope, source, topic, |id| Message::Fetch { id, what });
             }
@@ -185,7 +185,7 @@ impl Quorum {
 
     pub(super) fn copy_answered(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
         reply: Option<asking::Reply>,
     ) {
@@ -202,11 +202,11 @@ impl Quorum {
         copying.rest = until.map(|start| Span { start, end });
         copying.is_busy = true;
         let work =
-            Work::Join { records, encoded: Records::new(), floor: Floor::NONE, is_synced: false };
+            Work::Join { records, encoded: Records::new(), floor: Watermark::NONE, is_synced: false };
         self.work(scope, Concern::Copy(id), work);
     }
 
-    pub(super) fn copy_joined(&mut self, scope: &mut Scope<'_>, id: u64, joined: Joined) {
+    pub(super) fn copy_joined(&mut self, scope: &mut EngineContext<'_>, id: u64, joined: Joined) {
         let tablets = scope.keyspace().settings().tablets;
         let Some((tablet, copying)) = self.transfers.find(id) else { return };
         copying.is_busy = false;
@@ -219,7 +219,7 @@ impl Quorum {
     }
 
     /// Nothing that was copied can be lost with the power any more: the cluster may count on it.
-    pub(super) fn copy_synced(&mut self, scope: &mut Scope<'_>, id: u64, joined: Joined) {
+    pub(super) fn copy_synced(&mut self, scope: &mut EngineContext<'_>, id: u64, joined: Joined) {
         let Some((tablet, copying)) = self.transfers.find(id) else { return };
         copying.is_busy = false;
         if !matches!(joined, Joined::Yes { .. }) {
@@ -232,7 +232,7 @@ impl Quorum {
         }
         // It may have been one of its own sources.
         if scope.keyspace().tablet(tablet).copying().any(|copying| copying == node)
-            && !scope.may_forget_copy(tablet, node)
+            && !scope.is_copy_epoch_unsynced(tablet, node)
         {
             scope.propose(Command::Copied { keyspace, tablet, node, since });
         }
@@ -240,7 +240,7 @@ impl Quorum {
 
     pub(super) fn copy_exchanged(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
         source: NodeId,
         is_equal: bool,
@@ -259,7 +259,7 @@ impl Quorum {
     }
 
     /// Looks whether a tablet that lives elsewhere has left something here.
-    fn leave_next(&mut self, scope: &mut Scope<'_>) {
+    fn leave_next(&mut self, scope: &mut EngineContext<'_>) {
         let (clean, last) = (&self.transfers.clean, self.transfers.last);
         let elsewhere = |(id, tablet): &(TabletId, &Tablet)| {
             !tablet.members().contains(scope.node) && !clean.contains(id)
@@ -280,7 +280,7 @@ impl Quorum {
 
     pub(super) fn left_found(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         tablet: TabletId,
         reply: Result<Reply, StoreError>,
     ) {
@@ -304,7 +304,7 @@ impl Quorum {
         }
     }
 
-    fn leave_later(&mut self, scope: &Scope<'_>) {
+    fn leave_later(&mut self, scope: &EngineContext<'_>) {
         self.transfers.leaving = None;
         self.transfers.next_us = scope.now.steady_us + RETRY_US;
     }
@@ -312,7 +312,7 @@ impl Quorum {
     /// A member asks whether this node, which is none, has handed over everything.
     pub(super) fn take_leave(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         from: NodeId,
         epoch: Epoch,
         id: u64,
@@ -332,12 +332,12 @@ impl Quorum {
     }
 
     /// The members have everything that this node has: it drops the tablet.
-    pub(super) fn handed_over(&mut self, scope: &mut Scope<'_>, tablet: TabletId, is_equal: bool) {
+    pub(super) fn handed_over(&mut self, scope: &mut EngineContext<'_>, tablet: TabletId, is_equal: bool) {
         let tablets = scope.keyspace().settings().tablets;
         let span = Span::tablet(tablets, tablet);
         let is_in_work = self.replica.is_busy(&span);
         // A process that came back under an older epoch would be a member with an empty tablet.
-        let is_saved = scope.is_current(tablet, scope.saved);
+        let is_saved = scope.is_current(tablet, scope.saved_epoch);
         if !is_equal || is_in_work || !is_saved || scope.members(tablet).contains(scope.node) {
             return self.leave_later(scope);
         }
@@ -349,7 +349,7 @@ impl Quorum {
 
     pub(super) fn left(
         &mut self,
-        scope: &Scope<'_>,
+        scope: &EngineContext<'_>,
         tablet: TabletId,
         reply: Result<Reply, StoreError>,
     ) {

@@ -5,8 +5,8 @@ use super::message::{Joined, Records, Steps};
 use super::round::Burial;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::time::Timestamp;
-use crate::engine::{Refusal, Write};
-use crate::version::{Dot, Floor, Record, Seen};
+use crate::engine::{RequestError, Write};
+use crate::version::{Dot, Watermark, Record, CausalContext};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(super) enum Work {
         until_us: u64,
     },
     /// Records of another replica, with its floor if it has sent one. `encoded` are the same as they came, or nothing.
-    Join { records: Vec<(Bytes, Record)>, encoded: Records, floor: Floor, is_synced: bool },
+    Join { records: Vec<(Bytes, Record)>, encoded: Records, floor: Watermark, is_synced: bool },
     /// As `Join`, of a coordinator who says what its records have come from.
     Follow { records: Records, steps: Steps, is_synced: bool },
     /// Deleted and expired keys go if the tablet's floor allows it.
@@ -39,7 +39,7 @@ impl Work {
     /// Is done when everything that was stored here before is on the device.
     pub(super) fn sync() -> Work {
         let (records, encoded) = (Vec::new(), Records::new());
-        Work::Join { records, encoded, floor: Floor::NONE, is_synced: true }
+        Work::Join { records, encoded, floor: Watermark::NONE, is_synced: true }
     }
 
     /// One of its keys.
@@ -55,7 +55,7 @@ impl Work {
     /// What comes of it where nothing may be changed now.
     pub(super) fn refuse(&self) -> Done {
         match self {
-            Work::Coordinate { .. } => Done::Refused(Refusal::Overloaded { retry_after_ms: 50 }),
+            Work::Coordinate { .. } => Done::Refused(RequestError::Overloaded { retry_after_ms: 50 }),
             _ => Done::Stored { joined: Joined::Failed, records: Vec::new() },
         }
     }
@@ -71,7 +71,7 @@ pub(super) struct Named {
     /// Those of the records, if others may go by them.
     pub(super) steps: Steps,
     /// By entry of the write what its client has seen.
-    pub(super) seen: Vec<Seen>,
+    pub(super) seen: Vec<CausalContext>,
     /// The latest in the records.
     pub(super) time: Timestamp,
     /// The first that it got, unless it had been named before.
@@ -82,7 +82,7 @@ pub(super) struct Named {
 #[derive(Debug)]
 pub(super) enum Done {
     /// A coordinated write was refused and has changed nothing.
-    Refused(Refusal),
+    Refused(RequestError),
     /// The store has the records. Of steps that were followed they are not known.
     Stored { joined: Joined, records: Vec<(Bytes, Record)> },
 }

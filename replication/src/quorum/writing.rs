@@ -23,8 +23,8 @@ use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
-use crate::engine::{Answer, Level, Read, Receipt, Refusal, Scope, What, Write};
-use crate::version::{Conflict, Dot, OperationId, Record, Seen};
+use crate::engine::{Response, Level, Read, Receipt, RequestError, EngineContext, ReadTarget, Write};
+use crate::version::{Conflict, Dot, OperationId, Record, CausalContext};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
@@ -54,7 +54,7 @@ pub(super) struct Writing {
     records: Records,
     /// Those of the records, or nothing.
     steps: Steps,
-    seen: Vec<Seen>,
+    seen: Vec<CausalContext>,
     time: Timestamp,
     /// The first that it got here.
     dot: Option<Dot>,
@@ -85,7 +85,7 @@ impl Writing {
 
     /// Moves an answered write to the straggler budget, so that a slow replica does not hold up new
     /// writes. Returns false if that budget is exhausted: the replica then gets a hint instead.
-    fn keep_for_stragglers(&mut self, scope: &Scope<'_>) -> bool {
+    fn keep_for_stragglers(&mut self, scope: &EngineContext<'_>) -> bool {
         if self.is_straggling {
             return true;
         }
@@ -108,7 +108,7 @@ pub(super) fn memory_bytes(write: &Write) -> usize {
 }
 
 impl Quorum {
-    pub(super) fn begin_write(&mut self, scope: &mut Scope<'_>, origin: Origin, mut write: Write) {
+    pub(super) fn begin_write(&mut self, scope: &mut EngineContext<'_>, origin: Origin, mut write: Write) {
         if write.operation == OperationId::NONE {
             write.operation = self.new_operation(scope);
         }
@@ -116,10 +116,10 @@ impl Quorum {
         let members = scope.members(tablet);
         let refused = members.write_sets().find_map(|set| level::check(write.level, set).err());
         if let Some(refusal) = refused {
-            return self.reply(scope, origin, Answer::Refused(refusal));
+            return self.reply(scope, origin, Response::Refused(refusal));
         }
         // A member that still copies lacks writes that it may have named itself, when it was a member before.
-        let is_named_here = match planted(Bug::LifeGoesOn) {
+        let is_named_here = match planted(Bug::IncarnationNotRenewed) {
             true => members.contains(scope.node),
             false => members.read.contains(&scope.node) && !self.recoveries.contains(tablet),
         };
@@ -128,18 +128,18 @@ impl Quorum {
         }
         // Said before anybody has it: later nobody could say that it was not made.
         let refusal = if self.full_until_us > scope.now.steady_us || self.is_disk_full(scope.node) {
-            Some(Refusal::NoSpace)
+            Some(RequestError::NoSpace)
         } else if scope.identity.incarnation().is_none() {
             // Between two lives, for as long as the disk is full.
             self.suspect_local_disk();
-            Some(Refusal::Overloaded { retry_after_ms: 50 })
+            Some(RequestError::Overloaded { retry_after_ms: 50 })
         } else {
             clock_refusal(scope)
         };
         if let Some(refusal) = refusal {
             return match origin {
                 Origin::Client(_) => self.forward(scope, origin, write, Some(refusal)),
-                _ => self.reply(scope, origin, Answer::Refused(refusal)),
+                _ => self.reply(scope, origin, Response::Refused(refusal)),
             };
         }
         if let Err(refusal) = self.check_reachable(scope, write.level, tablet) {
@@ -155,7 +155,7 @@ impl Quorum {
         let is_blind = scope.keyspace().settings().conflict == Conflict::Siblings
             && write.level != Level::Linearizable
             && write.entries.iter().any(|entry| entry.seen.is_none())
-            && !planted(Bug::BesideStays);
+            && !planted(Bug::BlindWriteKeepsSiblings);
         let (timeout_ms, write) = (write.timeout_ms, Arc::new(write));
         let writing = Writing {
             origin: Some(origin),
@@ -182,7 +182,7 @@ impl Quorum {
         self.writes.insert(id, writing);
         if let Some(level) = learns_at {
             let keys = write.entries.iter().map(|entry| entry.key.clone()).collect();
-            let read = Read { what: What::Keys(keys), level, timeout_ms };
+            let read = Read { what: ReadTarget::Keys(keys), level, timeout_ms };
             return self.begin_read(scope, Origin::Write(id), read);
         }
         self.name(scope, id, Vec::new());
@@ -191,25 +191,25 @@ impl Quorum {
     /// Refuses what cannot reach its level now. Nothing was written.
     fn check_reachable(
         &self,
-        scope: &Scope<'_>,
+        scope: &EngineContext<'_>,
         level: Level,
         tablet: TabletId,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestError> {
         for set in scope.members(tablet).write_sets() {
             if !reached(scope, level, set, |node| scope.is_reachable(node)) {
                 let reachable = set.iter().filter(|node| scope.is_reachable(**node)).count() as u8;
-                return Err(Refusal::Unavailable { reachable, members: set.len() as u8 });
+                return Err(RequestError::Unavailable { reachable, members: set.len() as u8 });
             }
             let has_space = |node| scope.is_reachable(node) && !self.is_disk_full(node);
             if !reached(scope, level, set, has_space) {
-                return Err(Refusal::NoSpace);
+                return Err(RequestError::NoSpace);
             }
         }
         Ok(())
     }
 
     /// A name for a write whose client gave it none, so that this node can try it again through another replica.
-    fn new_operation(&mut self, scope: &Scope<'_>) -> OperationId {
+    fn new_operation(&mut self, scope: &EngineContext<'_>) -> OperationId {
         let text = [u64::from(scope.id.0), scope.node.0, self.next_id()];
         OperationId(xxh3_64(text.map(u64::to_le_bytes).as_flattened()).max(1))
     }
@@ -217,9 +217,9 @@ impl Quorum {
     /// What a majority holds is known: the write gets its dots on top of it.
     pub(super) fn learnt(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
-        learnt: Result<Vec<(Bytes, Record)>, Refusal>,
+        learnt: Result<Vec<(Bytes, Record)>, RequestError>,
     ) {
         match learnt {
             Ok(records) if self.is_lookup(id) => self.looked_up(scope, id, &records),
@@ -229,7 +229,7 @@ impl Quorum {
     }
 
     /// It comes to an end before anybody has it.
-    fn write_refused(&mut self, scope: &mut Scope<'_>, id: u64, refusal: Refusal) {
+    fn write_refused(&mut self, scope: &mut EngineContext<'_>, id: u64, refusal: RequestError) {
         if let Some(Writing { origin: Some(origin), write, .. }) = self.writes.remove(&id) {
             self.refuse_write(scope, origin, &write, refusal);
         }
@@ -238,24 +238,24 @@ impl Quorum {
     /// Refuses a try of a write. If it is not the first one, that does not say that the write was not made.
     pub(super) fn refuse_write(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         origin: Origin,
         write: &Write,
-        refusal: Refusal,
+        refusal: RequestError,
     ) {
-        let is_last_word = matches!(refusal, Refusal::Forgotten | Refusal::Invalid { .. });
+        let is_last_word = matches!(refusal, RequestError::Forgotten | RequestError::Invalid { .. });
         let refusal = match origin {
             Origin::Client(_) if write.age_ms.is_some() && !is_last_word => {
-                let unknown = Refusal::Unknown { operation: write.operation, acknowledged: 0 };
+                let unknown = RequestError::Unknown { operation: write.operation, acknowledged: 0 };
                 match refusal {
-                    Refusal::NoSpace => self.blame_full_disks(origin, unknown),
+                    RequestError::NoSpace => self.blame_full_disks(origin, unknown),
                     _ => unknown,
                 }
             }
             // Who has sent it here may ask another member.
             _ => refusal,
         };
-        self.reply(scope, origin, Answer::Refused(refusal));
+        self.reply(scope, origin, Response::Refused(refusal));
     }
 
     /// True for a linearizable write that was tried before. It must not be made by two coordinators: what comes between them would see it twice. So it either was made, or nobody can
@@ -263,7 +263,7 @@ impl Quorum {
     pub(super) fn is_lookup(&self, id: u64) -> bool {
         let write = self.writes.get(&id).map(|writing| &writing.write);
         write.is_some_and(|write| write.level == Level::Linearizable && write.age_ms.is_some())
-            && !planted(Bug::RetryIsNew)
+            && !planted(Bug::RetryNotDeduplicated)
     }
 
     /// Who holds what a lookup has found. If the write is to be on the device, a read has made sure of that.
@@ -274,16 +274,16 @@ impl Quorum {
         }
     }
 
-    fn looked_up(&mut self, scope: &mut Scope<'_>, id: u64, records: &[(Bytes, Record)]) {
+    fn looked_up(&mut self, scope: &mut EngineContext<'_>, id: u64, records: &[(Bytes, Record)]) {
         let Some(mut writing) = self.writes.remove(&id) else { return };
         let Some(origin) = writing.origin.take() else { return };
         let operation = writing.write.operation;
         let found = writing.write.entries.iter().map(|entry| {
             let at = records.binary_search_by(|record| record.0.cmp(entry.key.stored())).ok()?;
-            let record = Some(&records[at].1).filter(|record| record.knows(operation).is_some())?;
-            Some(record.seen_by_writer(operation, || entry.seen.clone()))
+            let record = Some(&records[at].1).filter(|record| record.find_operation(operation).is_some())?;
+            Some(record.causal_context_for_writer(operation, || entry.seen.clone()))
         });
-        let found: Option<Vec<Seen>> = found.collect();
+        let found: Option<Vec<CausalContext>> = found.collect();
         let is_made = found.is_some();
         let latest = records.iter().filter_map(|(_, record)| record.latest());
         writing.time = latest.map(|it| it.time).max().unwrap_or_default();
@@ -292,17 +292,17 @@ impl Quorum {
             writing.holders.clear();
         }
         let answer = match is_made {
-            true => Answer::Written(receipt(scope, &mut writing)),
-            false => Answer::Refused(unknown(&writing)),
+            true => Response::Written(receipt(scope, &mut writing)),
+            false => Response::Refused(unknown(&writing)),
         };
         self.reply(scope, origin, answer);
     }
 
-    fn name(&mut self, scope: &mut Scope<'_>, id: u64, learnt: Vec<(Bytes, Record)>) {
+    fn name(&mut self, scope: &mut EngineContext<'_>, id: u64, learnt: Vec<(Bytes, Record)>) {
         let Some(writing) = self.writes.get(&id) else { return };
         let write = Arc::clone(&writing.write);
         let is_here =
-            scope.members(writing.tablet).read.contains(&scope.node) || planted(Bug::LifeGoesOn);
+            scope.members(writing.tablet).read.contains(&scope.node) || planted(Bug::IncarnationNotRenewed);
         if !is_here {
             // The tablet has gone while this node learnt what there was.
             drop(write);
@@ -322,7 +322,7 @@ impl Quorum {
     }
 
     /// Has another member take a write that nobody has heard of yet, in the time that is left.
-    fn pass_on(&mut self, scope: &mut Scope<'_>, writing: Writing, refusal: Option<Refusal>) {
+    fn pass_on(&mut self, scope: &mut EngineContext<'_>, writing: Writing, refusal: Option<RequestError>) {
         let Some(origin) = writing.origin else { return };
         let mut write = Arc::unwrap_or_clone(writing.write);
         let left_ms = writing.answer_us.saturating_sub(scope.now.steady_us) / 1000;
@@ -330,7 +330,7 @@ impl Quorum {
         self.forward(scope, origin, write, refusal);
     }
 
-    pub(super) fn write_done(&mut self, scope: &mut Scope<'_>, id: u64, done: Done) {
+    pub(super) fn write_done(&mut self, scope: &mut EngineContext<'_>, id: u64, done: Done) {
         match done {
             Done::Stored { joined, .. } if self.is_local_probe(id) => {
                 self.disk_probed(scope, scope.node, Some(joined));
@@ -341,7 +341,7 @@ impl Quorum {
                 // What was there could not be read, so nobody has heard of it: another member may take it.
                 let Some(writing) = self.writes.remove(&id) else { return };
                 let detail = "the record of the key could not be read".to_owned();
-                self.pass_on(scope, writing, Some(Refusal::StoreFailed { detail }));
+                self.pass_on(scope, writing, Some(RequestError::StoreFailed { detail }));
             }
             Done::Stored { joined, .. } => {
                 self.write_acknowledged(scope, id, scope.node, joined, Some(Records::new()));
@@ -350,7 +350,7 @@ impl Quorum {
         }
     }
 
-    pub(super) fn write_named(&mut self, scope: &mut Scope<'_>, named: Named) {
+    pub(super) fn write_named(&mut self, scope: &mut EngineContext<'_>, named: Named) {
         let id = named.id;
         let Some(writing) = self.writes.get_mut(&id) else { return };
         (writing.records, writing.seen, writing.time) = (named.records, named.seen, named.time);
@@ -362,7 +362,7 @@ impl Quorum {
     }
 
     /// Sends the records to all who do not have them and can be reached.
-    fn send_write(&mut self, scope: &mut Scope<'_>, id: u64) {
+    fn send_write(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let Some(writing) = self.writes.get_mut(&id).filter(|it| !it.records.is_empty()) else {
             return;
         };
@@ -404,7 +404,7 @@ impl Quorum {
     /// A replica says what became of the records.
     pub(super) fn write_acknowledged(
         &mut self,
-        scope: &mut Scope<'_>,
+        scope: &mut EngineContext<'_>,
         id: u64,
         node: NodeId,
         joined: Joined,
@@ -440,13 +440,13 @@ impl Quorum {
     }
 
     /// Answers the client if the level is reached or cannot be, and ends the write when nobody is left to hear from.
-    fn settle_write(&mut self, scope: &mut Scope<'_>, id: u64) {
+    fn settle_write(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let Some(writing) = self.writes.get_mut(&id) else { return };
         let members = scope.members(writing.tablet);
         let is_synced = writing.write.is_synced;
         let holds = |writing: &Writing, node| {
             writing.holders.iter().any(|it| it.0 == node && (it.1 || !is_synced))
-                || planted(Bug::HintCounts) && !scope.is_reachable(node)
+                || planted(Bug::HintCountsAsAck) && !scope.is_reachable(node)
         };
         let mut answer = None;
         if writing.origin.is_some() {
@@ -462,16 +462,16 @@ impl Quorum {
                     || members.write_sets().all(|set| level::meets_quorums(level, set, has_said))
             };
             if reached(&|node| holds(writing, node)) && is_told()
-                || planted(Bug::QuorumOneShort) && !writing.holders.is_empty()
+                || planted(Bug::WriteQuorumOfOne) && !writing.holders.is_empty()
             {
                 if replaces_more(writing) {
                     return self.send_anew(scope, id);
                 }
-                answer = Some(Answer::Written(receipt(scope, writing)));
+                answer = Some(Response::Written(receipt(scope, writing)));
             } else if !writing.failed.is_empty()
                 && !reached(&|node| !writing.failed.contains(&node))
             {
-                answer = Some(Answer::Refused(unknown(writing)));
+                answer = Some(Response::Refused(unknown(writing)));
             }
         }
         let answered = answer.and_then(|answer| Some((writing.origin.take()?, answer)));
@@ -483,8 +483,8 @@ impl Quorum {
                 || is_stored_here && !writing.keep_for_stragglers(scope));
         if let Some((origin, answer)) = answered {
             let answer = match answer {
-                Answer::Refused(refusal) if self.has_met_full_disk(id) => {
-                    Answer::Refused(self.blame_full_disks(origin, refusal))
+                Response::Refused(refusal) if self.has_met_full_disk(id) => {
+                    Response::Refused(self.blame_full_disks(origin, refusal))
                 }
                 answer => answer,
             };
@@ -502,7 +502,7 @@ impl Quorum {
     }
 
     /// The write has other records now, which nobody has. It goes on under another name: what is still said of the old ones does not count.
-    fn send_anew(&mut self, scope: &mut Scope<'_>, id: u64) {
+    fn send_anew(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let Some(mut writing) = self.writes.remove(&id) else { return };
         writing.holders.clear();
         writing.failed.clear();
@@ -517,7 +517,7 @@ impl Quorum {
     }
 
     /// Who does not have the write has missed it.
-    fn end_write(&mut self, scope: &mut Scope<'_>, id: u64) {
+    fn end_write(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let Some(writing) = self.writes.remove(&id) else { return };
         let members = scope.members(writing.tablet);
         if !members.contains(scope.node) {
@@ -533,7 +533,7 @@ impl Quorum {
         }
     }
 
-    pub(super) fn sweep_writes(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn sweep_writes(&mut self, scope: &mut EngineContext<'_>) {
         self.sweep_full_disks(scope);
         let now = scope.now.steady_us;
         let due = self.writes.iter().filter(|(_, it)| {
@@ -549,7 +549,7 @@ impl Quorum {
                 && let Some(origin) = writing.origin.take()
             {
                 let refusal = unknown(writing);
-                self.reply(scope, origin, Answer::Refused(refusal));
+                self.reply(scope, origin, Response::Refused(refusal));
             }
             let Some(writing) = self.writes.get(&id) else { continue };
             if writing.missed_us <= now && writing.origin.is_none() && !writing.records.is_empty() {
@@ -561,7 +561,7 @@ impl Quorum {
         }
     }
 
-    pub(super) fn replan_writes(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn replan_writes(&mut self, scope: &mut EngineContext<'_>) {
         let ids: BTreeSet<u64> = self.writes.keys().copied().collect();
         for id in ids {
             if self.writes.get(&id).is_some_and(|writing| !writing.records.is_empty()) {
@@ -571,7 +571,7 @@ impl Quorum {
     }
 
     /// If the tablet has other members than when the write began, all of them are asked anew: one who had it may have left and come back.
-    fn replan_write(&mut self, scope: &mut Scope<'_>, id: u64) {
+    fn replan_write(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let Some(writing) = self.writes.get_mut(&id) else { return };
         let members = scope.members(writing.tablet);
         if members.since == writing.since {
@@ -593,27 +593,27 @@ impl Quorum {
     }
 
     /// Has this replica take the records of a write that it has named.
-    fn store_again(&mut self, scope: &mut Scope<'_>, id: u64) {
+    fn store_again(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let Some(writing) = self.writes.get(&id) else { return };
         let decode = |(key, record): &(Bytes, Bytes)| {
             let record = Record::decode(record).expect("it was encoded here");
             (key.clone(), record)
         };
         let records = writing.records.iter().map(decode).collect();
-        let (is_synced, floor) = (writing.write.is_synced, crate::version::Floor::NONE);
+        let (is_synced, floor) = (writing.write.is_synced, crate::version::Watermark::NONE);
         let work = Work::Join { records, encoded: Records::new(), floor, is_synced };
         self.work(scope, Concern::Write(id), work);
     }
 
     /// This replica drops what it has of a tablet: it does not count for writes that are under way any more.
-    pub(super) fn lose_writes(&mut self, scope: &Scope<'_>, tablet: TabletId) {
+    pub(super) fn lose_writes(&mut self, scope: &EngineContext<'_>, tablet: TabletId) {
         for writing in self.writes.values_mut().filter(|writing| writing.tablet == tablet) {
             writing.holders.retain(|holder| holder.0 != scope.node);
         }
     }
 
     /// And takes them again, once it has dropped the others.
-    pub(super) fn regain_writes(&mut self, scope: &mut Scope<'_>, tablet: TabletId) {
+    pub(super) fn regain_writes(&mut self, scope: &mut EngineContext<'_>, tablet: TabletId) {
         let lost = self.writes.iter().filter(|(_, writing)| {
             writing.tablet == tablet
                 && !writing.records.is_empty()
@@ -632,9 +632,9 @@ impl Quorum {
     }
 
     /// Tells whoever asked.
-    pub(super) fn reply(&mut self, scope: &mut Scope<'_>, origin: Origin, answer: Answer) {
+    pub(super) fn reply(&mut self, scope: &mut EngineContext<'_>, origin: Origin, answer: Response) {
         match origin {
-            Origin::Client(request) => scope.answer(request, answer),
+            Origin::Client(request) => scope.respond(request, answer),
             Origin::Peer(node, id) => scope.send(node, &Message::Forwarded { id, answer }.encode()),
             Origin::Deferred(operation) => self.deferred_answered(scope, operation, &answer),
             Origin::Write(_) => unreachable!("a read that learns has an end of its own"),
@@ -666,7 +666,7 @@ fn replaces_more(writing: &mut Writing) -> bool {
             is_changed = true;
             *encoded = Bytes::from(record.encode());
             if let Some(seen) = writing.seen.get_mut(at) {
-                *seen = record.seen_by_writer(write.operation, || None);
+                *seen = record.causal_context_for_writer(write.operation, || None);
             }
         }
     }
@@ -677,8 +677,8 @@ fn replaces_more(writing: &mut Writing) -> bool {
 fn learns_at(write: &Write, member_count: usize) -> Option<Level> {
     match write.level {
         // It must be later than any that has ended, wherever that was written. One that was tried before is only looked for.
-        Level::Linearizable => (!planted(Bug::NothingLearnt)).then_some(Level::Linearizable),
-        _ if write.age_ms.is_none() || planted(Bug::RetryIsNew) => None,
+        Level::Linearizable => (!planted(Bug::ReadPhaseSkipped)).then_some(Level::Linearizable),
+        _ if write.age_ms.is_none() || planted(Bug::RetryNotDeduplicated) => None,
         // One that was tried before may have been made, and replaced by so many others that only those who have seen them can say that it is forgotten.
         Level::LocalQuorum | Level::EachQuorum => Some(write.level),
         level => (level::needed(level, member_count) > member_count / 2).then_some(Level::Quorum),
@@ -697,7 +697,7 @@ pub(super) fn encode(records: &[(Bytes, Record)]) -> Records {
 
 /// True if the level is reached in a set by those for whom `holds` says yes.
 pub(super) fn reached(
-    scope: &Scope<'_>,
+    scope: &EngineContext<'_>,
     level: Level,
     set: &[NodeId],
     holds: impl Fn(NodeId) -> bool,
@@ -708,7 +708,7 @@ pub(super) fn reached(
 }
 
 /// For the end of a write: what was seen goes with it.
-fn receipt(scope: &Scope<'_>, writing: &mut Writing) -> Receipt {
+fn receipt(scope: &EngineContext<'_>, writing: &mut Writing) -> Receipt {
     let mut racks: SmallVec<[(&str, &str); 3]> = SmallVec::new();
     for node in writing.holders.iter().filter_map(|holder| scope.cluster.node(holder.0)) {
         let rack = (node.datacenter.as_str(), node.rack.as_str());
@@ -727,15 +727,15 @@ fn receipt(scope: &Scope<'_>, writing: &mut Writing) -> Receipt {
     }
 }
 
-fn unknown(writing: &Writing) -> Refusal {
+fn unknown(writing: &Writing) -> RequestError {
     let acknowledged = writing.holders.len() as u8;
-    Refusal::Unknown { operation: writing.write.operation, acknowledged }
+    RequestError::Unknown { operation: writing.write.operation, acknowledged }
 }
 
 /// Where the last writer wins, a node whose clock is off cannot say who that is.
-pub(super) fn clock_refusal(scope: &Scope<'_>) -> Option<Refusal> {
+pub(super) fn clock_refusal(scope: &EngineContext<'_>) -> Option<RequestError> {
     let last_writer_wins = scope.keyspace().settings().conflict == Conflict::LastWriterWins;
     let (steady_us, wall_ms) = (scope.now.steady_us, scope.now.wall_ms());
     (last_writer_wins && !scope.peers.can_trust_clock(steady_us, wall_ms))
-        .then(|| Refusal::ClockSkew { skew_ms: scope.peers.skew_ms(steady_us, wall_ms) })
+        .then(|| RequestError::ClockSkew { skew_ms: scope.peers.skew_ms(steady_us, wall_ms) })
 }

@@ -5,7 +5,7 @@
 //! replace only values that they have read. [`register`] checks linearizability without a search,
 //! using the zones of Gibbons and Korach ("Testing Shared Memories", 1997).
 
-use super::history::{Discipline, Operation, Outcome, WriteId};
+use super::history::{WorkloadKind, Operation, Outcome, WriteId};
 use crate::engine::Level;
 use crate::membership::SKEW_MAX_MS;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,27 +15,27 @@ use std::collections::{BTreeMap, BTreeSet};
 /// # Errors
 /// Describes the first violation, with the key and its history.
 pub fn check(history: &[Operation]) -> Result<(), String> {
-    let mut keys: BTreeMap<(Discipline, u64), Vec<&Operation>> = BTreeMap::new();
+    let mut keys: BTreeMap<(WorkloadKind, u64), Vec<&Operation>> = BTreeMap::new();
     for operation in history {
         keys.entry((operation.discipline, operation.key)).or_default().push(operation);
     }
     for ((discipline, key), operations) in &keys {
-        let checked = invented(operations).and_then(|()| match discipline {
-            Discipline::Values | Discipline::Local | Discipline::Each => values(operations),
-            Discipline::Register => register(operations),
-            Discipline::Last => in_turn(operations).and_then(|()| last(operations)),
-            Discipline::Over => in_turn(operations).and_then(|()| over(operations)),
-            Discipline::Bag | Discipline::Brief => Ok(()),
+        let checked = check_values_were_written(operations).and_then(|()| match discipline {
+            WorkloadKind::Values | WorkloadKind::Local | WorkloadKind::Each => values(operations),
+            WorkloadKind::Register => register(operations),
+            WorkloadKind::Last => session_order(operations).and_then(|()| last_writer_wins(operations)),
+            WorkloadKind::Over => session_order(operations).and_then(|()| overwrites(operations)),
+            WorkloadKind::Bag | WorkloadKind::Brief => Ok(()),
         });
         if let Err(what) = checked {
-            let story: Vec<String> = operations.iter().map(|it| line(it)).collect();
-            return Err(format!("{discipline:?} {key}: {what}\n{}", story.join("\n")));
+            let lines: Vec<String> = operations.iter().map(|it| format_operation(it)).collect();
+            return Err(format!("{discipline:?} {key}: {what}\n{}", lines.join("\n")));
         }
     }
     Ok(())
 }
 
-fn line(operation: &Operation) -> String {
+fn format_operation(operation: &Operation) -> String {
     let ms = |us: u64| match us {
         u64::MAX => "never".to_owned(),
         us => format!("{}.{:03}", us / 1000, us % 1000),
@@ -55,7 +55,7 @@ fn line(operation: &Operation) -> String {
 }
 
 /// Checks that every value read comes from a write that had begun and was not rejected.
-fn invented(operations: &[&Operation]) -> Result<(), String> {
+fn check_values_were_written(operations: &[&Operation]) -> Result<(), String> {
     let writes: BTreeMap<WriteId, &&Operation> =
         operations.iter().filter_map(|it| Some((it.write?, it))).collect();
     for read in operations {
@@ -80,7 +80,7 @@ fn invented(operations: &[&Operation]) -> Result<(), String> {
 
 /// Returns true if the quorums of `one` and `read` must intersect, so that `read` observes whatever
 /// `one` wrote or returned.
-fn is_met(one: &Operation, read: &Operation) -> bool {
+fn quorums_intersect(one: &Operation, read: &Operation) -> bool {
     match (one.level, read.level) {
         (Level::LocalQuorum, Level::LocalQuorum) => one.datacenter == read.datacenter,
         // A majority of all replicas can be a minority in one datacenter.
@@ -91,9 +91,9 @@ fn is_met(one: &Operation, read: &Operation) -> bool {
 
 /// Returns, for each value, the time from which reads with the level and datacenter of `read` must
 /// observe it. That is when its write was acknowledged or a read first returned it.
-fn known_to(read: &Operation, operations: &[&Operation]) -> BTreeMap<WriteId, u64> {
+fn visibility_times(read: &Operation, operations: &[&Operation]) -> BTreeMap<WriteId, u64> {
     let mut known: BTreeMap<WriteId, u64> = BTreeMap::new();
-    for operation in operations.iter().filter(|it| is_met(it, read)) {
+    for operation in operations.iter().filter(|it| quorums_intersect(it, read)) {
         let written = operation.write.filter(|_| operation.is_acknowledged());
         for value in written.iter().chain(operation.found().into_iter().flatten()) {
             let at = known.entry(*value).or_insert(u64::MAX);
@@ -120,8 +120,8 @@ pub fn values(operations: &[&Operation]) -> Result<(), String> {
         let Some(found) = read.found() else { continue };
         for value in found {
             let replaced = writes.iter().find(|write| {
-                let is_over = write.is_acknowledged() && write.end_us < read.begin_us;
-                is_over && write.saw.contains(value) && is_met(write, read)
+                let has_completed = write.is_acknowledged() && write.end_us < read.begin_us;
+                has_completed && write.saw.contains(value) && quorums_intersect(write, read)
             });
             if let Some(by) = replaced.and_then(|write| write.write) {
                 let at = read.begin_us / 1000;
@@ -130,7 +130,7 @@ pub fn values(operations: &[&Operation]) -> Result<(), String> {
         }
         let kind = (read.level, read.datacenter);
         let at = known.iter().position(|(of, _)| *of == kind).unwrap_or_else(|| {
-            known.push((kind, known_to(read, operations)));
+            known.push((kind, visibility_times(read, operations)));
             known.len() - 1
         });
         let known = &known[at].1;
@@ -140,12 +140,12 @@ pub fn values(operations: &[&Operation]) -> Result<(), String> {
             if !is_known || found.contains(&value) {
                 continue;
             }
-            let may_be_gone = writes.iter().any(|other| {
+            let may_be_replaced = writes.iter().any(|other| {
                 other.begin_us < read.end_us
                     && other.saw.contains(&value)
                     && !matches!(other.outcome, Outcome::Refused(_))
             });
-            if !may_be_gone {
+            if !may_be_replaced {
                 let at = read.begin_us / 1000;
                 return Err(format!("the read at {at} ms is missing value {value}, which no write replaced"));
             }
@@ -225,7 +225,7 @@ pub fn register(operations: &[&Operation]) -> Result<(), String> {
 ///
 /// # Errors
 /// Describes a later read that still returned such a value.
-pub fn in_turn(operations: &[&Operation]) -> Result<(), String> {
+pub fn session_order(operations: &[&Operation]) -> Result<(), String> {
     let writes = operations.iter().filter(|it| it.write.is_some() && it.is_acknowledged());
     for write in writes {
         let before = operations.iter().filter(|it| {
@@ -253,7 +253,7 @@ pub fn in_turn(operations: &[&Operation]) -> Result<(), String> {
 ///
 /// # Errors
 /// Describes a read that missed such a value.
-pub fn over(operations: &[&Operation]) -> Result<(), String> {
+pub fn overwrites(operations: &[&Operation]) -> Result<(), String> {
     let writes: Vec<&&Operation> = operations.iter().filter(|it| it.write.is_some()).collect();
     for read in operations {
         let Some(found) = read.found() else { continue };
@@ -276,7 +276,7 @@ pub fn over(operations: &[&Operation]) -> Result<(), String> {
 }
 
 /// The maximum difference between the clocks of two nodes that accept last-writer-wins writes.
-const CLOCKS_APART_US: u64 = 2 * SKEW_MAX_MS * 1000 + 200_000;
+const CLOCK_DIFFERENCE_MAX_US: u64 = 2 * SKEW_MAX_MS * 1000 + 200_000;
 
 /// Checks a last-writer-wins key. Despite clock faults, an acknowledged write must win over every
 /// write that ended more than the maximum clock difference before it began. After the first
@@ -284,7 +284,7 @@ const CLOCKS_APART_US: u64 = 2 * SKEW_MAX_MS * 1000 + 200_000;
 ///
 /// # Errors
 /// Describes a read that returned the older value or no value.
-pub fn last(operations: &[&Operation]) -> Result<(), String> {
+pub fn last_writer_wins(operations: &[&Operation]) -> Result<(), String> {
     let write = |it: &&&Operation| it.write.is_some() && it.is_acknowledged();
     let writes: Vec<&&Operation> = operations.iter().filter(write).collect();
     for read in operations {
@@ -303,7 +303,7 @@ pub fn last(operations: &[&Operation]) -> Result<(), String> {
         };
         let Some(shown) = writes.iter().find(|it| it.write == Some(*value)) else { continue };
         let later = writes.iter().find(|it| {
-            it.begin_us > shown.end_us.saturating_add(CLOCKS_APART_US) && it.end_us < read.begin_us
+            it.begin_us > shown.end_us.saturating_add(CLOCK_DIFFERENCE_MAX_US) && it.end_us < read.begin_us
         });
         if let Some(later) = later.and_then(|it| it.write) {
             let at = read.begin_us / 1000;
@@ -321,11 +321,11 @@ pub fn last(operations: &[&Operation]) -> Result<(), String> {
 /// # Errors
 /// Describes the lost write.
 pub fn bags(history: &[Operation], found: &BTreeMap<u64, BTreeSet<WriteId>>) -> Result<(), String> {
-    let adds = history.iter().filter(|it| it.discipline == Discipline::Bag && it.is_acknowledged());
+    let adds = history.iter().filter(|it| it.discipline == WorkloadKind::Bag && it.is_acknowledged());
     for operation in adds {
         let Some(value) = operation.write else { continue };
         if !found.get(&operation.key).is_some_and(|values| values.contains(&value)) {
-            return Err(format!("bag {} lost an acknowledged value:\n{}", operation.key, line(operation)));
+            return Err(format!("bag {} lost an acknowledged value:\n{}", operation.key, format_operation(operation)));
         }
     }
     Ok(())
@@ -341,7 +341,7 @@ mod tests {
             _ => Outcome::Written { is_deferred: false },
         };
         Operation {
-            discipline: Discipline::Register,
+            discipline: WorkloadKind::Register,
             key: 1,
             write: Some(write),
             is_deletion: false,
@@ -360,51 +360,51 @@ mod tests {
         Operation { write: None, outcome, ..write(0, begin_us, end_us, &[]) }
     }
 
-    fn is_register(operations: &[Operation]) -> bool {
+    fn is_linearizable(operations: &[Operation]) -> bool {
         register(&operations.iter().collect::<Vec<_>>()).is_ok()
     }
 
-    fn are_values(operations: &[Operation]) -> bool {
+    fn passes_values_check(operations: &[Operation]) -> bool {
         values(&operations.iter().collect::<Vec<_>>()).is_ok()
     }
 
     #[test]
-    fn a_register_that_goes_back_is_seen() {
+    fn register_check_detects_stale_reads() {
         let pending = write(1, 10, u64::MAX, &[]);
-        assert!(is_register(&[pending.clone(), read(&[], 20, 30), read(&[1], 40, 50)]));
-        assert!(!is_register(&[pending.clone(), read(&[1], 20, 30), read(&[], 40, 50)]));
-        assert!(is_register(&[pending, read(&[1], 20, 45), read(&[], 40, 50)]));
+        assert!(is_linearizable(&[pending.clone(), read(&[], 20, 30), read(&[1], 40, 50)]));
+        assert!(!is_linearizable(&[pending.clone(), read(&[1], 20, 30), read(&[], 40, 50)]));
+        assert!(is_linearizable(&[pending, read(&[1], 20, 45), read(&[], 40, 50)]));
         let both = [write(1, 10, 20, &[]), write(2, 30, 40, &[])];
-        assert!(!is_register(&[&both[..], &[read(&[1], 50, 60)]].concat()), "stale read");
-        assert!(is_register(&[&both[..], &[read(&[1], 35, 60)]].concat()));
+        assert!(!is_linearizable(&[&both[..], &[read(&[1], 50, 60)]].concat()), "stale read");
+        assert!(is_linearizable(&[&both[..], &[read(&[1], 35, 60)]].concat()));
         let three = [write(1, 10, 20, &[]), write(2, 12, 18, &[])];
         let reads = [read(&[1], 30, 40), read(&[2], 50, 60)];
         assert!(
-            !is_register(&[&three[..], &reads, &[read(&[1], 70, 80)]].concat()),
+            !is_linearizable(&[&three[..], &reads, &[read(&[1], 70, 80)]].concat()),
             "an overwritten value reappeared"
         );
     }
 
     #[test]
-    fn lost_and_revived_values_are_seen() {
+    fn values_check_detects_lost_and_resurrected_values() {
         let first = write(1, 10, 20, &[]);
-        assert!(!are_values(&[first.clone(), read(&[], 30, 40)]), "lost");
-        assert!(are_values(&[first.clone(), read(&[1], 30, 40)]));
+        assert!(!passes_values_check(&[first.clone(), read(&[], 30, 40)]), "lost");
+        assert!(passes_values_check(&[first.clone(), read(&[1], 30, 40)]));
         let second = write(2, 50, 60, &[1]);
-        assert!(are_values(&[first.clone(), second.clone(), read(&[2], 70, 80)]));
-        assert!(!are_values(&[first.clone(), second.clone(), read(&[1, 2], 70, 80)]), "revived");
+        assert!(passes_values_check(&[first.clone(), second.clone(), read(&[2], 70, 80)]));
+        assert!(!passes_values_check(&[first.clone(), second.clone(), read(&[1, 2], 70, 80)]), "revived");
         let deletion = Operation { is_deletion: true, ..second };
-        assert!(are_values(&[first.clone(), deletion.clone(), read(&[], 70, 80)]));
-        assert!(!are_values(&[first, deletion, read(&[1], 70, 80)]), "revived");
+        assert!(passes_values_check(&[first.clone(), deletion.clone(), read(&[], 70, 80)]));
+        assert!(!passes_values_check(&[first, deletion, read(&[1], 70, 80)]), "revived");
         let unknown = write(3, 10, u64::MAX, &[]);
-        assert!(!are_values(&[unknown, read(&[3], 20, 30), read(&[], 40, 50)]), "non-monotonic reads");
+        assert!(!passes_values_check(&[unknown, read(&[3], 20, 30), read(&[], 40, 50)]), "non-monotonic reads");
     }
 
     #[test]
-    fn who_writes_over_what_he_knows_does_not_read_it_again() {
+    fn overwrite_must_replace_the_clients_earlier_values() {
         let check = |operations: &[Operation]| {
             let operations: Vec<&Operation> = operations.iter().collect();
-            in_turn(&operations).and_then(|()| over(&operations))
+            session_order(&operations).and_then(|()| overwrites(&operations))
         };
         let (first, second) = (write(1, 10, 20, &[]), write(2, 30, 40, &[]));
         let both = [first.clone(), second.clone()];
@@ -416,24 +416,24 @@ mod tests {
     }
 
     #[test]
-    fn a_datacenter_answers_only_for_what_its_levels_promise() {
+    fn values_check_applies_only_to_intersecting_quorums() {
         let at = |level, datacenter, operation| Operation { level, datacenter, ..operation };
         let (local, each) = (Level::LocalQuorum, Level::EachQuorum);
         let first = write(1, 10, 20, &[]);
         let here = at(local, 0, first.clone());
-        assert!(!are_values(&[here.clone(), at(local, 0, read(&[], 30, 40))]), "lost");
-        assert!(are_values(&[here.clone(), at(local, 1, read(&[], 30, 40))]), "the other datacenter may lag");
-        assert!(are_values(&[here.clone(), at(Level::Quorum, 0, read(&[], 30, 40))]));
-        assert!(!are_values(&[here, at(each, 1, read(&[], 30, 40))]));
+        assert!(!passes_values_check(&[here.clone(), at(local, 0, read(&[], 30, 40))]), "lost");
+        assert!(passes_values_check(&[here.clone(), at(local, 1, read(&[], 30, 40))]), "the other datacenter may lag");
+        assert!(passes_values_check(&[here.clone(), at(Level::Quorum, 0, read(&[], 30, 40))]));
+        assert!(!passes_values_check(&[here, at(each, 1, read(&[], 30, 40))]));
         let everywhere = at(each, 0, first);
-        assert!(!are_values(&[everywhere.clone(), at(local, 1, read(&[], 30, 40))]));
+        assert!(!passes_values_check(&[everywhere.clone(), at(local, 1, read(&[], 30, 40))]));
         let seen = at(local, 0, read(&[3], 20, 30));
         let unknown = at(each, 0, write(3, 10, u64::MAX, &[]));
         let there = at(local, 1, read(&[], 40, 50));
-        assert!(are_values(&[unknown.clone(), seen.clone(), there]), "the value was read only in another datacenter");
-        assert!(!are_values(&[unknown, seen, at(local, 0, read(&[], 40, 50))]), "non-monotonic reads");
+        assert!(passes_values_check(&[unknown.clone(), seen.clone(), there]), "the value was read only in another datacenter");
+        assert!(!passes_values_check(&[unknown, seen, at(local, 0, read(&[], 40, 50))]), "non-monotonic reads");
         let second = at(each, 1, write(2, 50, 60, &[1]));
         let late = at(local, 0, read(&[1], 70, 80));
-        assert!(!are_values(&[everywhere, second, late]), "revived");
+        assert!(!passes_values_check(&[everywhere, second, late]), "revived");
     }
 }

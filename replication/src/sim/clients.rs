@@ -3,29 +3,29 @@
 //! Each client sends one request at a time to a random node and times out if no response arrives.
 //! It sometimes retries a write whose outcome is unknown, usually through another node.
 
-use super::ambush::Answered;
-use super::history::{Discipline, Operation, Outcome, WriteId};
-use super::run::{Happening, Simulation};
+use super::targeted_faults::CompletedOperation;
+use super::history::{WorkloadKind, Operation, Outcome, WriteId};
+use super::run::{SimEvent, Simulation};
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
 use crate::engine::{
-    Answer, Entry, Level, PAGE_BYTES_MAX, Read, Refusal, Request, RequestId, VALUE_BYTES_MAX, What,
+    Response, Entry, Level, PAGE_BYTES_MAX, Read, RequestError, Request, RequestId, VALUE_BYTES_MAX, ReadTarget,
     Write,
 };
 use crate::node::Event;
 use crate::store::{Key, Span};
-use crate::version::{OperationId, Seen};
+use crate::version::{OperationId, CausalContext};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
 /// The timeout that clients set in their requests.
 const TIMEOUT_MS: u32 = 700;
 /// A client that has no response after this time assumes that the node is dead.
-const GIVE_UP_US: u64 = 900_000;
+const CLIENT_TIMEOUT_US: u64 = 900_000;
 
 /// A client's in-flight request.
 #[derive(Clone, Debug)]
-pub(super) struct Waiting {
+pub(super) struct PendingRequest {
     pub(super) request: RequestId,
     /// The node that received the request.
     node: NodeId,
@@ -34,92 +34,92 @@ pub(super) struct Waiting {
     write: Option<Write>,
     /// Whether this is the read of a read-modify-write.
     then_writes: bool,
-    tries: u32,
+    attempts: u32,
 }
 
 const _: () = assert!(VALUE_BYTES_MAX > 8);
 
-pub(super) fn key(discipline: Discipline, key: u64) -> Key {
+pub(super) fn key(discipline: WorkloadKind, key: u64) -> Key {
     Key::new(&partition(discipline, key), b"").expect("a short partition key is valid")
 }
 
 /// Returns the consistency level for writes of this workload.
-fn write_level(discipline: Discipline) -> Level {
+fn write_level(discipline: WorkloadKind) -> Level {
     match discipline {
-        Discipline::Register => Level::Linearizable,
-        Discipline::Local => Level::LocalQuorum,
-        Discipline::Each => Level::EachQuorum,
+        WorkloadKind::Register => Level::Linearizable,
+        WorkloadKind::Local => Level::LocalQuorum,
+        WorkloadKind::Each => Level::EachQuorum,
         _ => Level::Quorum,
     }
 }
 
-fn partition(discipline: Discipline, key: u64) -> Vec<u8> {
+fn partition(discipline: WorkloadKind, key: u64) -> Vec<u8> {
     format!("{discipline:?}-{key}").into_bytes()
 }
 
 impl Simulation<'_> {
-    fn keyspace_of(&self, discipline: Discipline) -> KeyspaceId {
+    fn keyspace_of(&self, discipline: WorkloadKind) -> KeyspaceId {
         match discipline {
-            Discipline::Last => self.last,
-            _ => self.values,
+            WorkloadKind::Last => self.lww_keyspace,
+            _ => self.siblings_keyspace,
         }
     }
 
     /// Starts a random operation, if the client is idle and the fault phase has not ended.
-    pub(super) fn client_acts(&mut self, client: usize) {
-        if !self.is_chaos || self.clients[client].is_some() {
+    pub(super) fn start_operation(&mut self, client: usize) {
+        if !self.is_fault_phase || self.clients[client].is_some() {
             return;
         }
-        let (discipline, keys) = match self.chance.below(10) {
-            0..4 if self.plan.datacenters > 1 => match self.chance.below(2) {
-                0 => (Discipline::Local, 4),
-                _ => (Discipline::Each, 2),
+        let (discipline, keys) = match self.random.below(10) {
+            0..4 if self.plan.datacenters > 1 => match self.random.below(2) {
+                0 => (WorkloadKind::Local, 4),
+                _ => (WorkloadKind::Each, 2),
             },
-            0..4 => (Discipline::Values, 3),
-            4..7 => (Discipline::Register, 2),
-            7..9 => (Discipline::Bag, 30),
-            9 if self.chance.in_thousand(300) => (Discipline::Brief, 5),
-            9 if self.chance.in_thousand(600) => (Discipline::Over, 2),
-            _ => (Discipline::Last, 2),
+            0..4 => (WorkloadKind::Values, 3),
+            4..7 => (WorkloadKind::Register, 2),
+            7..9 => (WorkloadKind::Bag, 30),
+            9 if self.random.per_mille(300) => (WorkloadKind::Brief, 5),
+            9 if self.random.per_mille(600) => (WorkloadKind::Over, 2),
+            _ => (WorkloadKind::Last, 2),
         };
-        let key = self.chance.below(keys);
+        let key = self.random.below(keys);
         let now_us = self.now_us;
         let begin = |level| Operation::begin(discipline, key, level, now_us);
         match discipline {
-            Discipline::Values | Discipline::Local | Discipline::Each => {
-                if self.chance.in_thousand(800) {
-                    let then_writes = self.chance.in_thousand(600);
+            WorkloadKind::Values | WorkloadKind::Local | WorkloadKind::Each => {
+                if self.random.per_mille(800) {
+                    let then_writes = self.random.per_mille(600);
                     let operation = begin(self.read_level(discipline));
                     self.read(client, operation, then_writes);
                 } else {
-                    self.write(client, begin(write_level(discipline)), Some(Seen::NOTHING));
+                    self.write(client, begin(write_level(discipline)), Some(CausalContext::EMPTY));
                 }
             }
-            Discipline::Register if self.chance.in_thousand(500) => {
+            WorkloadKind::Register if self.random.per_mille(500) => {
                 self.read(client, begin(Level::Linearizable), false);
             }
-            Discipline::Register => {
+            WorkloadKind::Register => {
                 let operation = begin(Level::Linearizable);
                 self.write(client, operation, None);
             }
-            Discipline::Bag => {
+            WorkloadKind::Bag => {
                 // A write at `ONE` may be lost if the plan destroys a node or corrupts its data.
                 let weak = if self.plan.loses_nodes() { Level::TWO } else { Level::ONE };
-                let level = if weak == Level::ONE && self.chance.in_thousand(300) {
+                let level = if weak == Level::ONE && self.random.per_mille(300) {
                     Level::Any
                 } else {
                     weak
                 };
                 let operation = begin(level);
-                self.write(client, operation, Some(Seen::NOTHING));
+                self.write(client, operation, Some(CausalContext::EMPTY));
             }
-            Discipline::Brief => {
+            WorkloadKind::Brief => {
                 let operation = begin(Level::Quorum);
                 self.write(client, operation, None);
             }
-            Discipline::Last | Discipline::Over => {
+            WorkloadKind::Last | WorkloadKind::Over => {
                 let operation = begin(Level::Quorum);
-                match self.chance.in_thousand(500) {
+                match self.random.per_mille(500) {
                     true => self.read(client, operation, false),
                     false => self.write(client, operation, None),
                 }
@@ -128,9 +128,9 @@ impl Simulation<'_> {
     }
 
     /// Chooses the consistency level for a read of this workload.
-    pub(super) fn read_level(&mut self, discipline: Discipline) -> Level {
+    pub(super) fn read_level(&mut self, discipline: WorkloadKind) -> Level {
         match discipline {
-            Discipline::Each if self.chance.in_thousand(700) => Level::LocalQuorum,
+            WorkloadKind::Each if self.random.per_mille(700) => Level::LocalQuorum,
             _ => write_level(discipline),
         }
     }
@@ -138,39 +138,39 @@ impl Simulation<'_> {
     pub(super) fn read(&mut self, client: usize, mut operation: Operation, then_writes: bool) {
         let (discipline, number) = (operation.discipline, operation.key);
         let what = match discipline {
-            Discipline::Bag => {
+            WorkloadKind::Bag => {
                 let span = Span::partition(&partition(discipline, number));
-                What::Span { span, bytes_max: PAGE_BYTES_MAX }
+                ReadTarget::Span { span, bytes_max: PAGE_BYTES_MAX }
             }
-            _ => What::Keys(vec![key(discipline, number)]),
+            _ => ReadTarget::Keys(vec![key(discipline, number)]),
         };
         let read = Read { what, level: operation.level, timeout_ms: TIMEOUT_MS };
-        let (request, node) = self.ask(client, &mut operation, Request::Read(read));
-        let waiting = Waiting { request, node, operation, write: None, then_writes, tries: 1 };
-        self.clients[client] = Some(waiting);
+        let (request, node) = self.send_request(client, &mut operation, Request::Read(read));
+        let pending = PendingRequest { request, node, operation, write: None, then_writes, attempts: 1 };
+        self.clients[client] = Some(pending);
     }
 
     /// Writes without reading first. The write adds a sibling, or overwrites the key if it is a
     /// register.
-    pub(super) fn write_blindly(&mut self, client: usize, key: (Discipline, u64)) {
+    pub(super) fn blind_write(&mut self, client: usize, key: (WorkloadKind, u64)) {
         let operation = Operation::begin(key.0, key.1, write_level(key.0), self.now_us);
-        let seen = (key.0 != Discipline::Register).then_some(Seen::NOTHING);
+        let seen = (key.0 != WorkloadKind::Register).then_some(CausalContext::EMPTY);
         self.write(client, operation, seen);
     }
 
-    fn write(&mut self, client: usize, mut operation: Operation, seen: Option<Seen>) {
+    fn write(&mut self, client: usize, mut operation: Operation, seen: Option<CausalContext>) {
         self.last_write += 1;
         let id: WriteId = self.last_write;
         operation.write = Some(id);
-        let may_remove = !operation.saw.is_empty() || operation.discipline == Discipline::Over;
-        let is_removal = may_remove && self.chance.in_thousand(300);
+        let may_remove = !operation.saw.is_empty() || operation.discipline == WorkloadKind::Over;
+        let is_removal = may_remove && self.random.per_mille(300);
         operation.is_deletion = is_removal;
         let value = (!is_removal).then(|| Bytes::copy_from_slice(&id.to_le_bytes()));
-        let expires = (operation.discipline == Discipline::Brief)
-            .then(|| self.wall_ms() + 100 + self.chance.below(2000));
+        let expires = (operation.discipline == WorkloadKind::Brief)
+            .then(|| self.wall_ms() + 100 + self.random.below(2000));
         let key = key(operation.discipline, operation.key);
         let mut entries = vec![Entry { key, value, seen, expires }];
-        if operation.discipline == Discipline::Bag {
+        if operation.discipline == WorkloadKind::Bag {
             let partition = partition(operation.discipline, operation.key);
             let key = Key::new(&partition, b"twin").expect("a short partition key is valid");
             entries.push(Entry { key, ..entries[0].clone() });
@@ -184,16 +184,16 @@ impl Simulation<'_> {
             is_synced: true,
             timeout_ms: TIMEOUT_MS,
             taken: None,
-            after: self.told.get(&(client, keyspace)).copied().unwrap_or_default(),
+            after: self.latest_timestamps.get(&(client, keyspace)).copied().unwrap_or_default(),
         };
-        let (request, node) = self.ask(client, &mut operation, Request::Write(write.clone()));
+        let (request, node) = self.send_request(client, &mut operation, Request::Write(write.clone()));
         let (write, then_writes) = (Some(write), false);
-        let waiting = Waiting { request, node, operation, write, then_writes, tries: 1 };
-        self.clients[client] = Some(waiting);
+        let pending = PendingRequest { request, node, operation, write, then_writes, attempts: 1 };
+        self.clients[client] = Some(pending);
     }
 
     /// Sends a request to a random node, which may be down, and starts the client's timeout.
-    fn ask(
+    fn send_request(
         &mut self,
         client: usize,
         operation: &mut Operation,
@@ -203,155 +203,155 @@ impl Simulation<'_> {
         let id = RequestId(self.last_request);
         self.requests.insert(id, client);
         // Each key of the `Local` workload is accessed through only one datacenter.
-        let home = (operation.discipline == Discipline::Local).then_some(operation.key % 2);
-        let is_near = |node: &NodeId| home.is_none_or(|it| it == self.datacenter(*node) as u64);
-        let nodes: Vec<NodeId> = self.machines.keys().copied().filter(is_near).collect();
-        let wanted = std::mem::take(&mut self.asked_next);
-        let wanted: Vec<NodeId> = wanted.into_iter().filter(|it| nodes.contains(it)).collect();
-        let nodes = if wanted.is_empty() { nodes } else { wanted };
-        let node = *self.chance.pick(&nodes).expect("the cluster has an eligible node");
+        let home = (operation.discipline == WorkloadKind::Local).then_some(operation.key % 2);
+        let is_eligible = |node: &NodeId| home.is_none_or(|it| it == self.datacenter(*node) as u64);
+        let nodes: Vec<NodeId> = self.machines.keys().copied().filter(is_eligible).collect();
+        let preferred = std::mem::take(&mut self.next_targets);
+        let preferred: Vec<NodeId> = preferred.into_iter().filter(|it| nodes.contains(it)).collect();
+        let nodes = if preferred.is_empty() { nodes } else { preferred };
+        let node = *self.random.pick(&nodes).expect("the cluster has an eligible node");
         (operation.datacenter, operation.client) = (self.datacenter(node), client);
         let keyspace = self.keyspace_of(operation.discipline);
-        self.tell_asked(node, operation, &request);
+        self.log_request(node, operation, &request);
         self.step(node, Event::Request { id, keyspace, request });
-        self.happen(GIVE_UP_US, Happening::GivesUp(client, id));
+        self.schedule(CLIENT_TIMEOUT_US, SimEvent::ClientTimeout(client, id));
         (id, node)
     }
 
     /// Records all in-flight operations with an unknown outcome, and ignores later responses to
     /// them.
-    pub(super) fn abandon(&mut self) {
-        let waiting = self.clients.iter_mut().filter_map(Option::take);
-        self.history.extend(waiting.map(|waiting| waiting.operation));
+    pub(super) fn abandon_requests(&mut self) {
+        let pending = self.clients.iter_mut().filter_map(Option::take);
+        self.history.extend(pending.map(|pending| pending.operation));
         self.requests.clear();
     }
 
-    pub(super) fn gives_up(&mut self, client: usize, request: RequestId) {
-        if self.clients[client].as_ref().is_some_and(|waiting| waiting.request == request) {
+    pub(super) fn on_client_timeout(&mut self, client: usize, request: RequestId) {
+        if self.clients[client].as_ref().is_some_and(|pending| pending.request == request) {
             let operation = OperationId::NONE;
-            let refusal = Refusal::Unknown { operation, acknowledged: 0 };
-            self.answered(request, Answer::Refused(refusal));
+            let error = RequestError::Unknown { operation, acknowledged: 0 };
+            self.on_response(request, Response::Refused(error));
         }
     }
 
     /// Delivers a response to its client, which records the outcome and continues.
-    pub(super) fn answered(&mut self, request: RequestId, answer: Answer) {
+    pub(super) fn on_response(&mut self, request: RequestId, response: Response) {
         let Some(client) = self.requests.remove(&request) else { return };
-        let Some(mut waiting) = self.clients[client].take_if(|it| it.request == request) else {
+        let Some(mut pending) = self.clients[client].take_if(|it| it.request == request) else {
             return;
         };
-        self.tell_answered(&waiting.operation, waiting.node, &answer);
-        let time = match &answer {
-            Answer::Written(receipt) => receipt.time,
-            Answer::Read(page) => {
+        self.log_response(&pending.operation, pending.node, &response);
+        let time = match &response {
+            Response::Written(receipt) => receipt.time,
+            Response::Read(page) => {
                 page.entries.iter().map(|found| found.time).max().unwrap_or_default()
             }
-            Answer::Refused(_) => Timestamp(0),
+            Response::Refused(_) => Timestamp(0),
         };
-        let keyspace = self.keyspace_of(waiting.operation.discipline);
-        let told = self.told.entry((client, keyspace)).or_default();
-        *told = time.max(*told);
-        let is_watched = match waiting.operation.discipline {
-            Discipline::Values | Discipline::Register => true,
-            Discipline::Local | Discipline::Each => true,
-            Discipline::Bag => waiting.write.is_some(),
-            Discipline::Brief | Discipline::Last | Discipline::Over => false,
+        let keyspace = self.keyspace_of(pending.operation.discipline);
+        let latest = self.latest_timestamps.entry((client, keyspace)).or_default();
+        *latest = time.max(*latest);
+        let is_inspected = match pending.operation.discipline {
+            WorkloadKind::Values | WorkloadKind::Register => true,
+            WorkloadKind::Local | WorkloadKind::Each => true,
+            WorkloadKind::Bag => pending.write.is_some(),
+            WorkloadKind::Brief | WorkloadKind::Last | WorkloadKind::Over => false,
         };
         // The causal context of the value that was written or read, to check against the replicas.
         // Deletions are not checked, because tombstones may be purged at any time.
-        let seen = match &answer {
-            Answer::Written(receipt) if !waiting.operation.is_deletion && !receipt.is_deferred => {
+        let seen = match &response {
+            Response::Written(receipt) if !pending.operation.is_deletion && !receipt.is_deferred => {
                 receipt.seen.first()
             }
-            Answer::Read(page) => {
+            Response::Read(page) => {
                 let found = page.entries.first().filter(|found| !found.values.is_empty());
                 found.map(|found| &found.seen)
             }
             _ => None,
         };
-        let seen = seen.filter(|_| is_watched && self.plan.ambushes > 0).cloned();
-        let mut outcome = match answer {
-            Answer::Written(receipt) => Outcome::Written { is_deferred: receipt.is_deferred },
-            Answer::Read(page) => {
+        let seen = seen.filter(|_| is_inspected && self.plan.ambushes > 0).cloned();
+        let mut outcome = match response {
+            Response::Written(receipt) => Outcome::Written { is_deferred: receipt.is_deferred },
+            Response::Read(page) => {
                 let id = |value: &crate::engine::Value| {
                     u64::from_le_bytes(value.value[..].try_into().expect("every written value has 8 bytes"))
                 };
                 // A bag value counts as present only if both keys have it, which checks that the
                 // write was atomic.
                 let sets = page.entries.iter().map(|found| found.values.iter().map(id).collect());
-                let is_half = waiting.operation.discipline == Discipline::Bag && sets.len() == 1;
+                let has_only_one_key = pending.operation.discipline == WorkloadKind::Bag && sets.len() == 1;
                 let values: Option<BTreeSet<WriteId>> =
                     sets.reduce(|one: BTreeSet<WriteId>, other| &one & &other);
-                let values = values.filter(|_| !is_half).unwrap_or_default();
-                if waiting.then_writes {
+                let values = values.filter(|_| !has_only_one_key).unwrap_or_default();
+                if pending.then_writes {
                     let seen = page.entries[0].seen.clone();
-                    self.replace(client, &waiting.operation, &values, seen);
+                    self.replace(client, &pending.operation, &values, seen);
                 }
                 Outcome::Read(values)
             }
-            Answer::Refused(refusal) => {
-                let is_unknown = matches!(refusal, Refusal::Unknown { .. } | Refusal::Forgotten);
-                if is_unknown && waiting.tries < 2 && self.chance.in_thousand(700) {
-                    return self.try_again(client, waiting);
+            Response::Refused(error) => {
+                let is_unknown = matches!(error, RequestError::Unknown { .. } | RequestError::Forgotten);
+                if is_unknown && pending.attempts < 2 && self.random.per_mille(700) {
+                    return self.retry(client, pending);
                 }
-                let name = format!("{refusal:?}");
+                let name = format!("{error:?}");
                 let name = name.split([' ', '{']).next().unwrap_or("").to_owned();
                 *self.refusals.entry(name.clone()).or_default() += 1;
                 match is_unknown {
                     true => Outcome::Unknown,
                     false => {
-                        if waiting.write.is_some() && waiting.tries == 1 {
-                            self.echo_refused(waiting.node);
+                        if pending.write.is_some() && pending.attempts == 1 {
+                            self.replay_rejected_write(pending.node);
                         }
                         Outcome::Refused(name)
                     }
                 }
             }
         };
-        if waiting.tries > 1 && matches!(outcome, Outcome::Refused(_)) {
+        if pending.attempts > 1 && matches!(outcome, Outcome::Refused(_)) {
             // The last attempt had no effect, but an earlier one may have.
             outcome = Outcome::Unknown;
         }
-        let is_told = !matches!(outcome, Outcome::Unknown);
-        waiting.operation.outcome = outcome;
-        waiting.operation.end_us = if is_told { self.now_us } else { u64::MAX };
+        let is_outcome_known = !matches!(outcome, Outcome::Unknown);
+        pending.operation.outcome = outcome;
+        pending.operation.end_us = if is_outcome_known { self.now_us } else { u64::MAX };
         if let Some(seen) = seen {
-            let (node, operation) = (waiting.node, waiting.operation.clone());
-            let answered = Answered {
+            let (node, operation) = (pending.node, pending.operation.clone());
+            let answered = CompletedOperation {
                 node,
                 operation,
                 holding: Vec::new(),
                 lacking: Vec::new(),
-                is_struck: false,
+                injects_fault: false,
             };
-            self.watch_answer(client, answered, &seen);
+            self.inspect_response(client, answered, &seen);
         }
-        let key = (waiting.operation.discipline, waiting.operation.key);
-        let is_written = waiting.operation.is_acknowledged();
-        self.history.push(waiting.operation);
-        if key.0 == Discipline::Over && is_written && self.chance.in_thousand(700) {
+        let key = (pending.operation.discipline, pending.operation.key);
+        let is_written = pending.operation.is_acknowledged();
+        self.history.push(pending.operation);
+        if key.0 == WorkloadKind::Over && is_written && self.random.per_mille(700) {
             // Follow up immediately, probably through a node that the previous write has not
             // reached yet.
             let operation = Operation::begin(key.0, key.1, Level::Quorum, self.now_us);
-            match self.chance.in_thousand(500) {
+            match self.random.per_mille(500) {
                 true => self.write(client, operation, None),
                 false => self.read(client, operation, false),
             }
         }
-        self.pause(client);
+        self.schedule_next_operation(client);
     }
 
     /// Schedules the client's next operation after a random pause. Witnesses have no operations of
     /// their own.
-    fn pause(&mut self, client: usize) {
+    fn schedule_next_operation(&mut self, client: usize) {
         if client < self.plan.clients {
-            let pause = 1000 + self.chance.below(self.plan.pause_us);
-            self.happen(pause, Happening::Client(client));
+            let pause = 1000 + self.random.below(self.plan.pause_us);
+            self.schedule(pause, SimEvent::Client(client));
         }
     }
 
     /// Starts a write that replaces the values returned by `read`.
-    fn replace(&mut self, client: usize, read: &Operation, saw: &BTreeSet<WriteId>, seen: Seen) {
+    fn replace(&mut self, client: usize, read: &Operation, saw: &BTreeSet<WriteId>, seen: CausalContext) {
         let operation = Operation {
             saw: saw.clone(),
             begin_us: self.now_us,
@@ -362,16 +362,16 @@ impl Simulation<'_> {
         self.write(client, operation, Some(seen));
     }
 
-    fn try_again(&mut self, client: usize, mut waiting: Waiting) {
-        let Some(write) = &mut waiting.write else {
+    fn retry(&mut self, client: usize, mut pending: PendingRequest) {
+        let Some(write) = &mut pending.write else {
             // A failed read is left out of the history.
-            return self.pause(client);
+            return self.schedule_next_operation(client);
         };
-        let age_us = self.now_us - waiting.operation.begin_us;
+        let age_us = self.now_us - pending.operation.begin_us;
         write.age_ms = Some((age_us / 1000) as u32);
         let request = Request::Write(write.clone());
-        (waiting.request, waiting.node) = self.ask(client, &mut waiting.operation, request);
-        waiting.tries += 1;
-        self.clients[client] = Some(waiting);
+        (pending.request, pending.node) = self.send_request(client, &mut pending.operation, request);
+        pending.attempts += 1;
+        self.clients[client] = Some(pending);
     }
 }

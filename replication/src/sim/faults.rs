@@ -1,7 +1,7 @@
 //! The kinds of faults, their random injection, and the end of the fault phase.
 
-use super::network::Weather;
-use super::run::{DATACENTERS, Happening, Simulation};
+use super::network::NetworkConditions;
+use super::run::{DATACENTERS, SimEvent, Simulation};
 use crate::base::ids::NodeId;
 use crate::cluster::Command;
 use crate::placement::Node as Place;
@@ -88,63 +88,63 @@ impl Fault {
 
 impl Simulation<'_> {
     /// Injects a random fault from the plan, and schedules the next injection.
-    pub(super) fn strike(&mut self) {
-        if !self.is_chaos {
+    pub(super) fn inject_random_fault(&mut self) {
+        if !self.is_fault_phase {
             return;
         }
-        let pause = 100_000 + self.chance.below(900_000);
-        self.happen(pause, Happening::Strike);
-        let Some(&fault) = self.chance.pick(&self.plan.faults) else { return };
+        let pause = 100_000 + self.random.below(900_000);
+        self.schedule(pause, SimEvent::InjectFault);
+        let Some(&fault) = self.random.pick(&self.plan.faults) else { return };
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
-        let node = *self.chance.pick(&nodes).expect("the cluster has at least 1 node");
-        let lasts = 50_000 + self.chance.below(self.plan.fault_us);
-        let has_struck = match fault {
+        let node = *self.random.pick(&nodes).expect("the cluster has at least 1 node");
+        let duration_us = 50_000 + self.random.below(self.plan.fault_us);
+        let was_injected = match fault {
             Fault::Partition => {
-                let is_between = self.chance.in_thousand(500);
-                let side = |node: &NodeId| match is_between && self.plan.datacenters > 1 {
+                let splits_datacenters = self.random.per_mille(500);
+                let side = |node: &NodeId| match splits_datacenters && self.plan.datacenters > 1 {
                     true => self.datacenter(*node) == 0,
-                    false => self.chance.below(2) == node.0 % 2,
+                    false => self.random.below(2) == node.0 % 2,
                 };
                 let (one, other): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(side);
-                self.network.divide(&one, &other, false);
-                if self.chance.in_thousand(500) {
+                self.network.partition(&one, &other, false);
+                if self.random.per_mille(500) {
                     // This side also loses access to the metadata log.
-                    self.network.unlogged.extend(&one);
+                    self.network.cut_from_log.extend(&one);
                 }
-                self.happen(lasts, Happening::Mend);
+                self.schedule(duration_us, SimEvent::RestoreNetwork);
                 !one.is_empty() && !other.is_empty()
             }
             Fault::OneWay => {
                 let others: Vec<NodeId> = nodes.into_iter().filter(|it| *it != node).collect();
-                match self.chance.below(2) {
-                    0 => self.network.divide(&[node], &others, true),
-                    _ => self.network.divide(&others, &[node], true),
+                match self.random.below(2) {
+                    0 => self.network.partition(&[node], &others, true),
+                    _ => self.network.partition(&others, &[node], true),
                 }
-                self.happen(lasts, Happening::Mend);
+                self.schedule(duration_us, SimEvent::RestoreNetwork);
                 true
             }
             Fault::SlowLink => {
-                let other = self.chance.pick(&nodes).copied().filter(|it| *it != node);
-                let longest_us = 1000 << self.chance.below(10);
+                let other = self.random.pick(&nodes).copied().filter(|it| *it != node);
+                let longest_us = 1000 << self.random.below(10);
                 self.network.slow.extend(other.map(|other| ((node, other), longest_us)));
-                self.happen(lasts, Happening::Mend);
+                self.schedule(duration_us, SimEvent::RestoreNetwork);
                 other.is_some()
             }
             Fault::Echo => {
-                let echoes = self.network.echoes(self.now_us, &mut self.chance);
-                let are_any = !echoes.is_empty();
-                for (after, (from, to, message)) in echoes {
-                    self.happen(after, Happening::Deliver(from, to, message));
+                let replays = self.network.random_replays(self.now_us, &mut self.random);
+                let has_messages = !replays.is_empty();
+                for (after, (from, to, message)) in replays {
+                    self.schedule(after, SimEvent::Deliver(from, to, message));
                 }
-                are_any
+                has_messages
             }
             Fault::Kill | Fault::PowerLoss => {
                 let was_up = self.crash(node, fault == Fault::PowerLoss);
-                self.happen(lasts, Happening::Start(node));
+                self.schedule(duration_us, SimEvent::Start(node));
                 was_up
             }
             Fault::Pause => {
-                let until_us = self.now_us + lasts.min(1_000_000);
+                let until_us = self.now_us + duration_us.min(1_000_000);
                 self.machines.get_mut(&node).is_some_and(|machine| {
                     machine.paused_until_us = until_us;
                     machine.node.is_some()
@@ -152,8 +152,8 @@ impl Simulation<'_> {
             }
             Fault::ClockJump => {
                 let hour = 3_600_000i64;
-                let offset = self.chance.below(2 * hour as u64) as i64 - hour;
-                self.tell(|| format!("the clock of {node} jumps by {offset} ms, or is corrected if it was wrong"));
+                let offset = self.random.below(2 * hour as u64) as i64 - hour;
+                self.log_event(|| format!("the clock of {node} jumps by {offset} ms, or is corrected if it was wrong"));
                 self.machines.get_mut(&node).is_some_and(|machine| {
                     machine.wall_offset_ms = if machine.wall_offset_ms == 0 { offset } else { 0 };
                     true
@@ -161,68 +161,68 @@ impl Simulation<'_> {
             }
             Fault::Join => {
                 let datacenter =
-                    DATACENTERS[self.chance.below(self.plan.datacenters as u64) as usize];
+                    DATACENTERS[self.random.below(self.plan.datacenters as u64) as usize];
                 let has_room = self.machines.len() < 6 + self.plan.datacenters;
                 has_room && self.join(datacenter).is_some()
             }
             Fault::Leave => {
-                let place = self.cluster.node(node).cloned();
-                let has_left = self.change_weight(node, 0);
-                if let Some(place) = place.filter(|_| has_left && self.chance.in_thousand(500)) {
+                let node_info = self.cluster.node(node).cloned();
+                let is_draining = self.change_weight(node, 0);
+                if let Some(node_info) = node_info.filter(|_| is_draining && self.random.per_mille(500)) {
                     // Cancel the drain later by restoring the weight.
-                    let after = 300_000 + self.chance.below(2_500_000);
-                    self.happen(after, Happening::Propose(Command::ChangeNode(place)));
+                    let after = 300_000 + self.random.below(2_500_000);
+                    self.schedule(after, SimEvent::Propose(Command::ChangeNode(node_info)));
                 }
-                has_left
+                is_draining
             }
             Fault::Reweigh => {
-                let weight = 50 + self.chance.below(200) as u32;
+                let weight = 50 + self.random.below(200) as u32;
                 self.change_weight(node, weight)
             }
             Fault::Replace => self.replace_node(node),
-            Fault::Damage => self.damage(node, None),
+            Fault::Damage => self.corrupt_record(node, None),
             Fault::FullDisk => {
-                let until_us = self.now_us + lasts;
+                let until_us = self.now_us + duration_us;
                 self.machines.get_mut(&node).is_some_and(|machine| {
                     machine.full_until_us = until_us;
                     true
                 })
             }
             Fault::SlowDisk => {
-                let until_us = self.now_us + lasts;
+                let until_us = self.now_us + duration_us;
                 self.machines.get_mut(&node).is_some_and(|machine| {
                     machine.slow_until_us = until_us;
                     true
                 })
             }
         };
-        if has_struck {
+        if was_injected {
             *self.fired.entry(fault.name()).or_default() += 1;
         }
     }
 
     fn change_weight(&mut self, node: NodeId, weight: u32) -> bool {
-        let Some(place) = self.cluster.node(node).cloned() else { return false };
-        self.command(&Command::ChangeNode(Place { weight, ..place }))
+        let Some(node_info) = self.cluster.node(node).cloned() else { return false };
+        self.command(&Command::ChangeNode(Place { weight, ..node_info }))
     }
 
     /// Corrupts a record on `node`: that of `key` if given, otherwise a random one. Returns whether
     /// it did. Only one node per run is corrupted, because nothing is guaranteed for a record that
     /// is corrupt on all replicas.
-    pub(super) fn damage(&mut self, node: NodeId, key: Option<&Key>) -> bool {
-        let is_alone = self.lost.is_none() && !self.cluster.is_moving();
-        let others_are_whole = self.machines.iter().all(|(id, machine)| {
+    pub(super) fn corrupt_record(&mut self, node: NodeId, key: Option<&Key>) -> bool {
+        let is_cluster_stable = self.lost_node.is_none() && !self.cluster.is_moving();
+        let others_are_healthy = self.machines.iter().all(|(id, machine)| {
             *id == node || machine.store.is_some() && !self.is_recovering(*id)
         });
-        if !is_alone || !others_are_whole || self.damaged.is_some_and(|damaged| damaged != node) {
+        if !is_cluster_stable || !others_are_healthy || self.corrupted_node.is_some_and(|damaged| damaged != node) {
             return false;
         }
-        self.damaged = Some(node);
-        self.tell(|| format!("{node} has a corrupt record"));
-        let tables = [Table::Records(self.values), Table::Records(self.last)];
-        let chance = self.chance.next_u64();
+        self.corrupted_node = Some(node);
+        self.log_event(|| format!("{node} has a corrupt record"));
+        let tables = [Table::Records(self.siblings_keyspace), Table::Records(self.lww_keyspace)];
+        let seed = self.random.next_u64();
         self.machines.get_mut(&node).is_some_and(|machine| match machine.store.as_deref() {
-            Some(store) => machine.damage.strike(store, &tables, key, chance),
+            Some(store) => machine.corrupt_records.corrupt_random_record(store, &tables, key, seed),
             None => false,
         })
     }
@@ -236,9 +236,9 @@ impl Simulation<'_> {
     /// Destroys `node` and adds a replacement. Does nothing during rebalancing, because nothing is
     /// guaranteed if 2 replicas are lost at once.
     fn replace_node(&mut self, node: NodeId) -> bool {
-        let weighs = |it: &&Place| it.weight > 0;
-        let is_spare = self.cluster.nodes().filter(weighs).count() > 3;
-        if self.cluster.is_moving() || !is_spare || self.lost.is_some() || self.damaged.is_some() {
+        let has_weight = |it: &&Place| it.weight > 0;
+        let has_spare_node = self.cluster.nodes().filter(has_weight).count() > 3;
+        if self.cluster.is_moving() || !has_spare_node || self.lost_node.is_some() || self.corrupted_node.is_some() {
             return false;
         }
         let datacenter = DATACENTERS[self.datacenter(node)];
@@ -247,13 +247,13 @@ impl Simulation<'_> {
         }
         self.crash(node, true);
         self.machines.remove(&node);
-        self.lost = Some(node);
+        self.lost_node = Some(node);
         self.join(datacenter).is_some()
     }
 
     /// Adds a node with an empty disk to the cluster.
     pub(super) fn join(&mut self, datacenter: &str) -> Option<NodeId> {
-        let rack = format!("r{}", self.chance.below(3));
+        let rack = format!("r{}", self.random.below(3));
         let command = Command::AddNode { weight: 100, datacenter: datacenter.to_owned(), rack };
         let before: Vec<NodeId> = self.cluster.nodes().map(|node| node.id).collect();
         if !self.command(&command) {
@@ -272,9 +272,9 @@ impl Simulation<'_> {
 
     /// Ends the fault phase: repairs the network, clocks and disks, and restarts crashed nodes.
     pub(super) fn heal(&mut self) {
-        self.is_chaos = false;
-        self.network.mend();
-        self.network.weather = Weather::FAIR;
+        self.is_fault_phase = false;
+        self.network.restore();
+        self.network.conditions = NetworkConditions::RELIABLE;
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
         for node in nodes {
             if let Some(machine) = self.machines.get_mut(&node) {
@@ -286,7 +286,7 @@ impl Simulation<'_> {
             self.start(node);
             // Resend the cluster state, in case the node missed an update.
             let cluster = Box::new(self.cluster.clone());
-            self.happen(50_000, Happening::Announce(node, cluster));
+            self.schedule(50_000, SimEvent::Announce(node, cluster));
         }
     }
 }

@@ -8,7 +8,7 @@ pub type WriteId = u64;
 
 /// The access pattern of a key, which determines the guarantees that are checked for it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, PartialOrd, Ord)]
-pub enum Discipline {
+pub enum WorkloadKind {
     /// Reads and writes at `QUORUM` with causal contexts. A write either replaces the values that
     /// its client read, or adds a sibling.
     Values,
@@ -30,24 +30,24 @@ pub enum Discipline {
     Each,
 }
 
-impl Discipline {
+impl WorkloadKind {
     /// All workload kinds.
-    pub const ALL: [Discipline; 8] = [
-        Discipline::Values,
-        Discipline::Register,
-        Discipline::Bag,
-        Discipline::Over,
-        Discipline::Brief,
-        Discipline::Last,
-        Discipline::Local,
-        Discipline::Each,
+    pub const ALL: [WorkloadKind; 8] = [
+        WorkloadKind::Values,
+        WorkloadKind::Register,
+        WorkloadKind::Bag,
+        WorkloadKind::Over,
+        WorkloadKind::Brief,
+        WorkloadKind::Last,
+        WorkloadKind::Local,
+        WorkloadKind::Each,
     ];
 
     /// Parses the key at the start of a failure message, such as `Values 1: ...`.
-    pub fn key_of(failure: &str) -> Option<(Discipline, u64)> {
+    pub fn key_of(failure: &str) -> Option<(WorkloadKind, u64)> {
         let (name, rest) = failure.split_once(' ')?;
         let key = rest.split_once(':').map_or(rest, |(key, _)| key).parse().ok()?;
-        let discipline = Discipline::ALL.into_iter().find(|it| format!("{it:?}") == name)?;
+        let discipline = WorkloadKind::ALL.into_iter().find(|it| format!("{it:?}") == name)?;
         Some((discipline, key))
     }
 }
@@ -73,7 +73,7 @@ pub enum Outcome {
 #[derive(Clone, Debug)]
 pub struct Operation {
     /// The workload that the key belongs to.
-    pub discipline: Discipline,
+    pub discipline: WorkloadKind,
     /// The number of the key within its workload.
     pub key: u64,
     /// The id of the write, or `None` for a read.
@@ -98,7 +98,7 @@ pub struct Operation {
 
 impl Operation {
     /// Creates an in-flight read. To make it a write, set [`Operation::write`].
-    pub fn begin(discipline: Discipline, key: u64, level: Level, begin_us: u64) -> Operation {
+    pub fn begin(discipline: WorkloadKind, key: u64, level: Level, begin_us: u64) -> Operation {
         Operation {
             discipline,
             key,

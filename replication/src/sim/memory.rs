@@ -1,9 +1,9 @@
 //! In-memory stores that give only the guarantees that [`Store`](crate::store::Store) requires. A
 //! power failure discards a random suffix of the unsynced writes.
 
-use super::{Chance, Stores};
+use super::{SimRandom, Stores};
 use crate::base::ids::NodeId;
-use crate::store::{Call, Change, Reply, Span, Store, StoreError, Table, are_held};
+use crate::store::{Call, Change, Reply, Span, Store, StoreError, Table, matches_hashes};
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -35,12 +35,12 @@ impl Stores for MemoryStores {
         Box::new(MemoryStore(Rc::clone(self.nodes.entry(node).or_default())))
     }
 
-    fn crash(&mut self, node: NodeId, loses_power: bool, chance: u64) {
+    fn crash(&mut self, node: NodeId, loses_power: bool, seed: u64) {
         let Some(contents) = self.nodes.get(&node) else { return };
         let mut contents = contents.borrow_mut();
         let writes = std::mem::take(&mut contents.unsynced);
         if loses_power {
-            let kept = Chance::new(chance).below(writes.len() as u64 + 1) as usize;
+            let kept = SimRandom::new(seed).below(writes.len() as u64 + 1) as usize;
             for (table, key, before) in
                 writes.into_iter().skip(kept).rev().flat_map(|undo| undo.into_iter().rev())
             {
@@ -69,7 +69,7 @@ fn is_empty(span: &Span) -> bool {
 }
 
 impl Contents {
-    fn make(&mut self, change: &Change, undo: &mut Undo) {
+    fn apply(&mut self, change: &Change, undo: &mut Undo) {
         let mut set = |table: Table, key: &Bytes, value: Option<Bytes>| {
             let before = set(&mut self.maps, table, key.clone(), value);
             undo.push((table, key.clone(), before));
@@ -105,7 +105,7 @@ impl Contents {
 
     fn write(&mut self, changes: &[Change]) {
         let mut undo = Undo::new();
-        changes.iter().for_each(|change| self.make(change, &mut undo));
+        changes.iter().for_each(|change| self.apply(change, &mut undo));
         self.unsynced.push(undo);
     }
 }
@@ -138,7 +138,7 @@ impl Store for MemoryStore {
             }
             Call::WriteIf { table, keys, hashes, changes } => {
                 let values = contents.read(*table, keys);
-                if !are_held(&values, hashes) {
+                if !matches_hashes(&values, hashes) {
                     return Ok(Reply::Values(values));
                 }
                 contents.write(changes);

@@ -18,24 +18,24 @@
 //!
 //! For scripted tests without randomness, use [`MiniCluster`].
 
-mod ambush;
+mod targeted_faults;
 pub mod check;
 mod clients;
-mod damage;
+mod corruption;
 mod faults;
 mod history;
 mod memory;
-mod mini;
+mod mini_cluster;
 mod network;
-mod rest;
+mod convergence;
 mod run;
-mod watch;
+mod key_log;
 
 pub use faults::Fault;
-pub use history::{Discipline, Operation, Outcome, WriteId};
+pub use history::{WorkloadKind, Operation, Outcome, WriteId};
 pub use memory::MemoryStores;
-pub use mini::{MiniCluster, Sent};
-pub use network::Weather;
+pub use mini_cluster::{MiniCluster, Sent};
+pub use network::NetworkConditions;
 pub use run::{Plan, Report, run};
 
 use crate::base::ids::NodeId;
@@ -49,7 +49,7 @@ pub trait Stores {
 
     /// Simulates a crash of the process on `node`. If `loses_power` is set, unsynced writes may be
     /// lost, and `seed` determines which.
-    fn crash(&mut self, node: NodeId, loses_power: bool, chance: u64);
+    fn crash(&mut self, node: NodeId, loses_power: bool, seed: u64);
 }
 
 /// The simulator's random number generator.
@@ -57,12 +57,12 @@ pub trait Stores {
 /// It reduces [`Random`]'s output to a range by modulo, unlike [`Random::below`]. The recorded
 /// seeds of past failures depend on that.
 #[derive(Clone, Debug)]
-pub struct Chance(Random);
+pub struct SimRandom(Random);
 
-impl Chance {
+impl SimRandom {
     /// Creates a generator. Equal seeds give equal output.
-    pub fn new(seed: u64) -> Chance {
-        Chance(Random::new(seed))
+    pub fn new(seed: u64) -> SimRandom {
+        SimRandom(Random::new(seed))
     }
 
     /// Returns the next 64 random bits.
@@ -76,7 +76,7 @@ impl Chance {
     }
 
     /// Returns true with probability `cases / 1000`.
-    pub fn in_thousand(&mut self, cases: u64) -> bool {
+    pub fn per_mille(&mut self, cases: u64) -> bool {
         self.below(1000) < cases
     }
 

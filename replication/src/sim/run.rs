@@ -1,20 +1,20 @@
 //! The simulator's event loop, which executes a [`Plan`] and produces a [`Report`].
 
-use super::ambush::{Answered, WITNESSES};
-use super::clients::Waiting;
-use super::damage::Damage;
+use super::targeted_faults::{CompletedOperation, WITNESSES};
+use super::clients::PendingRequest;
+use super::corruption::CorruptRecords;
 use super::faults::Fault;
-use super::history::{Discipline, Operation, WriteId};
-use super::network::{Network, Weather};
-use super::{Chance, Stores, check};
+use super::history::{WorkloadKind, Operation, WriteId};
+use super::network::{Network, NetworkConditions};
+use super::{SimRandom, Stores, check};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Settings};
 use crate::engine::{Action, Now, RequestId, Ticket};
-use crate::node::{Event, Node, make_engine};
-use crate::placement::Factor;
-use crate::store::{Call, Reply, Store, StoreError, are_held};
+use crate::node::{Event, Node, create_engine};
+use crate::placement::ReplicationFactor;
+use crate::store::{Call, Reply, Store, StoreError, matches_hashes};
 use crate::version::Conflict;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ const WALL_MS: u64 = 1_790_000_000_000;
 /// How long the clients' last requests may remain in flight after the fault phase.
 const STRAGGLERS_US: u64 = 4_000_000;
 /// The simulated time within which the cluster must converge after the fault phase.
-const REST_US: u64 = 120_000_000;
+const CONVERGENCE_TIMEOUT_US: u64 = 120_000_000;
 
 /// The datacenter names. A plan with 1 datacenter uses only the first.
 pub(super) const DATACENTERS: [&str; 2] = ["east", "west"];
@@ -46,7 +46,7 @@ pub struct Plan {
     /// The kinds of faults to inject, in addition to message faults.
     pub faults: Vec<Fault>,
     /// The rates of message faults.
-    pub weather: Weather,
+    pub weather: NetworkConditions,
     /// The maximum pause between a client's operations, in microseconds.
     pub pause_us: u64,
     /// The approximate maximum duration of a fault, in microseconds.
@@ -58,29 +58,29 @@ pub struct Plan {
     /// the response may have relied on. 0 disables targeted faults after responses.
     pub ambushes: u64,
     /// A key to trace. If the run fails, the error includes a log of the events for this key.
-    pub watch: Option<(Discipline, u64)>,
+    pub watch: Option<(WorkloadKind, u64)>,
 }
 
 impl Plan {
     /// Generates a random plan from `seed`, with a random set of fault kinds and message fault
     /// rates.
-    pub fn of(seed: u64) -> Plan {
-        let mut chance = Chance::new(seed);
-        let datacenters = 1 + usize::from(chance.in_thousand(150));
-        let nodes = 3 * datacenters as u64 + chance.below(if datacenters > 1 { 3 } else { 4 });
-        let clients = 3 + chance.below(5) as usize;
-        let chaos_us = 5_000_000 + chance.below(10_000_000);
+    pub fn from_seed(seed: u64) -> Plan {
+        let mut random = SimRandom::new(seed);
+        let datacenters = 1 + usize::from(random.per_mille(150));
+        let nodes = 3 * datacenters as u64 + random.below(if datacenters > 1 { 3 } else { 4 });
+        let clients = 3 + random.below(5) as usize;
+        let chaos_us = 5_000_000 + random.below(10_000_000);
         let mut faults = Fault::ALL.to_vec();
-        let some = chance.in_thousand(700);
-        faults.retain(|_| !some || chance.in_thousand(350));
-        let mut share = |max| if chance.in_thousand(500) { chance.below(max) } else { 0 };
-        let weather = Weather { lost: share(300), doubled: share(100), late: share(100) };
+        let uses_subset = random.per_mille(700);
+        faults.retain(|_| !uses_subset || random.per_mille(350));
+        let mut share = |max| if random.per_mille(500) { random.below(max) } else { 0 };
+        let weather = NetworkConditions { lost: share(300), doubled: share(100), late: share(100) };
         // Choose between high and low contention per key.
-        let pause_us = if chance.in_thousand(300) { 10_000 } else { 150_000 };
+        let pause_us = if random.per_mille(300) { 10_000 } else { 150_000 };
         let chaos_us = if pause_us < 100_000 { chaos_us / 3 } else { chaos_us };
-        let fault_us = if chance.in_thousand(500) { 8_000_000 } else { 2_500_000 };
-        let retry_ms = 1500 + chance.below(2500) as u32;
-        let ambushes = if chance.in_thousand(600) { 10 + chance.below(50) } else { 0 };
+        let fault_us = if random.per_mille(500) { 8_000_000 } else { 2_500_000 };
+        let retry_ms = 1500 + random.below(2500) as u32;
+        let ambushes = if random.per_mille(600) { 10 + random.below(50) } else { 0 };
         Plan {
             seed,
             nodes,
@@ -127,16 +127,16 @@ pub struct Report {
 
 /// An entry in the event queue.
 #[derive(Debug)]
-pub(super) enum Happening {
+pub(super) enum SimEvent {
     Deliver(NodeId, NodeId, Bytes),
     Stored(NodeId, u64, Ticket, Result<Reply, StoreError>),
     Wake(NodeId, u64),
     Client(usize),
-    Ambush(Box<Answered>),
-    Probe((Discipline, u64), Vec<NodeId>, bool),
-    GivesUp(usize, RequestId),
-    Strike,
-    Mend,
+    TargetedFault(Box<CompletedOperation>),
+    Probe((WorkloadKind, u64), Vec<NodeId>, bool),
+    ClientTimeout(usize, RequestId),
+    InjectFault,
+    RestoreNetwork,
     Start(NodeId),
     Propose(Command),
     Announce(NodeId, Box<Cluster>),
@@ -147,9 +147,9 @@ pub(super) enum Happening {
 pub(super) struct Machine {
     pub(super) node: Option<Node>,
     pub(super) store: Option<Box<dyn Store>>,
-    pub(super) damage: Damage,
+    pub(super) corrupt_records: CorruptRecords,
     /// Incremented on every start and crash, so that events for an earlier process are dropped.
-    life: u64,
+    process_number: u64,
     pub(super) paused_until_us: u64,
     pub(super) full_until_us: u64,
     pub(super) slow_until_us: u64,
@@ -165,19 +165,19 @@ pub(super) struct Machine {
 pub(super) struct Simulation<'a> {
     pub(super) plan: Plan,
     stores: &'a mut dyn Stores,
-    pub(super) chance: Chance,
+    pub(super) random: SimRandom,
     pub(super) now_us: u64,
-    pub(super) queue: BTreeMap<(u64, u64), Happening>,
-    queued: u64,
+    pub(super) queue: BTreeMap<(u64, u64), SimEvent>,
+    last_event_id: u64,
     pub(super) machines: BTreeMap<NodeId, Machine>,
     pub(super) network: Network,
     /// The cluster state after all commands in the metadata log.
     pub(super) cluster: Cluster,
-    pub(super) values: KeyspaceId,
-    pub(super) last: KeyspaceId,
-    pub(super) clients: Vec<Option<Waiting>>,
+    pub(super) siblings_keyspace: KeyspaceId,
+    pub(super) lww_keyspace: KeyspaceId,
+    pub(super) clients: Vec<Option<PendingRequest>>,
     /// The latest timestamp that each client has received, per keyspace.
-    pub(super) told: BTreeMap<(usize, KeyspaceId), Timestamp>,
+    pub(super) latest_timestamps: BTreeMap<(usize, KeyspaceId), Timestamp>,
     pub(super) requests: BTreeMap<RequestId, usize>,
     pub(super) last_request: u64,
     pub(super) last_write: WriteId,
@@ -186,19 +186,19 @@ pub(super) struct Simulation<'a> {
     pub(super) refusals: BTreeMap<String, u64>,
     pub(super) fired: BTreeMap<&'static str, u64>,
     /// A node that was destroyed, until its tablets have been re-replicated.
-    pub(super) lost: Option<NodeId>,
+    pub(super) lost_node: Option<NodeId>,
     /// The only node on which this run corrupts records.
-    pub(super) damaged: Option<NodeId>,
-    pub(super) is_chaos: bool,
+    pub(super) corrupted_node: Option<NodeId>,
+    pub(super) is_fault_phase: bool,
     /// If not empty, the next request goes to one of these nodes.
-    pub(super) asked_next: Vec<NodeId>,
+    pub(super) next_targets: Vec<NodeId>,
     /// The epoch of all running nodes and the time at which they were first seen to agree, or
     /// `None` if they disagree.
-    pub(super) agreed: Option<(Epoch, u64)>,
+    pub(super) agreed_epoch: Option<(Epoch, u64)>,
     /// A violation that was detected during the fault phase.
-    pub(super) broken: Option<String>,
+    pub(super) violation: Option<String>,
     /// The event log of the key in [`Plan::watch`].
-    pub(super) story: Vec<String>,
+    pub(super) key_log: Vec<String>,
     messages: u64,
     message_bytes: u64,
     trace: u64,
@@ -210,42 +210,42 @@ pub(super) struct Simulation<'a> {
 /// Describes the guarantee that was violated, with the history of the affected key.
 pub fn run(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
     let mut simulation = Simulation::new(plan, stores)?;
-    let result = live(&mut simulation);
-    result.map_err(|what| match simulation.story.is_empty() {
-        true => what,
-        false => format!("{what}\nevent log:\n{}", simulation.story.join("\n")),
+    let result = run_and_check(&mut simulation);
+    result.map_err(|failure| match simulation.key_log.is_empty() {
+        true => failure,
+        false => format!("{failure}\nevent log:\n{}", simulation.key_log.join("\n")),
     })
 }
 
-fn live(simulation: &mut Simulation<'_>) -> Result<Report, String> {
-    while simulation.is_chaos {
-        simulation.next();
-        if let Some(what) = simulation.broken.take() {
-            return Err(what);
+fn run_and_check(simulation: &mut Simulation<'_>) -> Result<Report, String> {
+    while simulation.is_fault_phase {
+        simulation.process_next_event();
+        if let Some(failure) = simulation.violation.take() {
+            return Err(failure);
         }
     }
     let healed_us = simulation.now_us;
     loop {
         let until = simulation.now_us + 200_000;
         while simulation.now_us < until {
-            simulation.next();
+            simulation.process_next_event();
         }
-        let Some(why) = simulation.unrest() else {
+        let Some(reason) = simulation.unconverged_reason() else {
             if simulation.now_us > healed_us + STRAGGLERS_US {
                 break;
             }
             continue;
         };
-        if simulation.now_us > healed_us + REST_US {
-            simulation.tell_state();
-            return Err(format!("the cluster did not converge: {why}"));
+        if simulation.now_us > healed_us + CONVERGENCE_TIMEOUT_US {
+            simulation.log_node_states();
+            return Err(format!("the cluster did not converge: {reason}"));
         }
     }
     let rest_us = simulation.now_us - healed_us;
-    simulation.abandon();
+    simulation.abandon_requests();
     simulation.read_all()?;
-    if let Some(wrong) = simulation.wrong_sums(&[simulation.values, simulation.last]) {
-        return Err(wrong);
+    if let Some(mismatch) = simulation.find_digest_mismatch(&[simulation.siblings_keyspace, simulation.lww_keyspace]) {
+        return Err(mismatch);
     }
     check::check(&simulation.history)?;
     check::bags(&simulation.history, &simulation.bags)?;
@@ -261,17 +261,17 @@ impl<'a> Simulation<'a> {
         let mut simulation = Simulation {
             plan: plan.clone(),
             stores,
-            chance: Chance::new(plan.seed ^ 0x5eed),
+            random: SimRandom::new(plan.seed ^ 0x5eed),
             now_us: 1_000_000,
             queue: BTreeMap::new(),
-            queued: 0,
+            last_event_id: 0,
             machines: BTreeMap::new(),
             network: Network::new(plan.weather, u64::from(plan.retry_ms) * 900),
             cluster: Cluster::default(),
-            values: KeyspaceId(0),
-            last: KeyspaceId(0),
+            siblings_keyspace: KeyspaceId(0),
+            lww_keyspace: KeyspaceId(0),
             clients: vec![None; plan.clients + WITNESSES],
-            told: BTreeMap::new(),
+            latest_timestamps: BTreeMap::new(),
             requests: BTreeMap::new(),
             last_request: 0,
             last_write: 0,
@@ -279,13 +279,13 @@ impl<'a> Simulation<'a> {
             bags: BTreeMap::new(),
             refusals: BTreeMap::new(),
             fired: BTreeMap::new(),
-            lost: None,
-            damaged: None,
-            is_chaos: true,
-            asked_next: Vec::new(),
-            agreed: None,
-            broken: None,
-            story: Vec::new(),
+            lost_node: None,
+            corrupted_node: None,
+            is_fault_phase: true,
+            next_targets: Vec::new(),
+            agreed_epoch: None,
+            violation: None,
+            key_log: Vec::new(),
             messages: 0,
             message_bytes: 0,
             trace: 0,
@@ -294,13 +294,13 @@ impl<'a> Simulation<'a> {
             let datacenter = DATACENTERS[number % plan.datacenters];
             simulation.join(datacenter).ok_or("failed to add a node")?;
         }
-        simulation.values = simulation.create("values", Conflict::Siblings)?;
-        simulation.last = simulation.create("last", Conflict::LastWriterWins)?;
+        simulation.siblings_keyspace = simulation.create("values", Conflict::Siblings)?;
+        simulation.lww_keyspace = simulation.create("last", Conflict::LastWriterWins)?;
         for client in 0..plan.clients {
-            simulation.happen(1_000_000 + 1000 * client as u64, Happening::Client(client));
+            simulation.schedule(1_000_000 + 1000 * client as u64, SimEvent::Client(client));
         }
-        simulation.happen(1_500_000, Happening::Strike);
-        simulation.happen(plan.chaos_us, Happening::Heal);
+        simulation.schedule(1_500_000, SimEvent::InjectFault);
+        simulation.schedule(plan.chaos_us, SimEvent::Heal);
         Ok(simulation)
     }
 
@@ -308,9 +308,9 @@ impl<'a> Simulation<'a> {
         let factor = match (self.plan.datacenters, conflict) {
             (2, Conflict::Siblings) => {
                 let counts = DATACENTERS.map(|name| (name.to_owned(), 3));
-                Factor::PerDatacenter(counts.into())
+                ReplicationFactor::PerDatacenter(counts.into())
             }
-            _ => Factor::Total(3),
+            _ => ReplicationFactor::Total(3),
         };
         let settings = Settings {
             name: name.to_owned(),
@@ -327,43 +327,43 @@ impl<'a> Simulation<'a> {
     }
 
     /// Schedules an event `after_us` microseconds from now.
-    pub(super) fn happen(&mut self, after_us: u64, happening: Happening) {
-        self.queued += 1;
-        self.queue.insert((self.now_us + after_us, self.queued), happening);
+    pub(super) fn schedule(&mut self, after_us: u64, event: SimEvent) {
+        self.last_event_id += 1;
+        self.queue.insert((self.now_us + after_us, self.last_event_id), event);
     }
 
     /// Advances time to the next event and handles it.
-    pub(super) fn next(&mut self) {
-        let ((at_us, _), happening) = self.queue.pop_first().expect("node timers keep the event queue non-empty");
+    pub(super) fn process_next_event(&mut self) {
+        let ((at_us, _), event) = self.queue.pop_first().expect("node timers keep the event queue non-empty");
         self.now_us = at_us;
-        match happening {
-            Happening::Deliver(from, to, message) => {
+        match event {
+            SimEvent::Deliver(from, to, message) => {
                 self.step(to, Event::Message { from, message })
             }
-            Happening::Stored(node, life, ticket, reply) => {
-                if self.machines.get(&node).is_some_and(|machine| machine.life == life) {
+            SimEvent::Stored(node, process_number, ticket, reply) => {
+                if self.machines.get(&node).is_some_and(|machine| machine.process_number == process_number) {
                     self.step(node, Event::Stored { ticket, reply });
                 }
             }
-            Happening::Wake(node, life) => {
-                let machine = self.machines.get_mut(&node).filter(|it| it.life == life);
+            SimEvent::Wake(node, process_number) => {
+                let machine = self.machines.get_mut(&node).filter(|it| it.process_number == process_number);
                 if let Some(machine) = machine {
                     machine.wake_us = u64::MAX;
                     self.step(node, Event::Time);
                 }
             }
-            Happening::Client(client) => self.client_acts(client),
-            Happening::Ambush(answered) => self.ambush(&answered),
-            Happening::Probe(key, nodes, writes) => self.probe(key, nodes, writes),
-            Happening::GivesUp(client, request) => self.gives_up(client, request),
-            Happening::Strike => self.strike(),
-            Happening::Mend => self.network.mend(),
-            Happening::Start(node) => self.start(node),
-            Happening::Propose(command) => {
+            SimEvent::Client(client) => self.start_operation(client),
+            SimEvent::TargetedFault(answered) => self.inject_after_response(&answered),
+            SimEvent::Probe(key, nodes, writes) => self.probe(key, nodes, writes),
+            SimEvent::ClientTimeout(client, request) => self.on_client_timeout(client, request),
+            SimEvent::InjectFault => self.inject_random_fault(),
+            SimEvent::RestoreNetwork => self.network.restore(),
+            SimEvent::Start(node) => self.start(node),
+            SimEvent::Propose(command) => {
                 self.command(&command);
             }
-            Happening::Announce(node, cluster) => self.step(node, Event::Cluster(*cluster)),
-            Happening::Heal => self.heal(),
+            SimEvent::Announce(node, cluster) => self.step(node, Event::Cluster(*cluster)),
+            SimEvent::Heal => self.heal(),
         }
     }
 
@@ -373,15 +373,15 @@ impl<'a> Simulation<'a> {
         let Some(machine) = self.machines.get_mut(&id) else { return };
         if machine.paused_until_us > self.now_us {
             let after = machine.paused_until_us - self.now_us;
-            let life = machine.life;
+            let process_number = machine.process_number;
             let later = match event {
-                Event::Message { from, message } => Happening::Deliver(from, id, message),
-                Event::Stored { ticket, reply } => Happening::Stored(id, life, ticket, reply),
-                Event::Time => Happening::Wake(id, life),
-                Event::Cluster(cluster) => Happening::Announce(id, Box::new(cluster)),
+                Event::Message { from, message } => SimEvent::Deliver(from, id, message),
+                Event::Stored { ticket, reply } => SimEvent::Stored(id, process_number, ticket, reply),
+                Event::Time => SimEvent::Wake(id, process_number),
+                Event::Cluster(cluster) => SimEvent::Announce(id, Box::new(cluster)),
                 Event::Request { .. } => return,
             };
-            return self.happen(after, later);
+            return self.schedule(after, later);
         }
         let Some(node) = &mut machine.node else { return };
         let wall_ms = wall_ms(self.now_us).saturating_add_signed(machine.wall_offset_ms);
@@ -390,13 +390,13 @@ impl<'a> Simulation<'a> {
         let now = Now { steady_us: self.now_us + offset_us, wall_us };
         let actions = node.step(now, event);
         let next_us = node.next_us().map(|next_us| next_us.saturating_sub(offset_us));
-        let life = machine.life;
+        let process_number = machine.process_number;
         if let Some(next_us) = next_us.filter(|next_us| *next_us < machine.wake_us) {
             machine.wake_us = next_us;
-            self.happen(next_us.saturating_sub(self.now_us), Happening::Wake(id, life));
+            self.schedule(next_us.saturating_sub(self.now_us), SimEvent::Wake(id, process_number));
         }
         for action in actions {
-            self.carry_out(id, life, action);
+            self.execute_action(id, process_number, action);
         }
     }
 
@@ -405,60 +405,60 @@ impl<'a> Simulation<'a> {
         wall_ms(self.now_us)
     }
 
-    fn carry_out(&mut self, id: NodeId, life: u64, action: Action) {
-        self.note(id, &action);
+    fn execute_action(&mut self, id: NodeId, process_number: u64, action: Action) {
+        self.update_trace(id, &action);
         match action {
             Action::Send { to, message } => {
                 self.messages += 1;
                 self.message_bytes += message.len() as u64;
                 if self.plan.faults.contains(&Fault::Echo) {
-                    self.network.remember(self.now_us, id, to, &message, &mut self.chance);
+                    self.network.sample(self.now_us, id, to, &message, &mut self.random);
                 }
-                for after in self.network.carry(id, to, &mut self.chance) {
-                    self.happen(after, Happening::Deliver(id, to, message.clone()));
+                for after in self.network.delivery_delays(id, to, &mut self.random) {
+                    self.schedule(after, SimEvent::Deliver(id, to, message.clone()));
                 }
             }
             Action::Store { ticket, call } => {
-                self.watch_call(id, &call);
+                self.log_store_call(id, &call);
                 let Some(machine) = self.machines.get_mut(&id) else { return };
                 let Some(store) = machine.store.as_deref() else { return };
                 let is_full = machine.full_until_us > self.now_us;
                 let is_slow = machine.slow_until_us > self.now_us;
-                let is_cold = self.chance.in_thousand(100);
-                let (reply, usual_us) = match &call {
+                let is_cold = self.random.per_mille(100);
+                let (reply, latency_max_us) = match &call {
                     Call::Write { .. } if is_full => (Err(StoreError::NoSpace), 20),
                     // With a full disk, the storage engine still evaluates the condition before it
                     // fails the write. If the keys are not cached, it returns their values instead
                     // of writing.
                     Call::WriteIf { table, keys, hashes, .. } if is_full || is_cold => {
-                        match machine.damage.carry_out(store, &Call::Read(*table, keys.clone())) {
-                            Ok(Reply::Values(values)) if is_full && are_held(&values, hashes) => {
+                        match machine.corrupt_records.execute(store, &Call::Read(*table, keys.clone())) {
+                            Ok(Reply::Values(values)) if is_full && matches_hashes(&values, hashes) => {
                                 (Err(StoreError::NoSpace), 20)
                             }
                             reply => (reply, 200),
                         }
                     }
                     Call::Write { is_synced: true, .. } => {
-                        (machine.damage.carry_out(store, &call), 1000)
+                        (machine.corrupt_records.execute(store, &call), 1000)
                     }
-                    _ => (machine.damage.carry_out(store, &call), 20),
+                    _ => (machine.corrupt_records.execute(store, &call), 20),
                 };
-                let after = self.chance.below(if is_slow { 400_000 } else { usual_us });
-                self.happen(after, Happening::Stored(id, life, ticket, reply));
+                let after = self.random.below(if is_slow { 400_000 } else { latency_max_us });
+                self.schedule(after, SimEvent::Stored(id, process_number, ticket, reply));
             }
-            Action::Answer { request, answer } => self.answered(request, answer),
+            Action::Answer { request, answer } => self.on_response(request, answer),
             Action::Propose(command) => {
                 // Proposals travel over the network, so they can be lost or delayed too.
-                let is_lost = self.chance.in_thousand(self.network.weather.lost);
-                if !is_lost && !self.network.unlogged.contains(&id) {
-                    let after = 1000 + self.chance.below(20_000);
-                    self.happen(after, Happening::Propose(command));
+                let is_lost = self.random.per_mille(self.network.conditions.lost);
+                if !is_lost && !self.network.cut_from_log.contains(&id) {
+                    let after = 1000 + self.random.below(20_000);
+                    self.schedule(after, SimEvent::Propose(command));
                 }
             }
         }
     }
 
-    fn note(&mut self, id: NodeId, action: &Action) {
+    fn update_trace(&mut self, id: NodeId, action: &Action) {
         let (kind, bytes): (u64, &[u8]) = match action {
             Action::Send { to, message } => (to.0, message),
             Action::Store { ticket, .. } => (ticket.token, &[]),
@@ -479,35 +479,35 @@ impl<'a> Simulation<'a> {
             return false;
         }
         if self.cluster.epoch() != epoch {
-            self.watch_command(command);
-            self.ambush_join();
+            self.log_command(command);
+            self.replay_to_joining_replicas();
             if let Some(before) = before {
-                self.ambush_switch(&before);
+                self.partition_after_switch(&before);
             }
             let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
             for node in nodes {
-                let is_lost = self.chance.in_thousand(self.network.weather.lost);
-                if !is_lost && !self.network.unlogged.contains(&node) {
-                    let is_late = self.is_chaos && self.chance.in_thousand(200);
-                    let after = 100 + self.chance.below(if is_late { 3_000_000 } else { 30_000 });
+                let is_lost = self.random.per_mille(self.network.conditions.lost);
+                if !is_lost && !self.network.cut_from_log.contains(&node) {
+                    let is_late = self.is_fault_phase && self.random.per_mille(200);
+                    let after = 100 + self.random.below(if is_late { 3_000_000 } else { 30_000 });
                     let cluster = Box::new(self.cluster.clone());
-                    self.happen(after, Happening::Announce(node, cluster));
+                    self.schedule(after, SimEvent::Announce(node, cluster));
                 }
             }
         }
         if !self.cluster.is_moving() {
-            self.lost = None;
+            self.lost_node = None;
         }
         true
     }
 
     pub(super) fn add_machine(&mut self, id: NodeId) {
-        let (life, wake_us) = (0, u64::MAX);
+        let (process_number, wake_us) = (0, u64::MAX);
         let machine = Machine {
             node: None,
             store: None,
-            damage: Damage::default(),
-            life,
+            corrupt_records: CorruptRecords::default(),
+            process_number,
             paused_until_us: 0,
             full_until_us: 0,
             slow_until_us: 0,
@@ -525,15 +525,15 @@ impl<'a> Simulation<'a> {
         if machine.node.is_some() {
             return;
         }
-        machine.life += 1;
+        machine.process_number += 1;
         machine.wake_us = u64::MAX;
         machine.paused_until_us = 0;
-        machine.steady_offset_us = self.chance.below(1 << 40);
+        machine.steady_offset_us = self.random.below(1 << 40);
         machine.store = Some(self.stores.open(id));
-        machine.node = Some(Node::new(id, self.chance.next_u64(), make_engine));
+        machine.node = Some(Node::new(id, self.random.next_u64(), create_engine));
         let cluster = Box::new(self.cluster.clone());
         self.step(id, Event::Time);
-        self.happen(20_000, Happening::Announce(id, cluster));
+        self.schedule(20_000, SimEvent::Announce(id, cluster));
     }
 
     /// Crashes the process of a node. Returns whether it was running.
@@ -541,10 +541,10 @@ impl<'a> Simulation<'a> {
         let Some(machine) = self.machines.get_mut(&id) else { return false };
         let was_up = machine.node.take().is_some();
         machine.store = None;
-        machine.life += 1;
+        machine.process_number += 1;
         if was_up {
-            self.tell(|| format!("{id} crashes (power loss: {loses_power})"));
-            self.stores.crash(id, loses_power, self.chance.next_u64());
+            self.log_event(|| format!("{id} crashes (power loss: {loses_power})"));
+            self.stores.crash(id, loses_power, self.random.next_u64());
         }
         was_up
     }

@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_lies_in_its_leaf_its_tablet_and_its_partition() {
+    fn leaf_tablet_and_partition_spans_contain_the_key() {
         for count in [1, 256, 1 << 16] {
             let tablets = Tablets::new(count).unwrap();
             for number in 0..1000u32 {
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn no_partition_reaches_into_another() {
+    fn partitions_with_a_common_prefix_do_not_overlap() {
         // Both keys concatenate to "ab", so only the encoding keeps the partitions apart.
         let (short, long) = (Key::new(b"a", b"b").unwrap(), Key::new(b"ab", b"").unwrap());
         assert_ne!(short.stored(), long.stored());

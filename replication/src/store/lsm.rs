@@ -6,7 +6,7 @@
 //!
 //! Point reads do not copy values. A returned value pins its block or memtable until it is dropped.
 
-use super::{Call, Change, Reply, Span, Store, StoreError, Table, are_held, hash_of};
+use super::{Call, Change, Reply, Span, Store, StoreError, Table, matches_hashes, hash_of};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -28,33 +28,33 @@ const SYNC_KEY: &[u8] = b"sync";
 /// A node serves nothing until it has stored a new number. So that it can start on a full disk, the
 /// first number of a process is stored as the database's high-water mark if the key is unwritable,
 /// and a read of the key returns the larger of the two.
-const BIRTH_KEY: &[u8] = b"birth";
+const INCARNATION_KEY: &[u8] = b"birth";
 
 /// The number of level 0 tables that triggers a compaction of the Merkle leaf digests.
-const SUM_TABLES: u32 = 16;
+const SUMS_LEVEL0_TABLES: u32 = 16;
 
 /// Limits on the size of a call that is batched with others, and on the calls per batch. A full
 /// batch fits in the smallest memtable.
-const SMALL_BYTES_MAX: usize = 4 << 10;
-const RUN_COUNT_MAX: usize = 64;
+const BATCHED_CALL_BYTES_MAX: usize = 4 << 10;
+const BATCH_CALL_COUNT_MAX: usize = 64;
 /// The memtable overhead of one change, in addition to its key and value.
-const CHANGE_BYTES: usize = 128;
+const CHANGE_OVERHEAD_BYTES: usize = 128;
 
 /// The kind of a small call. Consecutive calls of the same kind are executed as one batch.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Small {
+enum BatchKind {
     Read(Table),
     Write,
     WriteIf(Table),
 }
 
-impl Small {
-    fn of(call: &Call) -> Option<Small> {
+impl BatchKind {
+    fn of(call: &Call) -> Option<BatchKind> {
         let kind = match call {
-            Call::Read(table, keys) if reads_birth(*table, keys) => return None,
-            Call::Read(table, keys) if keys.len() == 1 => Small::Read(*table),
-            Call::Write { is_synced: false, .. } => Small::Write,
-            Call::WriteIf { table, keys, .. } if keys.len() == 1 => Small::WriteIf(*table),
+            Call::Read(table, keys) if reads_incarnation(*table, keys) => return None,
+            Call::Read(table, keys) if keys.len() == 1 => BatchKind::Read(*table),
+            Call::Write { is_synced: false, .. } => BatchKind::Write,
+            Call::WriteIf { table, keys, .. } if keys.len() == 1 => BatchKind::WriteIf(*table),
             _ => return None,
         };
         let bytes = changes_of(call).iter().map(|change| match change {
@@ -63,8 +63,8 @@ impl Small {
             Change::Add(_, leaf, number) => Some(size_of_val(leaf) + size_of_val(number)),
             Change::DeleteSpan(..) => None,
         });
-        let bytes = bytes.sum::<Option<usize>>()? + changes_of(call).len() * CHANGE_BYTES;
-        (bytes <= SMALL_BYTES_MAX).then_some(kind)
+        let bytes = bytes.sum::<Option<usize>>()? + changes_of(call).len() * CHANGE_OVERHEAD_BYTES;
+        (bytes <= BATCHED_CALL_BYTES_MAX).then_some(kind)
     }
 }
 
@@ -76,7 +76,7 @@ pub struct LsmStore {
     options: KeyspaceOptions,
     tables: RwLock<BTreeMap<Table, Keyspace>>,
     /// The first incarnation number written since it was last read, or 0.
-    first_birth: AtomicU64,
+    first_incarnation: AtomicU64,
 }
 
 /// The state of a call started with [`LsmStore::begin`].
@@ -96,7 +96,7 @@ impl LsmStore {
     /// Creates a store in `db`, which should hold no other data. `options` apply to the keyspaces
     /// that the store creates.
     pub fn new(db: Db, options: KeyspaceOptions) -> LsmStore {
-        LsmStore { db, options, tables: RwLock::default(), first_birth: AtomicU64::new(0) }
+        LsmStore { db, options, tables: RwLock::default(), first_incarnation: AtomicU64::new(0) }
     }
 
     /// Returns the underlying database.
@@ -127,7 +127,7 @@ impl LsmStore {
             // useless, and less frequent compactions each combine more merge operands.
             options.filter = FilterPolicy::None;
             options.compression.fill(Compression::None);
-            options.level0_tables = SUM_TABLES;
+            options.level0_tables = SUMS_LEVEL0_TABLES;
         }
         let keyspace = self.db.open_or_create_keyspace(&LsmStore::name(table), options)?;
         let mut tables = self.tables.write().unwrap_or_else(|poisoned| poisoned.into_inner());
@@ -145,29 +145,29 @@ impl LsmStore {
 
     /// Stores the first incarnation number of the process, durably. Returns `None` if `changes` are
     /// anything else.
-    fn write_first_birth(&self, changes: &[Change]) -> Option<Result<Reply, Error>> {
+    fn write_first_incarnation(&self, changes: &[Change]) -> Option<Result<Reply, Error>> {
         let [Change::Put(Table::System, key, value)] = changes else { return None };
-        let birth = decode_birth(value).filter(|_| key == BIRTH_KEY)?;
+        let incarnation = decode_incarnation(value).filter(|_| key == INCARNATION_KEY)?;
         let order = Ordering::Relaxed;
-        if self.first_birth.compare_exchange(0, birth, order, order).is_err_and(|it| it != birth) {
+        if self.first_incarnation.compare_exchange(0, incarnation, order, order).is_err_and(|it| it != incarnation) {
             return None;
         }
         Some(match self.write(changes, true) {
             Err(Error::NoSpace { .. }) => {
-                self.db.raise_high_water_mark(birth).map(|()| Reply::Written)
+                self.db.raise_high_water_mark(incarnation).map(|()| Reply::Written)
             }
             written => written,
         })
     }
 
     /// Reads system keys, one of which is [`INCARNATION_KEY`].
-    fn read_with_birth(&self, keys: &[Bytes]) -> Result<Reply, Error> {
-        self.first_birth.store(0, Ordering::Relaxed);
+    fn read_with_incarnation(&self, keys: &[Bytes]) -> Result<Reply, Error> {
+        self.first_incarnation.store(0, Ordering::Relaxed);
         let (keyspace, mark) = (self.table_to_read(Table::System)?, self.db.high_water_mark()?);
         let read = |key: &Bytes| {
             let stored = keyspace.as_ref().map(|it| it.get(key)).transpose()?.flatten();
-            let birth = stored.as_deref().and_then(decode_birth).unwrap_or(0);
-            Ok(match key == BIRTH_KEY && mark > birth {
+            let incarnation = stored.as_deref().and_then(decode_incarnation).unwrap_or(0);
+            Ok(match key == INCARNATION_KEY && mark > incarnation {
                 true => Some(Bytes::copy_from_slice(&mark.to_le_bytes())),
                 false => stored.map(Bytes::from_owner),
             })
@@ -202,11 +202,11 @@ impl LsmStore {
     pub fn begin(&self, call: &Call) -> Progress {
         // This is the one sync that blocks here. A starting node has nothing else to do.
         if let Call::Write { changes, is_synced: true } = call
-            && let Some(written) = self.write_first_birth(changes)
+            && let Some(written) = self.write_first_incarnation(changes)
         {
             return Progress::Done(written.map_err(store_error));
         }
-        let begun = match call {
+        let progress = match call {
             Call::Read(table, keys) => self.begin_read(*table, keys),
             Call::Scan(table, span, bytes_max) => self.begin_scan(*table, span, *bytes_max),
             Call::Write { changes, is_synced: true } if changes.is_empty() => {
@@ -217,13 +217,13 @@ impl LsmStore {
                 written => written.map(|reply| Progress::Done(Ok(reply))),
             },
             Call::WriteIf { table, keys, hashes, changes } => match self.begin_read(*table, keys) {
-                Ok(Progress::Done(Ok(Reply::Values(values)))) if are_held(&values, hashes) => {
+                Ok(Progress::Done(Ok(Reply::Values(values)))) if matches_hashes(&values, hashes) => {
                     self.write(changes, false).map(|reply| Progress::Done(Ok(reply)))
                 }
                 read => read,
             },
         };
-        begun.unwrap_or_else(failed)
+        progress.unwrap_or_else(failed)
     }
 
     /// Starts each call in order, like [`LsmStore::begin`], and returns their states.
@@ -231,36 +231,36 @@ impl LsmStore {
     /// Consecutive small calls of the same kind are combined into one read or one commit. If that
     /// commit fails, all of its writes fail.
     pub fn begin_all(&self, calls: &[Call]) -> Vec<Progress> {
-        let mut begun = Vec::with_capacity(calls.len());
-        let runs = calls.chunk_by(|one, next| Small::of(one) == Small::of(next));
-        for run in runs.flat_map(|run| run.chunks(RUN_COUNT_MAX)) {
-            match Small::of(&run[0]).filter(|_| run.len() > 1) {
-                None => begun.extend(run.iter().map(|call| self.begin(call))),
-                Some(Small::Write) => {
-                    let reply = self.write(run.iter().flat_map(changes_of), false);
+        let mut progress = Vec::with_capacity(calls.len());
+        let batches = calls.chunk_by(|one, next| BatchKind::of(one) == BatchKind::of(next));
+        for batch in batches.flat_map(|batch| batch.chunks(BATCH_CALL_COUNT_MAX)) {
+            match BatchKind::of(&batch[0]).filter(|_| batch.len() > 1) {
+                None => progress.extend(batch.iter().map(|call| self.begin(call))),
+                Some(BatchKind::Write) => {
+                    let reply = self.write(batch.iter().flat_map(changes_of), false);
                     let reply = reply.map_err(store_error);
-                    begun.extend(run.iter().map(|_| Progress::Done(reply.clone())));
+                    progress.extend(batch.iter().map(|_| Progress::Done(reply.clone())));
                 }
-                Some(Small::Read(table) | Small::WriteIf(table)) => {
-                    self.begin_keyed(table, run, &mut begun);
+                Some(BatchKind::Read(table) | BatchKind::WriteIf(table)) => {
+                    self.begin_single_key_batch(table, batch, &mut progress);
                 }
             }
         }
-        begun
+        progress
     }
 
     /// Starts a batch of single-key reads or single-key conditional writes. The caller must ensure
     /// that no call in the batch changes the key of another.
-    fn begin_keyed(&self, table: Table, run: &[Call], begun: &mut Vec<Progress>) {
-        let keys: Vec<&[u8]> = run.iter().flat_map(keys_of).map(|key| &key[..]).collect();
-        let mut held = Vec::new();
-        for (call, found) in run.iter().zip(self.read_cached(table, &keys)) {
+    fn begin_single_key_batch(&self, table: Table, batch: &[Call], progress: &mut Vec<Progress>) {
+        let keys: Vec<&[u8]> = batch.iter().flat_map(keys_of).map(|key| &key[..]).collect();
+        let mut matched = Vec::new();
+        for (call, found) in batch.iter().zip(self.read_cached(table, &keys)) {
             let done = |reply| Progress::Done(Ok(reply));
-            begun.push(match (call, found) {
+            progress.push(match (call, found) {
                 (Call::WriteIf { hashes, .. }, Cached::Value(value))
                     if hashes[..] == [hash_of(&value)] =>
                 {
-                    held.push((begun.len(), call));
+                    matched.push((progress.len(), call));
                     done(Reply::Written)
                 }
                 (_, Cached::Value(value)) => {
@@ -272,29 +272,29 @@ impl LsmStore {
                 }
             });
         }
-        if !held.is_empty()
-            && let Err(error) = self.write(held.iter().flat_map(|it| changes_of(it.1)), false)
+        if !matched.is_empty()
+            && let Err(error) = self.write(matched.iter().flat_map(|it| changes_of(it.1)), false)
         {
-            held.iter().for_each(|(at, _)| begun[*at] = failed(error.clone()));
+            matched.iter().for_each(|(at, _)| progress[*at] = failed(error.clone()));
         }
     }
 
     fn begin_read(&self, table: Table, keys: &[Bytes]) -> Result<Progress, Error> {
-        if reads_birth(table, keys) {
-            return Ok(Progress::Done(Ok(self.read_with_birth(keys)?)));
+        if reads_incarnation(table, keys) {
+            return Ok(Progress::Done(Ok(self.read_with_incarnation(keys)?)));
         }
         let Some(keyspace) = self.table_to_read(table)? else {
             return Ok(Progress::Done(Ok(Reply::Values(vec![None; keys.len()]))));
         };
         let options = ReadOptions::default();
-        let now = &mut Context::from_waker(Waker::noop());
+        let task_context = &mut Context::from_waker(Waker::noop());
         if let [key] = keys {
             let mut value = keyspace.get_async(key, &options);
             let reply = |value: Result<Option<treering_lsm::PinnedSlice>, Error>| match value {
                 Ok(value) => Ok(Reply::Values(vec![value.map(Bytes::from_owner)])),
                 Err(error) => Err(store_error(error)),
             };
-            return Ok(match Pin::new(&mut value).poll(now) {
+            return Ok(match Pin::new(&mut value).poll(task_context) {
                 Poll::Ready(value) => Progress::Done(reply(value)),
                 Poll::Pending => Progress::Reading(Box::pin(async move { reply(value.await) })),
             });
@@ -305,7 +305,7 @@ impl LsmStore {
             let values = values.into_iter().map(|value| Ok(value?.map(Bytes::from_owner)));
             values.collect::<Result<_, Error>>().map(Reply::Values).map_err(store_error)
         };
-        Ok(match values.as_mut().poll(now) {
+        Ok(match values.as_mut().poll(task_context) {
             Poll::Ready(values) => Progress::Done(reply(values)),
             Poll::Pending => Progress::Reading(Box::pin(async move { reply(values.await) })),
         })
@@ -317,13 +317,13 @@ impl LsmStore {
         };
         let options = ReadOptions { snapshot: Some(self.db.snapshot()), ..ReadOptions::default() };
         let span = span.clone();
-        let scan = move || page(&keyspace, &span, bytes_max, &options).map_err(store_error);
+        let scan = move || scan_page(&keyspace, &span, bytes_max, &options).map_err(store_error);
         Ok(Progress::Scanning(Box::new(scan)))
     }
 
     fn read(&self, table: Table, keys: &[Bytes]) -> Result<Reply, Error> {
-        if reads_birth(table, keys) {
-            return self.read_with_birth(keys);
+        if reads_incarnation(table, keys) {
+            return self.read_with_incarnation(keys);
         }
         let Some(keyspace) = self.table_to_read(table)? else {
             return Ok(Reply::Values(vec![None; keys.len()]));
@@ -340,7 +340,7 @@ impl LsmStore {
 
     fn scan(&self, table: Table, span: &Span, bytes_max: usize) -> Result<Reply, Error> {
         let Some(keyspace) = self.table_to_read(table)? else { return Ok(EMPTY_PAGE) };
-        page(&keyspace, span, bytes_max, &ReadOptions::default())
+        scan_page(&keyspace, span, bytes_max, &ReadOptions::default())
     }
 
     fn write<'a>(
@@ -385,15 +385,15 @@ impl LsmStore {
 
 const EMPTY_PAGE: Reply = Reply::Page { entries: Vec::new(), is_last: true };
 
-fn reads_birth(table: Table, keys: &[Bytes]) -> bool {
-    table == Table::System && keys.iter().any(|key| key == BIRTH_KEY)
+fn reads_incarnation(table: Table, keys: &[Bytes]) -> bool {
+    table == Table::System && keys.iter().any(|key| key == INCARNATION_KEY)
 }
 
-fn decode_birth(value: &[u8]) -> Option<u64> {
+fn decode_incarnation(value: &[u8]) -> Option<u64> {
     value.try_into().ok().map(u64::from_le_bytes)
 }
 
-fn page(
+fn scan_page(
     keyspace: &Keyspace,
     span: &Span,
     bytes_max: usize,
@@ -449,10 +449,10 @@ impl Store for LsmStore {
             Call::Read(table, keys) => self.read(*table, keys),
             Call::Scan(table, span, bytes_max) => self.scan(*table, span, *bytes_max),
             Call::Write { changes, is_synced } => {
-                self.write_first_birth(changes).unwrap_or_else(|| self.write(changes, *is_synced))
+                self.write_first_incarnation(changes).unwrap_or_else(|| self.write(changes, *is_synced))
             }
             Call::WriteIf { table, keys, hashes, changes } => match self.read(*table, keys) {
-                Ok(Reply::Values(values)) if are_held(&values, hashes) => {
+                Ok(Reply::Values(values)) if matches_hashes(&values, hashes) => {
                     self.write(changes, false)
                 }
                 read => read,

@@ -102,11 +102,11 @@ pub fn hash_of(value: &[u8]) -> u64 {
 
 /// Returns whether all `values` exist and have the given `hashes`, which is the condition of
 /// [`Call::WriteIf`].
-pub fn are_held(values: &[Option<Bytes>], hashes: &[u64]) -> bool {
-    let is_held = |(value, hash): (&Option<Bytes>, &u64)| {
+pub fn matches_hashes(values: &[Option<Bytes>], hashes: &[u64]) -> bool {
+    let is_match = |(value, hash): (&Option<Bytes>, &u64)| {
         value.as_ref().is_some_and(|value| hash_of(value) == *hash)
     };
-    values.len() == hashes.len() && values.iter().zip(hashes).all(is_held)
+    values.len() == hashes.len() && values.iter().zip(hashes).all(is_match)
 }
 
 /// The result of a successful [`Call`].

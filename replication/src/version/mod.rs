@@ -13,18 +13,18 @@
 //! - [`Watermark`]s allow tombstones to be purged without relying on clocks.
 //! - [`OperationId`]s make retries idempotent.
 
-mod context;
+mod version_vector;
 mod dot;
-mod floor;
-mod glance;
+mod watermark;
+mod record_view;
 mod record;
 mod wire;
 
-pub use context::Context;
+pub use version_vector::VersionVector;
 pub use dot::{Dot, Incarnation, OperationId};
-pub use floor::Floor;
-pub use glance::Glance;
+pub use watermark::Watermark;
+pub use record_view::RecordView;
 pub use record::{
-    AGAIN_COUNT_MAX, Conflict, Put, Record, SETTLED_COUNT_MAX, SIBLING_COUNT_MAX,
-    SIBLING_COUNT_WARNED, Seen, Sibling,
+    RETRIED_COUNT_MAX, Conflict, Put, Record, SUPERSEDED_COUNT_MAX, SIBLING_COUNT_MAX,
+    SIBLING_COUNT_WARNED, CausalContext, Sibling,
 };

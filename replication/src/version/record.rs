@@ -20,9 +20,9 @@
 //! A deletion is a sibling without a value (a tombstone). It has a timestamp and a dot, and takes
 //! part in conflicts like any write. If it is concurrent with values, reads return only the values.
 
-use super::context::Context;
+use super::version_vector::VersionVector;
 use super::dot::{Dot, OperationId};
-use super::floor::Floor;
+use super::watermark::Watermark;
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
 use bytes::Bytes;
@@ -37,10 +37,10 @@ pub const SIBLING_COUNT_WARNED: usize = 25;
 pub const SIBLING_COUNT_MAX: usize = 100;
 /// The number of most recently superseded operations that a record keeps to deduplicate retries.
 /// Each takes about 16 bytes.
-pub const SETTLED_COUNT_MAX: usize = 8;
+pub const SUPERSEDED_COUNT_MAX: usize = 8;
 /// The limit on superseded operations that were retried. A record keeps them in addition to the
 /// others, until no duplicate with another dot can appear. At the limit it accepts no more.
-pub const AGAIN_COUNT_MAX: usize = 32;
+pub const RETRIED_COUNT_MAX: usize = 32;
 
 /// How a keyspace resolves concurrent writes to a key.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -80,7 +80,7 @@ impl Sibling {
 
     /// Returns a key that totally orders writes by timestamp. Larger is later.
     #[inline]
-    fn age(&self) -> (Timestamp, Dot) {
+    fn write_order(&self) -> (Timestamp, Dot) {
         (self.time, self.dot)
     }
 }
@@ -91,16 +91,16 @@ impl Sibling {
 /// It includes operation ids because each attempt of a retried write may have its own dot, and the
 /// client may have seen only one of them.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-pub struct Seen {
+pub struct CausalContext {
     /// The dots that the client has seen.
-    pub context: Context,
+    pub context: VersionVector,
     /// The operations whose values the client received.
     pub operations: Vec<OperationId>,
 }
 
-impl Seen {
+impl CausalContext {
     /// The empty context. A write with it replaces nothing.
-    pub const NOTHING: Seen = Seen { context: Context::EMPTY, operations: Vec::new() };
+    pub const EMPTY: CausalContext = CausalContext { context: VersionVector::EMPTY, operations: Vec::new() };
 
     fn covers(&self, sibling: &Sibling) -> bool {
         self.context.covers(sibling.dot)
@@ -114,7 +114,7 @@ pub struct Put {
     /// The new value or tombstone, with its dot.
     pub sibling: Sibling,
     /// The versions that the write replaces. `None` replaces all siblings in the record.
-    pub seen: Option<Seen>,
+    pub seen: Option<CausalContext>,
 }
 
 /// A list of siblings. Most records have exactly one, which is stored inline.
@@ -122,7 +122,7 @@ pub(super) type Siblings = SmallVec<[Sibling; 1]>;
 
 /// An operation whose value was replaced, kept to deduplicate retries.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) struct Settled {
+pub(super) struct Superseded {
     /// The timestamp of the write.
     pub(super) time: Timestamp,
     pub(super) operation: OperationId,
@@ -132,10 +132,10 @@ pub(super) struct Settled {
     pub(super) dot: Dot,
     /// Whether the write was retried. If so, the entry is kept to recognize a duplicate with
     /// another dot.
-    pub(super) is_again: bool,
+    pub(super) is_retried: bool,
 }
 
-impl Settled {
+impl Superseded {
     fn order(&self) -> (Timestamp, OperationId, OperationId) {
         (self.time, self.operation, self.by)
     }
@@ -146,28 +146,28 @@ impl Settled {
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Record {
     /// The writes of this key that the record has seen.
-    pub(super) context: Context,
+    pub(super) context: VersionVector,
     /// Sorted by dot.
     pub(super) siblings: Siblings,
     /// Superseded operations, sorted by timestamp so that the same ones are kept in any merge
     /// order: the most recent ones, and all retried ones.
-    pub(super) settled: SmallVec<[Settled; 1]>,
+    pub(super) superseded: SmallVec<[Superseded; 1]>,
     /// The highest dots of the operations that were evicted from `superseded`.
-    pub(super) forgotten: Context,
+    pub(super) evicted: VersionVector,
 }
 
 impl Record {
     /// Returns the version vector of the writes that the record has seen.
-    pub fn context(&self) -> &Context {
+    pub fn context(&self) -> &VersionVector {
         &self.context
     }
 
     /// Returns the causal context for a client that reads the record. A write with this context
     /// replaces all current siblings.
-    pub fn seen(&self) -> Seen {
+    pub fn causal_context(&self) -> CausalContext {
         let operations = self.siblings.iter().map(|sibling| sibling.operation);
         let operations = operations.filter(|it| *it != OperationId::NONE).collect();
-        Seen { context: self.context.clone(), operations }
+        CausalContext { context: self.context.clone(), operations }
     }
 
     /// Returns the causal context for the client that wrote `operation`. It covers that write, but
@@ -175,26 +175,26 @@ impl Record {
     ///
     /// `before` returns the context that the client sent with the write, or `None` for a blind
     /// write.
-    pub fn seen_by_writer(
+    pub fn causal_context_for_writer(
         &self,
         operation: OperationId,
-        before: impl FnOnce() -> Option<Seen>,
-    ) -> Seen {
+        before: impl FnOnce() -> Option<CausalContext>,
+    ) -> CausalContext {
         if self.siblings.iter().all(|sibling| sibling.operation.is(operation)) {
-            return self.seen();
+            return self.causal_context();
         }
-        let mut seen = before().unwrap_or(Seen::NOTHING);
+        let mut seen = before().unwrap_or(CausalContext::EMPTY);
         seen.operations.push(operation);
         // The write superseded the context's other operations and the record tracks them, so only
         // the most recent are needed.
-        seen.operations.drain(..seen.operations.len().saturating_sub(SETTLED_COUNT_MAX));
+        seen.operations.drain(..seen.operations.len().saturating_sub(SUPERSEDED_COUNT_MAX));
         if let Some(own) = self.siblings.iter().find(|it| it.operation.is(operation)) {
             // A dot covers all earlier dots of its incarnation, so add it only if that covers no
             // unread sibling.
-            let hides = |it: &Sibling| {
+            let covers_survivor = |it: &Sibling| {
                 it.dot.incarnation == own.dot.incarnation && it.dot.counter < own.dot.counter
             };
-            if !self.siblings.iter().any(hides) {
+            if !self.siblings.iter().any(covers_survivor) {
                 seen.context.add(own.dot);
             }
         }
@@ -214,7 +214,7 @@ impl Record {
     /// Returns the sibling with the latest timestamp, which may be a tombstone. This is the key's
     /// value when it is treated as a register.
     pub fn latest(&self) -> Option<&Sibling> {
-        self.siblings.iter().max_by_key(|sibling| sibling.age())
+        self.siblings.iter().max_by_key(|sibling| sibling.write_order())
     }
 
     /// Returns the values that have not expired at `now_millis`, newest first.
@@ -224,7 +224,7 @@ impl Record {
         if live.len() < 2 {
             return live;
         }
-        live.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.age()));
+        live.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.write_order()));
         // An operation with several dots is still one value, so keep only its latest attempt.
         let later = live.clone();
         let mut at = 0;
@@ -237,11 +237,11 @@ impl Record {
 
     /// Looks up an operation. Returns `Some(true)` if it is a current sibling, `Some(false)` if it
     /// was superseded, and `None` if it is unknown.
-    pub fn knows(&self, operation: OperationId) -> Option<bool> {
+    pub fn find_operation(&self, operation: OperationId) -> Option<bool> {
         if self.siblings.iter().any(|sibling| sibling.operation.is(operation)) {
             return Some(true);
         }
-        self.settled.iter().any(|settled| settled.operation.is(operation)).then_some(false)
+        self.superseded.iter().any(|entry| entry.operation.is(operation)).then_some(false)
     }
 
     /// Returns whether an unknown operation may have been applied to this record and evicted since.
@@ -249,41 +249,41 @@ impl Record {
     ///
     /// Timestamps cannot decide this. If a clock was briefly behind, the write would be applied
     /// twice and resurrect a replaced value.
-    pub fn may_have_forgotten(&self, before: &Floor) -> bool {
-        self.forgotten.last_dots().any(|dot| !before.covers(dot))
+    pub fn may_have_evicted(&self, before: &Watermark) -> bool {
+        self.evicted.last_dots().any(|dot| !before.covers(dot))
     }
 
     /// Returns whether the record tracks superseded operations that were retried, whose duplicates
     /// may still arrive with another dot.
-    pub fn awaits_names(&self) -> bool {
-        self.settled.iter().any(|settled| settled.is_again)
+    pub fn has_unresolved_retries(&self) -> bool {
+        self.superseded.iter().any(|entry| entry.is_retried)
     }
 
     /// Returns whether the record tracks [`RETRIED_COUNT_MAX`] retried operations and can accept no
     /// more.
-    pub fn is_full_of_names(&self) -> bool {
-        self.settled.iter().filter(|settled| settled.is_again).count() >= AGAIN_COUNT_MAX
+    pub fn is_at_retry_limit(&self) -> bool {
+        self.superseded.iter().filter(|entry| entry.is_retried).count() >= RETRIED_COUNT_MAX
     }
 
     /// Marks a known operation as retried, because a duplicate with another dot may arrive. Does
     /// nothing if the record is at the retry limit.
-    pub fn mark_again(&mut self, operation: OperationId) {
-        if self.is_full_of_names() {
+    pub fn mark_retried(&mut self, operation: OperationId) {
+        if self.is_at_retry_limit() {
             return;
         }
-        let living = self.siblings.iter_mut().filter(|it| it.operation.is(operation));
-        living.for_each(|it| it.is_again = true);
-        let settled = self.settled.iter_mut().filter(|it| it.operation.is(operation));
-        settled.for_each(|it| it.is_again = true);
+        let current = self.siblings.iter_mut().filter(|it| it.operation.is(operation));
+        current.for_each(|it| it.is_again = true);
+        let superseded = self.superseded.iter_mut().filter(|it| it.operation.is(operation));
+        superseded.for_each(|it| it.is_retried = true);
     }
 
     /// Clears the retry mark of the superseded operations that `watermark` covers. All replicas
     /// have seen those writes, so no duplicate can arrive.
-    pub fn settle_names(&mut self, floor: &Floor) {
-        for settled in self.settled.iter_mut().filter(|it| floor.covers(it.dot)) {
-            settled.is_again = false;
+    pub fn resolve_retries(&mut self, watermark: &Watermark) {
+        for entry in self.superseded.iter_mut().filter(|it| watermark.covers(it.dot)) {
+            entry.is_retried = false;
         }
-        self.forget_earliest();
+        self.evict_oldest();
     }
 
     /// Applies a new write. Its dot must be new, and its timestamp later than those of all
@@ -293,18 +293,18 @@ impl Record {
         let seen = put.seen.as_ref().filter(|_| !planted(Bug::ContextIgnored));
         let replaced = match seen {
             Some(seen) => {
-                self.context.join(&seen.context);
+                self.context.merge(&seen.context);
                 let Sibling { time, dot, operation: by, .. } = put.sibling;
                 for &operation in seen.operations.iter().filter(|it| !it.is(by)) {
-                    self.remember(Settled { time, operation, by, dot, is_again: false });
+                    self.insert_superseded(Superseded { time, operation, by, dot, is_retried: false });
                 }
-                self.take_out(|sibling| seen.covers(sibling))
+                self.remove_siblings(|sibling| seen.covers(sibling))
             }
             None => std::mem::take(&mut self.siblings),
         };
         self.context.add(put.sibling.dot);
         self.insert(put.sibling.clone());
-        self.settle(&replaced, Some(&put.sibling));
+        self.record_superseded(&replaced, Some(&put.sibling));
         self.resolve(conflict);
     }
 
@@ -327,47 +327,47 @@ impl Record {
         if !held.siblings.iter().any(|it| is_own(&it)) {
             return false;
         }
-        let goes = |it: &Sibling| !it.operation.is(operation) && it.age() < own.age();
+        let should_remove = |it: &Sibling| !it.operation.is(operation) && it.write_order() < own.write_order();
         // A dot covers all earlier dots of its incarnation, so skip a dot that would also cover a
         // surviving sibling.
-        let hides = |it: &Sibling| {
-            let stays = held.siblings.iter().chain(&self.siblings).filter(|stays| !goes(stays));
-            let mut same = stays.filter(|stays| stays.dot.incarnation == it.dot.incarnation);
-            same.any(|stays| stays.dot.counter < it.dot.counter)
+        let covers_survivor = |it: &Sibling| {
+            let survivor = held.siblings.iter().chain(&self.siblings).filter(|survivor| !should_remove(survivor));
+            let mut same = survivor.filter(|survivor| survivor.dot.incarnation == it.dot.incarnation);
+            same.any(|survivor| survivor.dot.counter < it.dot.counter)
         };
-        let is_new = |it: &&Sibling| !self.context.covers(it.dot) && goes(it) && !hides(it);
-        let mut gone: Siblings = held.siblings.iter().filter(is_new).cloned().collect();
-        gone.iter().for_each(|it| self.context.add(it.dot));
-        gone.extend(self.take_out(goes));
-        self.settle(&gone, Some(&own));
-        !gone.is_empty()
+        let is_new = |it: &&Sibling| !self.context.covers(it.dot) && should_remove(it) && !covers_survivor(it);
+        let mut removed: Siblings = held.siblings.iter().filter(is_new).cloned().collect();
+        removed.iter().for_each(|it| self.context.add(it.dot));
+        removed.extend(self.remove_siblings(should_remove));
+        self.record_superseded(&removed, Some(&own));
+        !removed.is_empty()
     }
 
     /// Merges another replica's record for the same key into this one. `own` and `others` are the
     /// two replicas' watermarks for the tablet.
-    pub fn join(&mut self, other: &Record, conflict: Conflict, own: &Floor, others: &Floor) {
+    pub fn merge(&mut self, other: &Record, conflict: Conflict, own: &Watermark, others: &Watermark) {
         let have_both = !self.siblings.is_empty() && !other.siblings.is_empty();
         let holds = |dot: Dot| other.siblings.iter().any(|sibling| sibling.dot == dot);
         let replaced_there = |dot: Dot| other.context.covers(dot) || others.covers(dot);
-        let mut gone = self.take_out(|sibling| replaced_there(sibling.dot) && !holds(sibling.dot));
+        let mut removed = self.remove_siblings(|sibling| replaced_there(sibling.dot) && !holds(sibling.dot));
         for sibling in &other.siblings {
             if !self.context.covers(sibling.dot) && !own.covers(sibling.dot) {
                 self.insert(sibling.clone());
             } else if let Some(mine) = self.siblings.iter_mut().find(|it| it.dot == sibling.dot) {
                 mine.is_again |= sibling.is_again;
             } else {
-                gone.push(sibling.clone());
+                removed.push(sibling.clone());
             }
         }
-        self.context.join(&other.context);
-        self.forgotten.join(&other.forgotten);
-        other.settled.iter().for_each(|settled| self.remember(*settled));
-        self.settle(&gone, None);
-        let latest = self.drop_settled(gone);
+        self.context.merge(&other.context);
+        self.evicted.merge(&other.evicted);
+        other.superseded.iter().for_each(|entry| self.insert_superseded(*entry));
+        self.record_superseded(&removed, None);
+        let latest = self.drop_superseded(removed);
         if let Some(latest) = latest.filter(|_| have_both && self.siblings.is_empty()) {
             // Each side removed the other's values, and the entries that would resolve this were
             // evicted. Keep the latest value, so that one survives.
-            self.settled.retain(|it| it.operation != latest.operation);
+            self.superseded.retain(|it| it.operation != latest.operation);
             self.insert(latest);
         }
         self.resolve(conflict);
@@ -381,11 +381,11 @@ impl Record {
 
     /// Returns whether the record can be purged: no value is live at `before_millis`, `watermark`
     /// covers all of its writes, and no duplicate of a retried write can arrive.
-    pub fn can_be_forgotten(&self, floor: &Floor, before_millis: u64) -> bool {
-        !self.awaits_names()
+    pub fn can_be_purged(&self, watermark: &Watermark, before_millis: u64) -> bool {
+        !self.has_unresolved_retries()
             && self.siblings.iter().all(|sibling| !sibling.is_live(before_millis))
-            && (self.context.last_dots().all(|dot| floor.covers(dot))
-                || planted(Bug::TombstoneByClock))
+            && (self.context.last_dots().all(|dot| watermark.covers(dot))
+                || planted(Bug::TombstonePurgedEarly))
     }
 
     /// Returns a hash of the key and the record's version for the Merkle tree.
@@ -395,19 +395,19 @@ impl Record {
     pub fn version_hash(&self, key: &[u8]) -> u64 {
         let (context, siblings) = (self.context.last_dots(), self.siblings.iter());
         let dots = context.chain(siblings.map(|sibling| sibling.dot)).map(Dot::to_bytes);
-        let count = self.context.seen.len() + self.siblings.len();
+        let count = self.context.entries.len() + self.siblings.len();
         // Avoid a heap allocation in the common case of few dots.
-        let (mut few, many): ([[u8; 24]; 6], Vec<[u8; 24]>);
+        let (mut inline, heap): ([[u8; 24]; 6], Vec<[u8; 24]>);
         let dots = if count <= 6 {
-            few = [[0; 24]; 6];
-            few.iter_mut().zip(dots).for_each(|(place, dot)| *place = dot);
-            &few[..count]
+            inline = [[0; 24]; 6];
+            inline.iter_mut().zip(dots).for_each(|(slot, dot)| *slot = dot);
+            &inline[..count]
         } else {
-            many = dots.collect();
-            &many[..]
+            heap = dots.collect();
+            &heap[..]
         };
         // The seed separates the version vector's dots from the siblings' dots.
-        let version = xxh3_64_with_seed(dots.as_flattened(), self.context.seen.len() as u64);
+        let version = xxh3_64_with_seed(dots.as_flattened(), self.context.entries.len() as u64);
         xxh3_64_with_seed(key, version)
     }
 
@@ -416,14 +416,14 @@ impl Record {
         self.siblings.insert(at, sibling);
     }
 
-    fn take_out(&mut self, mut goes: impl FnMut(&Sibling) -> bool) -> Siblings {
-        if !self.siblings.iter().any(&mut goes) {
+    fn remove_siblings(&mut self, mut should_remove: impl FnMut(&Sibling) -> bool) -> Siblings {
+        if !self.siblings.iter().any(&mut should_remove) {
             return Siblings::new();
         }
         let all = std::mem::take(&mut self.siblings);
-        let (gone, kept) = all.into_iter().partition(goes);
+        let (removed, kept) = all.into_iter().partition(should_remove);
         self.siblings = kept;
-        gone
+        removed
     }
 
     /// Under last-writer-wins, discards all siblings but the latest.
@@ -431,10 +431,10 @@ impl Record {
         if self.siblings.len() < 2 {
             return;
         }
-        if conflict == Conflict::LastWriterWins || planted(Bug::LatestWinsAlways) {
+        if conflict == Conflict::LastWriterWins || planted(Bug::SiblingsDiscarded) {
             let Some(latest) = self.latest().cloned() else { return };
-            let lost = self.take_out(|sibling| sibling.dot != latest.dot);
-            self.settle(&lost, Some(&latest));
+            let lost = self.remove_siblings(|sibling| sibling.dot != latest.dot);
+            self.record_superseded(&lost, Some(&latest));
         }
     }
 
@@ -446,26 +446,26 @@ impl Record {
     /// attempt. Each is then removed on one side, but the later one must survive. A value is
     /// therefore dropped only if its chain of superseding operations leads to a current sibling or
     /// to an unknown operation.
-    fn drop_settled(&mut self, mut doubtful: Siblings) -> Option<Sibling> {
-        let settled = &self.settled;
-        let is_settled = |it: &Sibling| settled.iter().any(|by| by.operation.is(it.operation));
-        if self.siblings.iter().any(is_settled) {
+    fn drop_superseded(&mut self, mut candidates: Siblings) -> Option<Sibling> {
+        let superseded = &self.superseded;
+        let is_superseded = |it: &Sibling| superseded.iter().any(|by| by.operation.is(it.operation));
+        if self.siblings.iter().any(is_superseded) {
             let all = std::mem::take(&mut self.siblings);
-            let (gone, kept): (Siblings, Siblings) = all.into_iter().partition(is_settled);
+            let (removed, kept): (Siblings, Siblings) = all.into_iter().partition(is_superseded);
             self.siblings = kept;
-            doubtful.extend(gone);
+            candidates.extend(removed);
         }
-        if doubtful.len() > 1 {
-            doubtful.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.age()));
+        if candidates.len() > 1 {
+            candidates.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.write_order()));
         }
         let mut latest = None;
-        for sibling in doubtful {
+        for sibling in candidates {
             if self.was_replaced(sibling.operation) {
-                let of = self.settled.iter_mut().filter(|it| it.operation.is(sibling.operation));
-                of.for_each(|it| it.is_again |= sibling.is_again);
+                let entries = self.superseded.iter_mut().filter(|it| it.operation.is(sibling.operation));
+                entries.for_each(|it| it.is_retried |= sibling.is_again);
                 latest.get_or_insert(sibling);
             } else {
-                self.settled.retain(|it| it.operation != sibling.operation);
+                self.superseded.retain(|it| it.operation != sibling.operation);
                 self.insert(sibling);
             }
         }
@@ -475,21 +475,21 @@ impl Record {
     /// Returns whether `operation` was really replaced. The result is false if every chain of
     /// superseding operations ends in a cycle.
     fn was_replaced(&self, operation: OperationId) -> bool {
-        let mut asked: SmallVec<[OperationId; 4]> = SmallVec::from_slice(&[operation]);
+        let mut visited: SmallVec<[OperationId; 4]> = SmallVec::from_slice(&[operation]);
         let mut at = 0;
-        while let Some(&operation) = asked.get(at) {
+        while let Some(&operation) = visited.get(at) {
             at += 1;
             if self.siblings.iter().any(|sibling| sibling.operation.is(operation)) {
                 return true;
             }
             let mut is_known = false;
-            for settled in self.settled.iter().filter(|it| it.operation.is(operation)) {
+            for entry in self.superseded.iter().filter(|it| it.operation.is(operation)) {
                 is_known = true;
-                if settled.by == OperationId::NONE {
+                if entry.by == OperationId::NONE {
                     return true;
                 }
-                if !asked.contains(&settled.by) {
-                    asked.push(settled.by);
+                if !visited.contains(&entry.by) {
+                    visited.push(entry.by);
                 }
             }
             if !is_known {
@@ -501,44 +501,44 @@ impl Record {
 
     /// Records the operations of the `removed` siblings as superseded, unless another attempt of
     /// the same operation is still a sibling. `by` is the write that replaced them, if known.
-    fn settle(&mut self, gone: &[Sibling], by: Option<&Sibling>) {
+    fn record_superseded(&mut self, removed: &[Sibling], by: Option<&Sibling>) {
         let by = by.map_or(OperationId::NONE, |by| by.operation);
-        for sibling in gone {
-            let Sibling { time, operation, dot, is_again, .. } = *sibling;
+        for sibling in removed {
+            let Sibling { time, operation, dot, is_again: is_retried, .. } = *sibling;
             let is_here = self.siblings.iter().any(|mine| mine.operation.is(operation));
-            let is_known = self.settled.iter().any(|settled| settled.operation.is(operation));
-            let is_told = is_known && by == OperationId::NONE;
-            if !is_here && !is_told {
-                self.remember(Settled { time, operation, by, dot, is_again });
+            let is_known = self.superseded.iter().any(|entry| entry.operation.is(operation));
+            let is_redundant = is_known && by == OperationId::NONE;
+            if !is_here && !is_redundant {
+                self.insert_superseded(Superseded { time, operation, by, dot, is_retried });
             }
         }
     }
 
-    fn remember(&mut self, new: Settled) {
+    fn insert_superseded(&mut self, new: Superseded) {
         if new.operation == OperationId::NONE {
             return;
         }
-        let is_same = |it: &&mut Settled| it.operation == new.operation && it.by == new.by;
-        if let Some(known) = self.settled.iter_mut().find(is_same) {
-            known.is_again |= new.is_again;
+        let is_same = |it: &&mut Superseded| it.operation == new.operation && it.by == new.by;
+        if let Some(known) = self.superseded.iter_mut().find(is_same) {
+            known.is_retried |= new.is_retried;
             return;
         }
-        let at = self.settled.partition_point(|settled| settled.order() < new.order());
-        self.settled.insert(at, new);
-        self.forget_earliest();
+        let at = self.superseded.partition_point(|entry| entry.order() < new.order());
+        self.superseded.insert(at, new);
+        self.evict_oldest();
     }
 
     /// Evicts the oldest superseded operations that were not retried, down to
     /// [`SUPERSEDED_COUNT_MAX`].
-    fn forget_earliest(&mut self) {
-        if self.settled.len() <= SETTLED_COUNT_MAX {
+    fn evict_oldest(&mut self) {
+        if self.superseded.len() <= SUPERSEDED_COUNT_MAX {
             return;
         }
-        let plain = self.settled.iter().filter(|settled| !settled.is_again).count();
-        for _ in SETTLED_COUNT_MAX..plain {
-            let earliest = self.settled.iter().position(|settled| !settled.is_again);
-            let gone = self.settled.remove(earliest.expect("the loop evicts fewer entries than it counted"));
-            self.forgotten.add(gone.dot);
+        let unretried_count = self.superseded.iter().filter(|entry| !entry.is_retried).count();
+        for _ in SUPERSEDED_COUNT_MAX..unretried_count {
+            let earliest = self.superseded.iter().position(|entry| !entry.is_retried);
+            let removed = self.superseded.remove(earliest.expect("the loop evicts fewer entries than it counted"));
+            self.evicted.add(removed.dot);
         }
     }
 }

@@ -28,11 +28,11 @@
 //! [`RecordView`] is meant for records from the local store. It checks only the structure, not the
 //! numbers in the version vector and the dots.
 
-use super::context::Context;
+use super::version_vector::VersionVector;
 use super::dot::{Dot, Incarnation, OperationId};
-use super::floor::Floor;
-use super::glance::Glance;
-use super::record::{Record, SETTLED_COUNT_MAX, Settled, Sibling};
+use super::watermark::Watermark;
+use super::record_view::RecordView;
+use super::record::{Record, SUPERSEDED_COUNT_MAX, Superseded, Sibling};
 use crate::base::coding::{
     put_bytes, put_varint, skip_varints, take_bytes, take_u8, take_u64, take_varint,
 };
@@ -46,14 +46,14 @@ const HAS_VALUE: u8 = 1;
 const EXPIRES: u8 = 2;
 const HAS_OPERATION: u8 = 4;
 /// The write was retried.
-const IS_AGAIN: u8 = 8;
+const IS_RETRIED: u8 = 8;
 /// The id of the superseding operation follows, because it is not the previous entry's operation.
-const HAS_BY: u8 = 16;
+const HAS_SUPERSEDED_BY: u8 = 16;
 
-impl Context {
+impl VersionVector {
     /// Encodes the version vector. Clients receive these bytes and pass them back.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(1 + 12 * self.seen.len());
+        let mut bytes = Vec::with_capacity(1 + 12 * self.entries.len());
         self.put(&mut bytes);
         bytes
     }
@@ -62,15 +62,15 @@ impl Context {
     ///
     /// # Errors
     /// [`Error::Malformed`] if the encoding is invalid.
-    pub fn decode(bytes: &[u8]) -> Result<Context> {
-        let mut context = Context::EMPTY;
-        whole(bytes, "context", |rest| context.fill(rest))?;
+    pub fn decode(bytes: &[u8]) -> Result<VersionVector> {
+        let mut context = VersionVector::EMPTY;
+        decode_exact(bytes, "context", |rest| context.take_entries(rest))?;
         Ok(context)
     }
 
     fn put(&self, bytes: &mut Vec<u8>) {
-        put_varint(bytes, self.seen.len() as u64);
-        for (incarnation, counter) in &self.seen {
+        put_varint(bytes, self.entries.len() as u64);
+        for (incarnation, counter) in &self.entries {
             put_varint(bytes, incarnation.node.0);
             put_varint(bytes, incarnation.birth);
             put_varint(bytes, *counter);
@@ -78,7 +78,7 @@ impl Context {
     }
 
     /// Decodes entries from the front of `bytes` into this vector, which must be empty.
-    fn fill(&mut self, bytes: &mut &[u8]) -> Option<()> {
+    fn take_entries(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let mut last = None;
         for _ in 0..take_varint(bytes)? {
             let node = NodeId(take_varint(bytes)?);
@@ -88,13 +88,13 @@ impl Context {
                 return None;
             }
             last = Some(incarnation);
-            self.seen.push((incarnation, counter));
+            self.entries.push((incarnation, counter));
         }
         Some(())
     }
 }
 
-impl Floor {
+impl Watermark {
     /// Encodes the watermark.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(9 + 12 * self.last.len());
@@ -112,8 +112,8 @@ impl Floor {
     ///
     /// # Errors
     /// [`Error::Malformed`] if the encoding is invalid.
-    pub fn decode(bytes: &[u8]) -> Result<Floor> {
-        whole(bytes, "watermark", |bytes| {
+    pub fn decode(bytes: &[u8]) -> Result<Watermark> {
+        decode_exact(bytes, "watermark", |bytes| {
             let time = Timestamp(take_u64(bytes)?);
             let mut last: Vec<(NodeId, (u64, u64))> = Vec::new();
             for _ in 0..take_varint(bytes)? {
@@ -123,7 +123,7 @@ impl Floor {
                 }
                 last.push((node, (take_varint(bytes)?, take_varint(bytes)?)));
             }
-            Some(Floor { last, time })
+            Some(Watermark { last, time })
         })
     }
 }
@@ -133,7 +133,7 @@ impl Record {
     pub fn encode(&self) -> Vec<u8> {
         let values = self.siblings.iter().map(|it| it.value.as_ref().map_or(0, Bytes::len));
         let values: usize = values.map(|length| length + 40).sum();
-        let length = 8 + values + 28 * self.context.seen.len() + 20 * self.settled.len();
+        let length = 8 + values + 28 * self.context.entries.len() + 20 * self.superseded.len();
         let mut bytes = Vec::with_capacity(length);
         self.encode_to(&mut bytes);
         bytes
@@ -147,22 +147,22 @@ impl Record {
         for sibling in &self.siblings {
             self.put_sibling(sibling, bytes);
         }
-        put_varint(bytes, self.settled.len() as u64);
-        let mut before = self.before_settled();
-        for settled in self.settled.iter().rev() {
-            let has_by = settled.by != before.1;
-            let flags = (u8::from(settled.is_again) * IS_AGAIN) | (u8::from(has_by) * HAS_BY);
+        put_varint(bytes, self.superseded.len() as u64);
+        let mut previous = self.superseded_base();
+        for entry in self.superseded.iter().rev() {
+            let has_by = entry.by != previous.1;
+            let flags = (u8::from(entry.is_retried) * IS_RETRIED) | (u8::from(has_by) * HAS_SUPERSEDED_BY);
             bytes.push(flags);
-            self.put_dot(settled.dot, bytes);
-            put_varint(bytes, before.0.0.wrapping_sub(settled.time.0));
-            bytes.extend_from_slice(&settled.operation.0.to_le_bytes());
+            self.put_dot(entry.dot, bytes);
+            put_varint(bytes, previous.0.0.wrapping_sub(entry.time.0));
+            bytes.extend_from_slice(&entry.operation.0.to_le_bytes());
             if has_by {
-                bytes.extend_from_slice(&settled.by.0.to_le_bytes());
+                bytes.extend_from_slice(&entry.by.0.to_le_bytes());
             }
-            before = (settled.time, settled.operation);
+            previous = (entry.time, entry.operation);
         }
-        put_varint(bytes, self.forgotten.seen.len() as u64);
-        self.forgotten.last_dots().for_each(|dot| self.put_dot(dot, bytes));
+        put_varint(bytes, self.evicted.entries.len() as u64);
+        self.evicted.last_dots().for_each(|dot| self.put_dot(dot, bytes));
     }
 
     /// Decodes the output of [`Record::encode`]. The values share the memory of `bytes`.
@@ -171,7 +171,7 @@ impl Record {
     /// [`Error::Malformed`] if the encoding is invalid.
     pub fn decode(bytes: &Bytes) -> Result<Record> {
         let mut record = Record::default();
-        record.fill(bytes)?;
+        record.decode_in_place(bytes)?;
         Ok(record)
     }
 
@@ -180,69 +180,69 @@ impl Record {
     ///
     /// # Errors
     /// [`Error::Malformed`] if the encoding is invalid. The record must then be discarded.
-    pub fn fill(&mut self, bytes: &Bytes) -> Result<()> {
-        whole(bytes, "record", |rest| self.take(bytes, rest))
+    pub fn decode_in_place(&mut self, bytes: &Bytes) -> Result<()> {
+        decode_exact(bytes, "record", |rest| self.take(bytes, rest))
     }
 
     /// Returns whether `bytes` starts with the record format version that this release writes.
-    pub fn has_known_form(bytes: &[u8]) -> bool {
+    pub fn has_supported_version(bytes: &[u8]) -> bool {
         bytes.first() == Some(&VERSION)
     }
 
-    fn take(&mut self, whole: &Bytes, rest: &mut &[u8]) -> Option<()> {
+    fn take(&mut self, buffer: &Bytes, rest: &mut &[u8]) -> Option<()> {
         if take_u8(rest)? != VERSION {
             return None;
         }
-        self.context.fill(rest)?;
+        self.context.take_entries(rest)?;
         // Accept any count, because merged records can exceed the sibling limit for writes.
         let count = take_varint(rest)?;
         for _ in 0..count {
-            let sibling = take_sibling(&self.context, whole, rest)?;
+            let sibling = take_sibling(&self.context, buffer, rest)?;
             if self.siblings.last().is_some_and(|last| last.dot >= sibling.dot) {
                 return None;
             }
             self.siblings.push(sibling);
         }
         let count = take_varint(rest)?;
-        let room = count.min(SETTLED_COUNT_MAX as u64) as usize;
+        let capacity = count.min(SUPERSEDED_COUNT_MAX as u64) as usize;
         // One entry is stored inline. If the list needs the heap anyway, reserve space for the
         // entry that the next write adds.
-        self.settled.reserve_exact(room + usize::from(room > 1));
-        let mut before = self.before_settled();
+        self.superseded.reserve_exact(capacity + usize::from(capacity > 1));
+        let mut previous = self.superseded_base();
         for _ in 0..count {
-            let flags = take_u8(rest).filter(|flags| flags & !(IS_AGAIN | HAS_BY) == 0)?;
+            let flags = take_u8(rest).filter(|flags| flags & !(IS_RETRIED | HAS_SUPERSEDED_BY) == 0)?;
             let dot = take_dot(&self.context, rest)?;
-            let time = Timestamp(before.0.0.wrapping_sub(take_varint(rest)?));
+            let time = Timestamp(previous.0.0.wrapping_sub(take_varint(rest)?));
             let operation = OperationId(take_u64(rest)?);
-            let by = match flags & HAS_BY {
-                0 => before.1,
+            let by = match flags & HAS_SUPERSEDED_BY {
+                0 => previous.1,
                 _ => OperationId(take_u64(rest)?),
             };
-            let is_again = flags & IS_AGAIN != 0;
-            self.settled.push(Settled { time, operation, by, dot, is_again });
-            before = (time, operation);
+            let is_retried = flags & IS_RETRIED != 0;
+            self.superseded.push(Superseded { time, operation, by, dot, is_retried });
+            previous = (time, operation);
         }
-        self.settled.reverse();
+        self.superseded.reverse();
         for _ in 0..take_varint(rest)? {
             let dot = take_dot(&self.context, rest)?;
-            if self.forgotten.seen.last().is_some_and(|last| last.0 >= dot.incarnation) {
+            if self.evicted.entries.last().is_some_and(|last| last.0 >= dot.incarnation) {
                 return None;
             }
-            self.forgotten.seen.push((dot.incarnation, dot.counter));
+            self.evicted.entries.push((dot.incarnation, dot.counter));
         }
         Some(())
     }
 
     /// Returns the timestamp and operation relative to which the newest superseded entry is
     /// encoded.
-    fn before_settled(&self) -> (Timestamp, OperationId) {
+    fn superseded_base(&self) -> (Timestamp, OperationId) {
         let first = self.siblings.first();
         first.map_or((Timestamp(0), OperationId::NONE), |first| (first.time, first.operation))
     }
 
     /// Appends `dot`, relative to the entry of the version vector that covers it.
     fn put_dot(&self, dot: Dot, bytes: &mut Vec<u8>) {
-        let seen = &self.context.seen;
+        let seen = &self.context.entries;
         let entry = seen.iter().position(|entry| entry.0 == dot.incarnation);
         let entry = entry.expect("a record's version vector covers all of its dots");
         put_varint(bytes, entry as u64);
@@ -254,7 +254,7 @@ impl Record {
         let flags = (u8::from(sibling.value.is_some()) * HAS_VALUE)
             | (u8::from(sibling.expires.is_some()) * EXPIRES)
             | (u8::from(has_operation) * HAS_OPERATION)
-            | (u8::from(sibling.is_again) * IS_AGAIN);
+            | (u8::from(sibling.is_again) * IS_RETRIED);
         bytes.push(flags);
         self.put_dot(sibling.dot, bytes);
         bytes.extend_from_slice(&sibling.time.0.to_le_bytes());
@@ -270,13 +270,13 @@ impl Record {
     }
 }
 
-impl<'a> Glance<'a> {
+impl<'a> RecordView<'a> {
     /// Parses the output of [`Record::encode`]. The value is omitted if it has expired at
     /// `now_millis` (since the Unix epoch).
     ///
     /// Returns `None` unless the bytes are a well-formed record with exactly one sibling.
     #[inline]
-    pub fn of(record: &'a [u8], now_millis: u64) -> Option<Glance<'a>> {
+    pub fn parse(record: &'a [u8], now_millis: u64) -> Option<RecordView<'a>> {
         let start = record.strip_prefix(&[VERSION])?;
         let mut rest = start;
         // A read returns the version vector in encoded form and needs no dots, so skip them.
@@ -287,40 +287,40 @@ impl<'a> Glance<'a> {
         take_varint(&mut rest).filter(|count| *count == 1)?;
         let flags = take_u8(&mut rest)?;
         take_varint(&mut rest).and(take_varint(&mut rest))?;
-        let Written { time, operation, expires, value } = Written::take(flags, &mut rest)?;
+        let SiblingFields { time, operation, expires, value } = SiblingFields::take(flags, &mut rest)?;
         // Only writes need the remaining fields. Skip them anyway: if they end exactly at the end
         // of the record, the value is complete.
         for _ in 0..take_varint(&mut rest)? {
-            let has_by = take_u8(&mut rest)? & HAS_BY != 0;
+            let has_by = take_u8(&mut rest)? & HAS_SUPERSEDED_BY != 0;
             skip_varints::<3>(&mut rest)?;
             rest = rest.get(size_of::<OperationId>() << u8::from(has_by)..)?;
         }
         (0..take_varint(&mut rest)?).try_for_each(|_| skip_varints::<2>(&mut rest))?;
         let value = value.filter(|_| expires.is_none_or(|expires| now_millis < expires));
-        rest.is_empty().then_some(Glance { value, time, expires, context, operation })
+        rest.is_empty().then_some(RecordView { value, time, expires, context, operation })
     }
 }
 
-fn take_sibling(context: &Context, whole: &Bytes, rest: &mut &[u8]) -> Option<Sibling> {
+fn take_sibling(context: &VersionVector, buffer: &Bytes, rest: &mut &[u8]) -> Option<Sibling> {
     let flags = take_u8(rest)?;
     let dot = take_dot(context, rest)?;
-    let Written { time, operation, expires, value } = Written::take(flags, rest)?;
-    let (value, is_again) = (value.map(|value| whole.slice_ref(value)), flags & IS_AGAIN != 0);
+    let SiblingFields { time, operation, expires, value } = SiblingFields::take(flags, rest)?;
+    let (value, is_again) = (value.map(|value| buffer.slice_ref(value)), flags & IS_RETRIED != 0);
     Some(Sibling { dot, time, operation, is_again, expires, value })
 }
 
 /// The fields of an encoded sibling that follow its dot.
-struct Written<'a> {
+struct SiblingFields<'a> {
     time: Timestamp,
     operation: OperationId,
     expires: Option<u64>,
     value: Option<&'a [u8]>,
 }
 
-impl<'a> Written<'a> {
+impl<'a> SiblingFields<'a> {
     #[inline(always)]
-    fn take(flags: u8, rest: &mut &'a [u8]) -> Option<Written<'a>> {
-        if flags > HAS_VALUE | EXPIRES | HAS_OPERATION | IS_AGAIN {
+    fn take(flags: u8, rest: &mut &'a [u8]) -> Option<SiblingFields<'a>> {
+        if flags > HAS_VALUE | EXPIRES | HAS_OPERATION | IS_RETRIED {
             return None;
         }
         let time = Timestamp(take_u64(rest)?);
@@ -336,20 +336,20 @@ impl<'a> Written<'a> {
             0 => None,
             _ => Some(take_bytes(rest)?),
         };
-        Some(Written { time, operation, expires, value })
+        Some(SiblingFields { time, operation, expires, value })
     }
 }
 
 #[inline(always)]
-fn take_dot(context: &Context, rest: &mut &[u8]) -> Option<Dot> {
-    let (incarnation, last) = *context.seen.get(usize::try_from(take_varint(rest)?).ok()?)?;
+fn take_dot(context: &VersionVector, rest: &mut &[u8]) -> Option<Dot> {
+    let (incarnation, last) = *context.entries.get(usize::try_from(take_varint(rest)?).ok()?)?;
     let counter = last.checked_sub(take_varint(rest)?).filter(|counter| *counter > 0)?;
     Some(Dot { incarnation, counter })
 }
 
 /// Runs `take` on `bytes` and requires it to consume all of them. `what` names the structure in the
 /// error.
-fn whole<T>(
+fn decode_exact<T>(
     bytes: &[u8],
     what: &'static str,
     take: impl FnOnce(&mut &[u8]) -> Option<T>,

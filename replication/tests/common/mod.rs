@@ -6,7 +6,7 @@ pub(crate) use treering_replication::sim::MiniCluster;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
 use treering_replication::engine::{
-    Answer, Entry, Level, Page, Read, Refusal, Request, What, Write,
+    Response, Entry, Level, Page, Read, RequestError, Request, ReadTarget, Write,
 };
 use treering_replication::placement::Node;
 use treering_replication::store::Key;
@@ -27,20 +27,20 @@ pub(crate) fn write(entries: Vec<Entry>, level: Level, is_synced: bool) -> Reque
     Request::Write(Write { operation, is_synced, timeout_ms: 1000, ..Write::new(entries, level) })
 }
 
-pub(crate) fn read(what: What, level: Level) -> Request {
-    Request::Read(Read { what, level, timeout_ms: 1000 })
+pub(crate) fn read(target: ReadTarget, level: Level) -> Request {
+    Request::Read(Read { what: target, level, timeout_ms: 1000 })
 }
 
 /// Sets the weight of a node. Tablets start to move to or from it as time advances.
-pub(crate) fn weigh(mini: &mut MiniCluster, node: u64, weight: u32) {
-    let place = mini.cluster.node(NodeId(node)).unwrap().clone();
-    mini.command(&Command::ChangeNode(Node { weight, ..place }));
-    mini.tell_all();
+pub(crate) fn set_weight(mini: &mut MiniCluster, node: u64, weight: u32) {
+    let current = mini.cluster.node(NodeId(node)).unwrap().clone();
+    mini.command(&Command::ChangeNode(Node { weight, ..current }));
+    mini.broadcast_state();
 }
 
 /// Returns the page of a read response. Panics on any other response.
-pub(crate) fn page(answer: Answer) -> Page {
-    let Answer::Read(page) = answer else { panic!("expected a read result, got {answer:?}") };
+pub(crate) fn page(response: Response) -> Page {
+    let Response::Read(page) = response else { panic!("expected a read result, got {response:?}") };
     page
 }
 
@@ -51,9 +51,9 @@ pub(crate) fn values(page: &Page) -> Vec<Option<&str>> {
 }
 
 /// Returns the message of an invalid-request error. Panics on any other response.
-pub(crate) fn invalid(answer: Answer) -> String {
-    match answer {
-        Answer::Refused(Refusal::Invalid { detail }) => detail,
-        answer => panic!("expected an invalid-request error, got {answer:?}"),
+pub(crate) fn invalid_message(response: Response) -> String {
+    match response {
+        Response::Refused(RequestError::Invalid { detail }) => detail,
+        response => panic!("expected an invalid-request error, got {response:?}"),
     }
 }

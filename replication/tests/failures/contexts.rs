@@ -5,16 +5,16 @@ use crate::helpers::{all_values, gauge, get, put, receipt};
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::time::Timestamp;
 use treering_replication::cluster::Settings;
-use treering_replication::engine::{Answer, Entry, Level, Request, What, Write};
-use treering_replication::node::make_engine;
+use treering_replication::engine::{Response, Entry, Level, Request, ReadTarget, Write};
+use treering_replication::node::create_engine;
 use treering_replication::store::Key;
-use treering_replication::version::{Conflict, Dot, Seen};
+use treering_replication::version::{Conflict, Dot, CausalContext};
 
 #[test]
-fn a_write_replaces_what_its_coordinator_has_missed() {
+fn write_replaces_values_that_its_coordinator_missed() {
     // A client overwrites or deletes its own write through a second coordinator. That coordinator
     // has not received the first write, and its clock is behind.
-    let mut mini = MiniCluster::new(make_engine, 3);
+    let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     mini.clock_offsets_ms.insert(NodeId(3), -3_600_000);
     let tree = key("tree", "");
@@ -23,110 +23,110 @@ fn a_write_replaces_what_its_coordinator_has_missed() {
         Write { after, ..Write::new(vec![entry], Level::Quorum) }
     };
     mini.cut = [(NodeId(1), NodeId(3))].into();
-    let old = receipt(mini.ask(1, keyspace, write(Some("old"), None, Timestamp(0))));
+    let old = receipt(mini.execute(1, keyspace, write(Some("old"), None, Timestamp(0))));
     mini.cut.clear();
-    let new = receipt(mini.ask(3, keyspace, write(Some("new"), None, old.time)));
-    assert_eq!(all_values(mini.ask(2, keyspace, get(&tree, Level::All))), ["new"]);
+    let new = receipt(mini.execute(3, keyspace, write(Some("new"), None, old.time)));
+    assert_eq!(all_values(mini.execute(2, keyspace, get(&tree, Level::All))), ["new"]);
 
     // The receipt's context covers the replaced values, so passing it back must not resurrect them.
     mini.cut = [(NodeId(3), NodeId(1))].into();
     let newer = write(Some("newer"), new.seen.into_iter().next(), new.time);
-    let newer = receipt(mini.ask(3, keyspace, newer));
+    let newer = receipt(mini.execute(3, keyspace, newer));
     mini.cut.clear();
-    receipt(mini.ask(1, keyspace, write(None, None, newer.time)));
-    assert_eq!(all_values(mini.ask(2, keyspace, get(&tree, Level::All))), [""; 0]);
+    receipt(mini.execute(1, keyspace, write(None, None, newer.time)));
+    assert_eq!(all_values(mini.execute(2, keyspace, get(&tree, Level::All))), [""; 0]);
 }
 
 #[test]
-fn a_receipt_replaces_nothing_that_its_client_has_not_seen() {
-    let mut mini = MiniCluster::new(make_engine, 3);
+fn receipt_context_does_not_cover_unread_siblings() {
+    let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let tree = key("tree", "");
     let mut put = |value, seen| {
         let entry = Entry { seen: Some(seen), ..entry(&tree, Some(value)) };
-        let answer = mini.ask(1, keyspace, write(vec![entry], Level::Quorum, true));
+        let answer = mini.execute(1, keyspace, write(vec![entry], Level::Quorum, true));
         receipt(answer).seen.remove(0)
     };
-    put("of another client", Seen::NOTHING);
-    let mine = put("first", Seen::NOTHING);
+    put("of another client", CausalContext::EMPTY);
+    let mine = put("first", CausalContext::EMPTY);
     let mine = put("second", mine);
     put("third", mine);
-    let found = all_values(mini.ask(2, keyspace, get(&tree, Level::All)));
+    let found = all_values(mini.execute(2, keyspace, get(&tree, Level::All)));
     assert_eq!(found, ["of another client", "third"]);
 }
 
 #[test]
-fn a_read_of_several_keys_mends_nothing_where_nothing_is_missing() {
-    let mut mini = MiniCluster::new(make_engine, 3);
+fn multi_key_read_of_equal_replicas_triggers_no_read_repair() {
+    let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let mut keys: Vec<Key> = (0..20).map(|number| key("tree", &format!("{number:02}"))).collect();
     let entries = keys.iter().map(|key| entry(key, Some("oak"))).collect();
-    receipt(mini.ask(1, keyspace, write(entries, Level::All, true)));
+    receipt(mini.execute(1, keyspace, write(entries, Level::All, true)));
     keys.reverse();
-    let found = page(mini.ask(2, keyspace, read(What::Keys(keys.clone()), Level::All)));
+    let found = page(mini.execute(2, keyspace, read(ReadTarget::Keys(keys.clone()), Level::All)));
     assert_eq!(values(&found), [Some("oak"); 20]);
     assert!(found.entries.iter().map(|found| &found.key).eq(&keys));
     assert_eq!(gauge(&mini, "read repairs"), 0);
 }
 
 #[test]
-fn concurrent_values_of_all_replicas_together_can_still_be_read() {
+fn merged_siblings_above_the_limit_can_be_read_and_replaced() {
     // Each isolated replica accepts the maximum number of siblings, so the merged record exceeds
     // the limit.
-    let mut mini = MiniCluster::new(make_engine, 3);
+    let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let tree = key("tree", "");
     for (one, other) in [(1, 2), (2, 3), (3, 1)] {
-        mini.divide(&[one], &[other]);
+        mini.partition(&[one], &[other]);
     }
     for node in 1..=3 {
         for _ in 0..100 {
-            let entry = Entry { seen: Some(Seen::NOTHING), ..entry(&tree, Some("oak")) };
-            receipt(mini.ask(node, keyspace, write(vec![entry], Level::ONE, true)));
+            let entry = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree, Some("oak")) };
+            receipt(mini.execute(node, keyspace, write(vec![entry], Level::ONE, true)));
         }
     }
     mini.cut.clear();
     mini.held.clear();
-    mini.pass_time(20_000_000);
-    let found = page(mini.ask(1, keyspace, get(&tree, Level::All))).entries.remove(0);
+    mini.advance_time(20_000_000);
+    let found = page(mini.execute(1, keyspace, get(&tree, Level::All))).entries.remove(0);
     assert_eq!(found.values.len(), 300);
     let entry = Entry { seen: Some(found.seen), ..entry(&tree, Some("elm")) };
-    receipt(mini.ask(2, keyspace, write(vec![entry], Level::All, true)));
-    assert_eq!(all_values(mini.ask(3, keyspace, get(&tree, Level::All))), ["elm"]);
+    receipt(mini.execute(2, keyspace, write(vec![entry], Level::All, true)));
+    assert_eq!(all_values(mini.execute(3, keyspace, get(&tree, Level::All))), ["elm"]);
 }
 
 #[test]
-fn a_context_that_was_never_given_out_does_not_hide_later_writes() {
-    let mut mini = MiniCluster::new(make_engine, 3);
+fn forged_context_does_not_hide_later_writes() {
+    let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let tree = key("tree", "");
-    let mut seen = receipt(mini.ask(1, keyspace, put(&tree, "oak", Level::All))).seen.remove(0);
+    let mut seen = receipt(mini.execute(1, keyspace, put(&tree, "oak", Level::All))).seen.remove(0);
     let dots: Vec<Dot> = seen.context.last_dots().collect();
     dots.iter().for_each(|dot| seen.context.add(Dot { counter: 1 << 60, ..*dot }));
     for node in [2, 1] {
         let entry = Entry { seen: Some(seen.clone()), ..entry(&tree, Some("forged")) };
-        mini.ask(node, keyspace, write(vec![entry], Level::All, true));
+        mini.execute(node, keyspace, write(vec![entry], Level::All, true));
     }
     for value in ["elm", "ash"] {
-        while !matches!(mini.ask(1, keyspace, put(&tree, value, Level::All)), Answer::Written(_)) {
-            mini.pass_time(50_000);
+        while !matches!(mini.execute(1, keyspace, put(&tree, value, Level::All)), Response::Written(_)) {
+            mini.advance_time(50_000);
         }
         for node in 1..=3 {
-            let found = all_values(mini.ask(node, keyspace, get(&tree, Level::All)));
+            let found = all_values(mini.execute(node, keyspace, get(&tree, Level::All)));
             assert_eq!(found, [value], "n{node}");
         }
     }
 }
 
 #[test]
-fn clients_do_not_say_when_they_wrote() {
-    let mut mini = MiniCluster::new(make_engine, 3);
+fn client_cannot_set_the_write_timestamp() {
+    let mut mini = MiniCluster::new(create_engine, 3);
     let conflict = Conflict::LastWriterWins;
     let keyspace = mini.create_with(Settings { conflict, ..MiniCluster::settings("quorum", 3, 1) });
     let tree = key("tree", "");
     let Request::Write(first) = put(&tree, "oak", Level::Quorum) else { unreachable!() };
     let taken = Some(Timestamp(u64::MAX));
-    mini.ask(3, keyspace, Request::Write(Write { taken, ..first }));
-    receipt(mini.ask(1, keyspace, put(&tree, "elm", Level::Quorum)));
-    assert_eq!(all_values(mini.ask(2, keyspace, get(&tree, Level::Quorum))), ["elm"]);
+    mini.execute(3, keyspace, Request::Write(Write { taken, ..first }));
+    receipt(mini.execute(1, keyspace, put(&tree, "elm", Level::Quorum)));
+    assert_eq!(all_values(mini.execute(2, keyspace, get(&tree, Level::Quorum))), ["elm"]);
 }

@@ -4,12 +4,12 @@ use crate::common::{MiniCluster, entry, key, page, read, write};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
-use treering_replication::engine::{Answer, Level, Receipt, Request, What, Write};
+use treering_replication::engine::{Response, Level, Receipt, Request, ReadTarget, Write};
 use treering_replication::store::{Call, Key, Reply, Span, Table};
 use treering_replication::version::OperationId;
 
-pub(crate) fn receipt(answer: Answer) -> Receipt {
-    let Answer::Written(receipt) = answer else { panic!("expected a write receipt, got {answer:?}") };
+pub(crate) fn receipt(response: Response) -> Receipt {
+    let Response::Written(receipt) = response else { panic!("expected a write receipt, got {response:?}") };
     receipt
 }
 
@@ -18,19 +18,19 @@ pub(crate) fn put(key: &Key, value: &'static str, level: Level) -> Request {
 }
 
 /// Returns a write with an operation id, which makes it safe to retry.
-pub(crate) fn named(key: &Key, value: &'static str, level: Level, operation: u64) -> Write {
+pub(crate) fn put_with_id(key: &Key, value: &'static str, level: Level, operation: u64) -> Write {
     let Request::Write(write) = put(key, value, level) else { unreachable!() };
     Write { operation: OperationId(operation), ..write }
 }
 
 pub(crate) fn get(key: &Key, level: Level) -> Request {
-    read(What::Keys(vec![key.clone()]), level)
+    read(ReadTarget::Keys(vec![key.clone()]), level)
 }
 
 /// Returns all values of the first key in a read response, sorted.
-pub(crate) fn all_values(answer: Answer) -> Vec<Bytes> {
+pub(crate) fn all_values(response: Response) -> Vec<Bytes> {
     let mut found: Vec<Bytes> =
-        page(answer).entries[0].values.iter().map(|it| it.value.clone()).collect();
+        page(response).entries[0].values.iter().map(|it| it.value.clone()).collect();
     found.sort_unstable();
     found
 }

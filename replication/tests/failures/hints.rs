@@ -5,90 +5,90 @@ use crate::helpers::{entries, get, keys_by_node, members, put, receipt};
 use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Settings;
-use treering_replication::engine::{Answer, Entry, Level, Refusal, Request, Write};
-use treering_replication::node::make_engine;
+use treering_replication::engine::{Response, Entry, Level, RequestError, Request, Write};
+use treering_replication::node::create_engine;
 use treering_replication::sim::Stores;
 use treering_replication::store::{Call, Change, Span, Table};
 use treering_replication::version::{Conflict, OperationId};
 
 #[test]
-fn a_node_that_owes_somebody_a_tablet_which_it_holds_no_more_does_not_fetch_it() {
-    let mut mini = MiniCluster::new(make_engine, 4);
+fn tablet_hint_on_a_non_replica_is_removed_without_fetching_the_tablet() {
+    let mut mini = MiniCluster::new(create_engine, 4);
     let keyspace = mini.create("quorum", 3, 1);
     let members = members(&mini, keyspace, 0);
-    let outside = (1..=4).find(|node| !members.contains(node)).unwrap();
-    receipt(mini.ask(1, keyspace, put(&key("tree", ""), "oak", Level::All)));
+    let non_replica = (1..=4).find(|node| !members.contains(node)).unwrap();
+    receipt(mini.execute(1, keyspace, put(&key("tree", ""), "oak", Level::All)));
     // A hint key is 'h', keyspace, target node and tablet. The suffix 't' marks the whole tablet.
     let (id, node) = (keyspace.0.to_be_bytes(), members[0].to_be_bytes());
     let hint = Bytes::from([&b"h"[..], &id, &node, &[0; 4], b"t"].concat());
-    mini.stop(NodeId(outside), false, 0);
+    mini.stop(NodeId(non_replica), false, 0);
     let changes = vec![Change::Put(Table::System, hint.clone(), Bytes::new())];
-    let store = mini.stores.open(NodeId(outside));
+    let store = mini.stores.open(NodeId(non_replica));
     store.carry_out(&Call::Write { changes, is_synced: true }).unwrap();
-    mini.start(NodeId(outside));
-    mini.pass_time(10_000_000);
+    mini.start(NodeId(non_replica));
+    mini.advance_time(10_000_000);
     let everything = Span { start: Bytes::new(), end: None };
-    assert_eq!(entries(&mini, outside, Table::Records(keyspace), everything), []);
-    assert_eq!(entries(&mini, outside, Table::System, Span::prefix(&hint)), [], "the hint must be removed");
+    assert_eq!(entries(&mini, non_replica, Table::Records(keyspace), everything), []);
+    assert_eq!(entries(&mini, non_replica, Table::System, Span::prefix(&hint)), [], "the hint must be removed");
 }
 
 #[test]
-fn a_node_whose_clock_is_off_keeps_no_write_for_later_where_the_last_writer_wins() {
-    let mut mini = MiniCluster::new(make_engine, 4);
+fn skewed_node_does_not_defer_last_writer_wins_writes() {
+    let mut mini = MiniCluster::new(create_engine, 4);
     let conflict = Conflict::LastWriterWins;
     let keyspace =
         mini.create_with(Settings { conflict, ..MiniCluster::settings("quorum", 1, 16) });
     let keys = keys_by_node(&mini, keyspace, 100);
     mini.clock_offsets_ms.insert(NodeId(1), 3_600_000);
     mini.stop(NodeId(4), false, 0);
-    mini.pass_time(10_000_000);
+    mini.advance_time(10_000_000);
     let tree = &keys[&4][0];
-    let answer = mini.ask(1, keyspace, put(tree, "of the future", Level::Any));
-    assert!(matches!(answer, Answer::Refused(Refusal::ClockSkew { .. })), "{answer:?}");
-    assert!(receipt(mini.ask(2, keyspace, put(tree, "oak", Level::Any))).is_deferred);
+    let response = mini.execute(1, keyspace, put(tree, "of the future", Level::Any));
+    assert!(matches!(response, Response::Refused(RequestError::ClockSkew { .. })), "{response:?}");
+    assert!(receipt(mini.execute(2, keyspace, put(tree, "oak", Level::Any))).is_deferred);
 }
 
 #[test]
-fn writes_that_wait_for_a_dead_node_do_not_hold_up_those_for_others() {
-    let mut mini = MiniCluster::new(make_engine, 3);
+fn deferred_writes_for_a_dead_node_do_not_block_other_nodes() {
+    let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 1, 16);
     let keys = keys_by_node(&mini, keyspace, 200);
     mini.stop(NodeId(2), false, 0);
     mini.stop(NodeId(3), false, 0);
-    mini.pass_time(10_000_000);
+    mini.advance_time(10_000_000);
     let value = Some(Bytes::from(vec![1; 30_000]));
     let for_dead = keys[&2].iter().take(20).zip(1..);
     for (key, operation) in for_dead.chain([(&keys[&3][0], u64::MAX)]) {
         let entry = Entry { value: value.clone(), ..entry(key, None) };
         let Request::Write(it) = write(vec![entry], Level::Any, true) else { unreachable!() };
         let it = Write { operation: OperationId(operation), ..it };
-        assert!(receipt(mini.ask(1, keyspace, Request::Write(it))).is_deferred);
+        assert!(receipt(mini.execute(1, keyspace, Request::Write(it))).is_deferred);
     }
     mini.start(NodeId(3));
-    mini.pass_time(30_000_000);
-    let found = page(mini.ask(3, keyspace, get(&keys[&3][0], Level::ONE)));
+    mini.advance_time(30_000_000);
+    let found = page(mini.execute(3, keyspace, get(&keys[&3][0], Level::ONE)));
     assert_eq!(found.entries[0].values.len(), 1, "the deferred write must be forwarded");
     mini.start(NodeId(2));
-    mini.pass_time(60_000_000);
+    mini.advance_time(60_000_000);
     for key in keys[&2].iter().take(20) {
-        let found = page(mini.ask(2, keyspace, get(key, Level::ONE)));
+        let found = page(mini.execute(2, keyspace, get(key, Level::ONE)));
         assert_eq!(found.entries[0].values.len(), 1, "the deferred write must be forwarded");
     }
 }
 
 #[test]
-fn large_values_that_a_node_has_missed_do_not_come_in_one_message() {
-    let mut mini = MiniCluster::new(make_engine, 3);
+fn missed_large_values_are_sent_in_bounded_messages() {
+    let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     mini.stop(NodeId(3), false, 0);
-    mini.pass_time(10_000_000);
+    mini.advance_time(10_000_000);
     let value = Some(Bytes::from(vec![1; 256 << 10]));
     for number in 0..60 {
         let entry = Entry { value: value.clone(), ..entry(&key(&format!("{number}"), ""), None) };
-        receipt(mini.ask(1, keyspace, write(vec![entry], Level::Quorum, true)));
+        receipt(mini.execute(1, keyspace, write(vec![entry], Level::Quorum, true)));
     }
     mini.start(NodeId(3));
-    mini.pass_time(10_000_000);
+    mini.advance_time(10_000_000);
     let everything = Span { start: Bytes::new(), end: None };
     assert_eq!(entries(&mini, 3, Table::Records(keyspace), everything).len(), 60);
     assert!(mini.message_bytes_max < 4 << 20, "{} bytes", mini.message_bytes_max);

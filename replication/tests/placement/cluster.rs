@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use treering_replication::Error;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
-use treering_replication::placement::{Factor, Node, Placement, Request, Share, Shares, place};
+use treering_replication::placement::{ReplicationFactor, Node, Placement, Request, Share, Shares, place};
 use treering_random::Random;
 
 /// The inputs of a placement, and the parameters for generating more nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
-    pub(crate) factor: Factor,
+    pub(crate) factor: ReplicationFactor,
     pub(crate) tablets: Tablets,
     pub(crate) racks: u64,
     pub(crate) datacenters: u64,
@@ -21,32 +21,32 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Generates a cluster of 3 to 64 nodes in 1 to 3 datacenters of 1 to 5 racks, with replication
     /// factor 1 to 5 and 64 to 4096 tablets. Small clusters are more likely.
-    pub(crate) fn draw(random: &mut Random) -> Cluster {
+    pub(crate) fn generate(random: &mut Random) -> Cluster {
         let (datacenters, racks) = (1 + random.below(3), 1 + random.below(5));
         let exponent = [6, 6, 6, 7, 7, 7, 8, 8, 8, 9, 9, 10, 11, 12][random.below(14) as usize];
-        let most = [3, 6, 14, 30, 62][random.below(5) as usize];
+        let extra_nodes_bound = [3, 6, 14, 30, 62][random.below(5) as usize];
         let mut cluster = Cluster {
             nodes: Vec::new(),
-            factor: Factor::Total(1),
+            factor: ReplicationFactor::Total(1),
             tablets: Tablets::new(1 << exponent).unwrap(),
             racks,
             datacenters,
             next_id: 1,
         };
-        for _ in 0..3 + random.below(most) {
+        for _ in 0..3 + random.below(extra_nodes_bound) {
             cluster.join(random);
         }
-        cluster.factor = cluster.draw_factor(random);
+        cluster.factor = cluster.random_factor(random);
         cluster
     }
 
-    pub(crate) fn draw_factor(&self, random: &mut Random) -> Factor {
+    pub(crate) fn random_factor(&self, random: &mut Random) -> ReplicationFactor {
         let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
         for node in &self.nodes {
             *sizes.entry(node.datacenter.clone()).or_default() += 1;
         }
         if random.below(2) == 0 {
-            return Factor::Total(1 + random.below(5.min(self.nodes.len() as u64)) as u16);
+            return ReplicationFactor::Total(1 + random.below(5.min(self.nodes.len() as u64)) as u16);
         }
         let mut counts = BTreeMap::new();
         let mut left = 5;
@@ -57,10 +57,10 @@ impl Cluster {
                 counts.insert(name, count);
             }
         }
-        if counts.is_empty() { Factor::Total(1) } else { Factor::PerDatacenter(counts) }
+        if counts.is_empty() { ReplicationFactor::Total(1) } else { ReplicationFactor::PerDatacenter(counts) }
     }
 
-    pub(crate) fn draw_weight(random: &mut Random) -> u32 {
+    pub(crate) fn random_weight(random: &mut Random) -> u32 {
         match random.below(4) {
             0 => 1 + random.below(1000) as u32,
             1 => [50, 200, 300][random.below(3) as usize],
@@ -71,7 +71,7 @@ impl Cluster {
     pub(crate) fn join(&mut self, random: &mut Random) {
         let node = Node::new(
             NodeId(self.next_id),
-            Self::draw_weight(random),
+            Self::random_weight(random),
             &format!("dc{}", random.below(self.datacenters)),
             &format!("r{}", random.below(self.racks)),
         );
@@ -101,9 +101,9 @@ impl Cluster {
                 self.nodes[at].id = NodeId(self.next_id);
                 self.next_id += 1;
             }
-            4 => self.nodes[at].weight = Self::draw_weight(random),
+            4 => self.nodes[at].weight = Self::random_weight(random),
             5 => self.nodes[at].rack = format!("r{}", random.below(self.racks + 1)),
-            _ => self.factor = self.draw_factor(random),
+            _ => self.factor = self.random_factor(random),
         }
     }
 }

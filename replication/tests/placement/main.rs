@@ -2,10 +2,10 @@
 //! fair shares, minimal copying, replica order, input validation and encoding.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
-mod bytes;
+mod encoding;
 mod cluster;
 mod oracle;
-mod refusals;
+mod validation;
 
 use cluster::Cluster;
 use treering_random::Random;
@@ -14,17 +14,17 @@ use std::collections::HashMap;
 use treering_replication::Error;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
-use treering_replication::placement::{Factor, Node, Placement, Request, Shares, place};
+use treering_replication::placement::{ReplicationFactor, Node, Placement, Request, Shares, place};
 
 #[test]
-fn a_random_cluster_never_copies_more_than_it_must() {
+fn random_changes_copy_the_minimum_number_of_replicas() {
     // Checks zone spreading, shares, order and minimal copying after every kind of cluster change.
     let seed = 1;
     println!("seed {seed}");
     let mut random = Random::new(seed);
-    let (mut changes, mut refused, mut copied, mut forced) = (0, 0, 0u64, 0u64);
+    let (mut changes, mut rejected, mut copied, mut lower_bound) = (0, 0, 0u64, 0u64);
     for number in 0..2000 {
-        let mut cluster = Cluster::draw(&mut random);
+        let mut cluster = Cluster::generate(&mut random);
         let mut placement = cluster.place(None).unwrap();
         check_placement(&cluster, &placement);
         for step in 0..2 {
@@ -35,7 +35,7 @@ fn a_random_cluster_never_copies_more_than_it_must() {
                 Ok(next) => next,
                 Err(Error::TooFewNodes { .. } | Error::InvalidSetting { .. }) => {
                     cluster = before;
-                    refused += 1;
+                    rejected += 1;
                     continue;
                 }
                 Err(error) => panic!("{error}"),
@@ -44,20 +44,20 @@ fn a_random_cluster_never_copies_more_than_it_must() {
             let moved = copies(&placement, &next);
             let fewer = could_copy_fewer(&cluster, &placement, &next);
             assert!(!fewer, "cluster {number}, event {event}: {moved} copies; {cluster:?}");
-            forced += u64::from(copies_at_least(&cluster, &placement));
+            lower_bound += u64::from(copies_lower_bound(&cluster, &placement));
             copied += u64::from(moved);
             changes += 1;
             placement = next;
         }
     }
-    println!("{changes} changes, {refused} rejected; {copied} copies, lower bound {forced}");
-    assert!(changes > 3500 && refused > 10);
-    assert!(copied * 100 <= forced * 110);
+    println!("{changes} changes, {rejected} rejected; {copied} copies, lower bound {lower_bound}");
+    assert!(changes > 3500 && rejected > 10);
+    assert!(copied * 100 <= lower_bound * 110);
 }
 
 /// Returns a lower bound on the copies that ignores zones: the replicas that nodes lack of their
 /// shares, or the replicas on removed and drained nodes, whichever is larger.
-fn copies_at_least(cluster: &Cluster, before: &Placement) -> u32 {
+fn copies_lower_bound(cluster: &Cluster, before: &Placement) -> u32 {
     let shares = cluster.shares(before);
     let lacking = shares.iter().map(|s| (s.ideal.floor() as u32).saturating_sub(s.replicas));
     let stranded = shares.iter().filter(|share| share.ideal == 0.0).map(|share| share.replicas);
@@ -66,7 +66,7 @@ fn copies_at_least(cluster: &Cluster, before: &Placement) -> u32 {
 }
 
 #[test]
-fn a_long_life_never_makes_joins_and_leaves_dearer() {
+fn rebalancing_cost_does_not_grow_after_many_changes() {
     // A placement that results from many changes must be as cheap to rebalance as a fresh one.
     let mut random = Random::new(7);
     let nodes = (0..24).map(|id| {
@@ -74,7 +74,7 @@ fn a_long_life_never_makes_joins_and_leaves_dearer() {
     });
     let mut cluster = Cluster {
         nodes: nodes.collect(),
-        factor: Factor::Total(3),
+        factor: ReplicationFactor::Total(3),
         tablets: Tablets::new(512).unwrap(),
         racks: 4,
         datacenters: 2,
@@ -88,7 +88,7 @@ fn a_long_life_never_makes_joins_and_leaves_dearer() {
         let next = cluster.place(Some(&placement)).unwrap();
         check_placement(&cluster, &next);
         copied += copies(&placement, &next);
-        least += copies_at_least(&cluster, &placement);
+        least += copies_lower_bound(&cluster, &placement);
         placement = next;
     }
     println!("{copied} copies, lower bound {least}");
@@ -96,17 +96,17 @@ fn a_long_life_never_makes_joins_and_leaves_dearer() {
 }
 
 #[test]
-fn no_placement_at_all_copies_fewer_where_all_can_be_tried() {
+fn copy_count_matches_exhaustive_search() {
     // Compares the number of copies with an exhaustive search on tiny clusters.
     let seed = 2;
     println!("seed {seed}");
     let mut random = Random::new(seed);
     let mut copied = 0;
     for _ in 0..150 {
-        let mut cluster = Cluster::draw(&mut random);
+        let mut cluster = Cluster::generate(&mut random);
         cluster.nodes.truncate(5);
         cluster.tablets = Tablets::new(4).unwrap();
-        cluster.factor = Factor::Total(1 + random.below(2) as u16);
+        cluster.factor = ReplicationFactor::Total(1 + random.below(2) as u16);
         let before = cluster.place(None).unwrap();
         let event = random.below(6);
         cluster.change(event, &mut random);
@@ -124,11 +124,11 @@ fn no_placement_at_all_copies_fewer_where_all_can_be_tried() {
 /// exhaustive search.
 fn least_copies(cluster: &Cluster, before: &Placement) -> u32 {
     let zones = Zones::new(cluster);
-    let able: Vec<NodeId> = zones.of.keys().copied().collect();
+    let eligible: Vec<NodeId> = zones.of.keys().copied().collect();
     let width = cluster.factor.replica_count();
-    let sets: Vec<Vec<NodeId>> = (0u32..1 << able.len())
+    let sets: Vec<Vec<NodeId>> = (0u32..1 << eligible.len())
         .filter(|set| set.count_ones() == width)
-        .map(|set| (0..able.len()).filter(|at| set >> at & 1 == 1).map(|at| able[at]).collect())
+        .map(|set| (0..eligible.len()).filter(|at| set >> at & 1 == 1).map(|at| eligible[at]).collect())
         .filter(|set: &Vec<NodeId>| zones.is_spread(&zones.count(set)))
         .collect();
     let shares = cluster.shares(before);
@@ -160,33 +160,33 @@ fn least_copies(cluster: &Cluster, before: &Placement) -> u32 {
 }
 
 #[test]
-fn a_share_is_never_bent_further_than_the_zones_force() {
+fn shares_deviate_from_weights_only_as_zones_require() {
     // Each node's ideal share is as close to proportional to its weight as the zones allow, and
     // exactly proportional if no zone constrains it.
     let seed = 3;
     println!("seed {seed}");
     let mut random = Random::new(seed);
-    let (mut blocked, mut free) = (0, 0);
+    let (mut blocked, mut unconstrained) = (0, 0);
     for _ in 0..400 {
-        let cluster = Cluster::draw(&mut random);
+        let cluster = Cluster::generate(&mut random);
         let placement = cluster.place(None).unwrap();
         let shares = cluster.shares(&placement);
         let pairs = check_fair(&cluster, &shares);
-        if pairs == 0 && matches!(cluster.factor, Factor::Total(_)) {
-            assert!(shares.iter().all(|share| !share.is_bent()), "{shares:?}");
-            free += 1;
+        if pairs == 0 && matches!(cluster.factor, ReplicationFactor::Total(_)) {
+            assert!(shares.iter().all(|share| !share.is_constrained()), "{shares:?}");
+            unconstrained += 1;
         }
         blocked += pairs;
     }
-    println!("{blocked} node pairs constrained by zones; {free} unconstrained clusters");
-    assert!(blocked > 1000 && free > 50);
+    println!("{blocked} node pairs constrained by zones; {unconstrained} unconstrained clusters");
+    assert!(blocked > 1000 && unconstrained > 50);
 }
 
 #[test]
-fn the_order_of_the_node_list_never_matters() {
+fn placement_is_independent_of_node_order() {
     let mut random = Random::new(4);
     for _ in 0..100 {
-        let mut cluster = Cluster::draw(&mut random);
+        let mut cluster = Cluster::generate(&mut random);
         let first = cluster.place(None).unwrap();
         cluster.change(4, &mut random);
         let second = cluster.place(Some(&first)).unwrap();
@@ -199,22 +199,22 @@ fn the_order_of_the_node_list_never_matters() {
 }
 
 #[test]
-fn nothing_moves_where_nothing_changed() {
+fn unchanged_cluster_keeps_its_placement() {
     // Neither the replicas nor their order may change.
     let mut random = Random::new(5);
     for _ in 0..100 {
-        let cluster = Cluster::draw(&mut random);
+        let cluster = Cluster::generate(&mut random);
         let placement = cluster.place(None).unwrap();
         assert_eq!(cluster.place(Some(&placement)).unwrap(), placement);
     }
 }
 
 #[test]
-fn a_lost_node_is_copied_from_many_others() {
+fn repair_of_a_lost_node_is_spread_over_many_sources() {
     // Tablets are scattered, so that no single node is the source for a whole repair.
     let nodes: Vec<Node> =
         (0..24).map(|id| Node::new(NodeId(id), 100, "dc", &format!("r{}", id % 3))).collect();
-    let factor = Factor::Total(3);
+    let factor = ReplicationFactor::Total(3);
     let tablets = Tablets::new(1024).unwrap();
     let request = Request { nodes: &nodes, factor: &factor, tablets, holders: &[] };
     let placement = place(&request).unwrap();
@@ -233,7 +233,7 @@ fn a_lost_node_is_copied_from_many_others() {
 }
 
 #[test]
-fn a_table_of_shares_says_who_is_off_and_why() {
+fn shares_table_shows_errors_constraints_and_drains() {
     // The table shows each node's weight, ideal share and error, and marks constrained and draining
     // nodes.
     let mut nodes = vec![
@@ -241,7 +241,7 @@ fn a_table_of_shares_says_who_is_off_and_why() {
         Node::new(NodeId(2), 300, "east", "b"),
         Node::new(NodeId(3), 100, "east", "b"),
     ];
-    let factor = Factor::Total(2);
+    let factor = ReplicationFactor::Total(2);
     let tablets = Tablets::new(64).unwrap();
     let request = Request { nodes: &nodes, factor: &factor, tablets, holders: &[] };
     let placement = place(&request).unwrap();

@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use std::collections::{BTreeSet, HashMap};
 use treering_replication::base::ids::{NodeId, TabletId};
-use treering_replication::placement::{Factor, Placement, Share};
+use treering_replication::placement::{ReplicationFactor, Placement, Share};
 
 /// The replica counts of one tablet per datacenter and per rack.
 pub(crate) type Counts = (Vec<usize>, Vec<usize>);
@@ -25,7 +25,7 @@ impl Zones {
         let mut zones =
             Zones { of: HashMap::new(), datacenter_sizes: vec![], racks: vec![], exact: None };
         for node in cluster.nodes.iter().filter(|node| node.weight > 0) {
-            if let Factor::PerDatacenter(counts) = &cluster.factor
+            if let ReplicationFactor::PerDatacenter(counts) = &cluster.factor
                 && !counts.contains_key(&node.datacenter)
             {
                 continue;
@@ -46,7 +46,7 @@ impl Zones {
             zones.racks[rack].1 += 1;
             zones.of.insert(node.id, (datacenter, rack));
         }
-        if let Factor::PerDatacenter(counts) = &cluster.factor {
+        if let ReplicationFactor::PerDatacenter(counts) = &cluster.factor {
             zones.exact = Some(datacenters.iter().map(|d| usize::from(counts[*d])).collect());
         }
         zones
@@ -70,14 +70,14 @@ impl Zones {
         {
             return false;
         }
-        let bad = |most: usize, least: usize, room: usize| most >= least + 2 && least < room;
+        let is_unbalanced = |most: usize, least: usize, room: usize| most >= least + 2 && least < room;
         let by_datacenter = (0..datacenters.len()).any(|a| {
             (0..datacenters.len())
-                .any(|b| bad(datacenters[a], datacenters[b], self.datacenter_sizes[b]))
+                .any(|b| is_unbalanced(datacenters[a], datacenters[b], self.datacenter_sizes[b]))
         });
         let by_rack = (0..racks.len()).any(|a| {
             (0..racks.len()).any(|b| {
-                self.racks[a].0 == self.racks[b].0 && bad(racks[a], racks[b], self.racks[b].1)
+                self.racks[a].0 == self.racks[b].0 && is_unbalanced(racks[a], racks[b], self.racks[b].1)
             })
         });
         !(by_rack || self.exact.is_none() && by_datacenter)
@@ -103,9 +103,9 @@ pub(crate) fn check_placement(cluster: &Cluster, placement: &Placement) {
         if share.ideal >= 32.0 {
             assert!(share.error_percent().abs() <= 5.0, "{share:?}");
         }
-        let firsts = held.iter().filter(|(_, place)| *place == 0).count() as u32;
-        assert_eq!(firsts, share.primaries);
-        assert!(firsts == share.replicas / width || firsts == share.replicas.div_ceil(width));
+        let primary_count = held.iter().filter(|(_, place)| *place == 0).count() as u32;
+        assert_eq!(primary_count, share.primaries);
+        assert!(primary_count == share.replicas / width || primary_count == share.replicas.div_ceil(width));
     }
 }
 
@@ -238,7 +238,7 @@ impl Zones {
 pub(crate) fn check_fair(cluster: &Cluster, shares: &[Share]) -> usize {
     let zones = Zones::new(cluster);
     let tablets = f64::from(cluster.tablets.count());
-    let able: Vec<&Share> =
+    let eligible: Vec<&Share> =
         shares.iter().filter(|share| zones.of.contains_key(&share.node.id)).collect();
     let counts = zones.all_counts(cluster.factor.replica_count() as usize);
     let bounds = |of: &dyn Fn(&Counts) -> usize| {
@@ -249,7 +249,7 @@ pub(crate) fn check_fair(cluster: &Cluster, shares: &[Share]) -> usize {
     // For each zone, whether it is at its lower bound and whether it is at its upper bound.
     let tight = |sum: f64, (low, high): (f64, f64)| (sum < low + 1e-6, sum > high - 1e-6);
     let sum = |is_in: &dyn Fn(&(usize, usize)) -> bool| {
-        let inside = able.iter().filter(|share| is_in(&zones.of[&share.node.id]));
+        let inside = eligible.iter().filter(|share| is_in(&zones.of[&share.node.id]));
         inside.map(|share| share.ideal).sum::<f64>()
     };
     let datacenters: Vec<_> = (0..zones.datacenter_sizes.len())
@@ -258,12 +258,12 @@ pub(crate) fn check_fair(cluster: &Cluster, shares: &[Share]) -> usize {
     let racks: Vec<_> = (0..zones.racks.len())
         .map(|zone| tight(sum(&|of| of.1 == zone), bounds(&|counts| counts.1[zone])))
         .collect();
-    let total: f64 = able.iter().map(|share| share.ideal).sum();
-    let wanted = tablets * f64::from(cluster.factor.replica_count());
-    assert!((total - wanted).abs() < 1e-6 * wanted, "the shares total {total}, expected {wanted}");
+    let total: f64 = eligible.iter().map(|share| share.ideal).sum();
+    let expected = tablets * f64::from(cluster.factor.replica_count());
+    assert!((total - expected).abs() < 1e-6 * expected, "the shares total {total}, expected {expected}");
     let mut blocked = 0;
-    for empty in &able {
-        for full in &able {
+    for empty in &eligible {
+        for full in &eligible {
             let level = |share: &Share| share.ideal / f64::from(share.node.weight);
             if level(empty) + 1e-9 * level(full) >= level(full) {
                 continue;

@@ -23,7 +23,7 @@ const PROGRESS_BYTES: usize = 256 << 10;
 
 /// Tracks the memory of one connection's unsent responses.
 #[derive(Debug)]
-pub(crate) struct Responses {
+pub(crate) struct ResponseMemory {
     node: Arc<Gate>,
     connection: Arc<Gate>,
 }
@@ -35,10 +35,10 @@ pub(crate) struct Reservation {
     connection: Permit,
 }
 
-impl Responses {
-    pub(super) fn new(node: &Arc<Gate>) -> Arc<Responses> {
+impl ResponseMemory {
+    pub(super) fn new(node: &Arc<Gate>) -> Arc<ResponseMemory> {
         let (node, connection) = (Arc::clone(node), Gate::new(usize::MAX));
-        Arc::new(Responses { node, connection })
+        Arc::new(ResponseMemory { node, connection })
     }
 
     /// Reserves memory for the result of a read. Returns `None` if the node's response memory is
@@ -85,10 +85,10 @@ impl Reservation {
 }
 
 /// A client connection under admission control. Its requests carry its [`ResponseMemory`].
-pub(crate) struct Metered<C> {
+pub(crate) struct MeteredConnection<C> {
     inner: C,
     admission: Arc<Admission>,
-    responses: Arc<Responses>,
+    responses: Arc<ResponseMemory>,
     /// Bytes read since the connection's task last yielded.
     read_bytes: usize,
     /// Bytes written since `stalled_since`.
@@ -100,15 +100,15 @@ pub(crate) struct Metered<C> {
     _slot: Permit,
 }
 
-impl<C> Metered<C> {
+impl<C> MeteredConnection<C> {
     /// Wraps a new connection. Returns `None`, which closes it, if the node is at its connection
     /// limit.
     pub(crate) fn new(
         inner: C,
         admission: &Arc<Admission>,
         is_trusted: impl FnMut() -> bool + Send + 'static,
-    ) -> Option<Metered<C>> {
-        Some(Metered {
+    ) -> Option<MeteredConnection<C>> {
+        Some(MeteredConnection {
             _slot: admission.open_connection()?,
             inner,
             admission: Arc::clone(admission),
@@ -144,15 +144,15 @@ impl<C> Metered<C> {
     }
 }
 
-impl<C> Connected for Metered<C> {
-    type ConnectInfo = Arc<Responses>;
+impl<C> Connected for MeteredConnection<C> {
+    type ConnectInfo = Arc<ResponseMemory>;
 
-    fn connect_info(&self) -> Arc<Responses> {
+    fn connect_info(&self) -> Arc<ResponseMemory> {
         Arc::clone(&self.responses)
     }
 }
 
-impl<C: AsyncRead + Unpin> AsyncRead for Metered<C> {
+impl<C: AsyncRead + Unpin> AsyncRead for MeteredConnection<C> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -177,7 +177,7 @@ impl<C: AsyncRead + Unpin> AsyncRead for Metered<C> {
     }
 }
 
-impl<C: AsyncWrite + Unpin> AsyncWrite for Metered<C> {
+impl<C: AsyncWrite + Unpin> AsyncWrite for MeteredConnection<C> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,

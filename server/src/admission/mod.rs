@@ -18,7 +18,7 @@ mod connection;
 mod plan;
 mod window;
 
-pub(crate) use connection::{Metered, Reservation, Responses};
+pub(crate) use connection::{MeteredConnection, Reservation, ResponseMemory};
 pub(crate) use plan::MemoryPlan;
 pub(crate) use window::{Cost, Window, page_bytes};
 
@@ -46,7 +46,7 @@ impl MessagePools {
     }
 
     /// Returns the pool for a message of `bytes`.
-    pub(crate) fn of(&self, bytes: usize) -> &Arc<Gate> {
+    pub(crate) fn for_size(&self, bytes: usize) -> &Arc<Gate> {
         if bytes <= MEDIUM_BYTES_MAX { &self.medium } else { &self.large }
     }
 }
@@ -103,8 +103,8 @@ impl Admission {
     }
 
     /// Creates the response memory tracker for a new connection.
-    pub(crate) fn new_responses(&self) -> Arc<Responses> {
-        Responses::new(&self.responses)
+    pub(crate) fn new_responses(&self) -> Arc<ResponseMemory> {
+        ResponseMemory::new(&self.responses)
     }
 
     /// Counts a request or connection that was rejected because `limit` was reached.

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
-use treering_replication::engine::{Answer, Page, Refusal, VALUE_BYTES_MAX};
+use treering_replication::engine::{Response, Page, RequestError, VALUE_BYTES_MAX};
 
 /// The fixed cost of an operation.
 const OPERATION_BYTES: usize = 1 << 10;
@@ -94,9 +94,9 @@ impl Window {
     }
 
     /// Releases a finished operation's permit, and updates the throughput and size estimates.
-    pub(crate) fn complete(&self, cost: Cost, permit: Permit, answer: &Answer) {
+    pub(crate) fn complete(&self, cost: Cost, permit: Permit, response: &Response) {
         // Rejections are fast, but must not count as throughput.
-        if !matches!(answer, Answer::Refused(_)) {
+        if !matches!(response, Response::Refused(_)) {
             self.completed_bytes.fetch_add(self.bytes_of(cost), Relaxed);
         }
         drop(permit);
@@ -107,13 +107,13 @@ impl Window {
         };
         // Concurrent updates may overwrite each other, which an estimate tolerates.
         let old = estimate.load(Relaxed);
-        let new = match answer {
-            Answer::Read(page) => match page_bytes(page) {
+        let new = match response {
+            Response::Read(page) => match page_bytes(page) {
                 bytes if bytes > old => old.midpoint(bytes),
                 bytes => old - (old - bytes).div_ceil(8),
             },
             // The results in flight did not fit the replication layer's budget.
-            Answer::Refused(Refusal::Overloaded { .. }) => (2 * old + 1).min(VALUE_BYTES_MAX),
+            Response::Refused(RequestError::Overloaded { .. }) => (2 * old + 1).min(VALUE_BYTES_MAX),
             _ => old,
         };
         estimate.store(new, Relaxed);
@@ -152,22 +152,22 @@ mod tests {
     use treering_replication::engine::Receipt;
 
     #[test]
-    fn the_window_follows_throughput_and_ignores_rejections() {
+    fn window_follows_throughput_and_ignores_rejections() {
         let window = Window::new(64 << 20, Clock::start());
         let mut now = Duration::from_secs(1);
-        let mut limit_after = |bytes_per_second: usize, answer: Answer| {
+        let mut limit_after = |bytes_per_second: usize, response: Response| {
             for _ in 0..30 {
                 let cost = Cost::Write(bytes_per_second / 10 - OPERATION_BYTES);
-                window.complete(cost, window.gate.force(0), &answer);
+                window.complete(cost, window.gate.force(0), &response);
                 now += INTERVAL;
                 window.resize(now);
             }
             window.usage().1.div_ceil(1 << 20)
         };
-        let written = || Answer::Written(Receipt::default());
+        let written = || Response::Written(Receipt::default());
         assert_eq!(limit_after(100 << 20, written()), 20);
         assert_eq!(limit_after(1000 << 20, written()), 64);
-        let rejected = Answer::Refused(Refusal::Overloaded { retry_after_ms: 1 });
+        let rejected = Response::Refused(RequestError::Overloaded { retry_after_ms: 1 });
         assert_eq!(limit_after(1000 << 20, rejected), 2);
     }
 }

@@ -6,14 +6,14 @@ use treering_replication::engine::Now;
 /// A monotonic clock that starts at zero, together with the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    began: Instant,
+    origin: Instant,
 }
 
 impl Clock {
     /// Creates a clock whose monotonic time starts now.
     #[allow(clippy::disallowed_methods, reason = "this is the only module that reads the system clocks")]
     pub fn start() -> Clock {
-        Clock { began: Instant::now() }
+        Clock { origin: Instant::now() }
     }
 
     /// Returns the current monotonic and wall-clock times.
@@ -25,11 +25,11 @@ impl Clock {
 
     /// Converts a value of [`Clock::elapsed`] to a timer deadline, without reading the clock.
     pub fn at(&self, elapsed: Duration) -> tokio::time::Instant {
-        (self.began + elapsed).into()
+        (self.origin + elapsed).into()
     }
 
     /// Returns the monotonic time since [`Clock::start`].
     pub fn elapsed(&self) -> Duration {
-        self.began.elapsed()
+        self.origin.elapsed()
     }
 }

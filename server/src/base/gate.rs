@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_buffer_holds_its_permit_until_the_last_slice_is_dropped() {
+    fn buffer_holds_its_permit_until_the_last_slice_is_dropped() {
         let gate = Gate::new(100);
         let slice = attach(vec![0; 10], gate.force(10)).slice(..1);
         assert_eq!(gate.used(), 10);

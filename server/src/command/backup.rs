@@ -15,7 +15,7 @@ use treering_lsm::base::checksum;
 use treering_lsm::file::name::CURRENT;
 
 /// Writes an incoming backup to disk. Dropping it before `finish` removes the partial files.
-pub(super) struct Copy {
+pub(super) struct BackupWriter {
     directory: PathBuf,
     partial: PathBuf,
     /// The file being written: its path, its handle and the number of bytes written so far.
@@ -25,9 +25,9 @@ pub(super) struct Copy {
     progress: ProgressBar,
 }
 
-fn damaged(what: &str) -> Error {
+fn corrupt_backup(problem: &str) -> Error {
     Error::Refused(format!(
-        "the backup is incomplete or corrupt ({what}) and was discarded; run the backup again"
+        "the backup is incomplete or corrupt ({problem}) and was discarded; run the backup again"
     ))
 }
 
@@ -35,21 +35,21 @@ fn sync_directory(path: &Path) -> Result<()> {
     File::open(path).and_then(|directory| directory.sync_all()).map_err(Error::file(path))
 }
 
-impl Copy {
+impl BackupWriter {
     /// Creates `DIRECTORY.partial` with mode 0700. Fails if it or `directory` already exists.
-    pub(super) fn begin(directory: &Path, shows_progress: bool) -> Result<Copy> {
+    pub(super) fn create(directory: &Path, shows_progress: bool) -> Result<BackupWriter> {
         let directory = std::path::absolute(directory).map_err(Error::file(directory))?;
-        let taken = |path: &Path, advice: &str| {
+        let already_exists = |path: &Path, advice: &str| {
             Error::setting("directory", format!("{} already exists; {advice}", path.display()))
         };
         let name = directory.file_name().filter(|_| directory.symlink_metadata().is_err());
-        let mut name = name.ok_or_else(|| taken(&directory, "choose a new directory name"))?.to_owned();
+        let mut name = name.ok_or_else(|| already_exists(&directory, "choose a new directory name"))?.to_owned();
         name.push(".partial");
         let partial = directory.with_file_name(name);
         std::fs::DirBuilder::new().mode(0o700).create(&partial).map_err(|error| {
             match error.kind() {
                 ErrorKind::AlreadyExists => {
-                    taken(&partial, "remove it, unless another backup is writing to it")
+                    already_exists(&partial, "remove it, unless another backup is writing to it")
                 }
                 _ => Error::file(&partial)(error),
             }
@@ -57,29 +57,29 @@ impl Copy {
         let progress = if shows_progress { ProgressBar::new(0) } else { ProgressBar::hidden() };
         let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
         progress.set_style(style.expect("the progress template is valid"));
-        Ok(Copy { directory, partial, open: None, bytes: 0, total_bytes: 0, progress })
+        Ok(BackupWriter { directory, partial, open: None, bytes: 0, total_bytes: 0, progress })
     }
 
     /// Validates and writes the next chunk.
-    pub(super) fn add(&mut self, piece: &BackupResponse) -> Result<()> {
-        if Path::new(&piece.file).file_name() != Some(piece.file.as_ref()) {
-            return Err(damaged("invalid file name"));
+    pub(super) fn write_chunk(&mut self, chunk: &BackupResponse) -> Result<()> {
+        if Path::new(&chunk.file).file_name() != Some(chunk.file.as_ref()) {
+            return Err(corrupt_backup("invalid file name"));
         }
-        if checksum::extend(0, &piece.bytes) != piece.checksum {
-            return Err(damaged("checksum mismatch"));
+        if checksum::extend(0, &chunk.bytes) != chunk.checksum {
+            return Err(corrupt_backup("checksum mismatch"));
         }
-        let path = self.partial.join(&piece.file);
-        if piece.offset == 0 {
-            self.close()?;
+        let path = self.partial.join(&chunk.file);
+        if chunk.offset == 0 {
+            self.sync_open_file()?;
             let file = File::create_new(&path).map_err(Error::file(&path))?;
             self.open = Some((path.clone(), file, 0));
         }
-        let open = self.open.as_mut().filter(|open| open.0 == path && open.2 == piece.offset);
-        let (_, file, written) = open.ok_or_else(|| damaged("a chunk is missing"))?;
-        file.write_all(&piece.bytes).map_err(Error::file(&path))?;
-        *written += piece.bytes.len() as u64;
-        self.bytes += piece.bytes.len() as u64;
-        self.total_bytes = piece.total_bytes;
+        let open = self.open.as_mut().filter(|open| open.0 == path && open.2 == chunk.offset);
+        let (_, file, written) = open.ok_or_else(|| corrupt_backup("a chunk is missing"))?;
+        file.write_all(&chunk.bytes).map_err(Error::file(&path))?;
+        *written += chunk.bytes.len() as u64;
+        self.bytes += chunk.bytes.len() as u64;
+        self.total_bytes = chunk.total_bytes;
         self.progress.set_length(self.total_bytes);
         self.progress.set_position(self.bytes);
         Ok(())
@@ -88,23 +88,23 @@ impl Copy {
     /// Syncs the backup, durably renames it to its final name, and returns its size in bytes.
     pub(super) fn finish(mut self) -> Result<u64> {
         if self.bytes != self.total_bytes || !self.partial.join(CURRENT).exists() {
-            return Err(damaged("the stream ended early"));
+            return Err(corrupt_backup("the stream ended early"));
         }
-        self.close()?;
+        self.sync_open_file()?;
         sync_directory(&self.partial)?;
         std::fs::rename(&self.partial, &self.directory).map_err(Error::file(&self.directory))?;
         self.directory.parent().map_or(Ok(()), sync_directory)?;
         Ok(self.bytes)
     }
 
-    fn close(&mut self) -> Result<()> {
+    fn sync_open_file(&mut self) -> Result<()> {
         self.open
             .take()
             .map_or(Ok(()), |(path, file, _)| file.sync_all().map_err(Error::file(&path)))
     }
 }
 
-impl Drop for Copy {
+impl Drop for BackupWriter {
     fn drop(&mut self) {
         self.progress.finish_and_clear();
         // After `finish` the directory no longer exists. If the removal fails for another reason,
@@ -118,16 +118,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_kept_of_a_backup_that_is_not_whole() {
+    fn incomplete_or_corrupt_backup_is_discarded() {
         let piece = |file: &str, offset| {
             let (file, checksum) = (file.to_owned(), checksum::extend(0, b"ab"));
             BackupResponse { file, offset, bytes: "ab".into(), checksum, total_bytes: 6 }
         };
         let parent = tempfile::tempdir().unwrap();
         let receive = |second: Option<BackupResponse>| {
-            let mut copy = Copy::begin(&parent.path().join("copy"), false)?;
+            let mut copy = BackupWriter::create(&parent.path().join("copy"), false)?;
             let pieces = [Some(piece("table", 0)), second, Some(piece(CURRENT, 0))];
-            pieces.iter().flatten().try_for_each(|piece| copy.add(piece))?;
+            pieces.iter().flatten().try_for_each(|piece| copy.write_chunk(piece))?;
             copy.finish()
         };
         let flipped = BackupResponse { bytes: "ac".into(), ..piece("table", 2) };

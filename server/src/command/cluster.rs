@@ -5,10 +5,10 @@
 //! is the preferred one. The older name stays the primary one in clap, because the release
 //! compatibility tests find commands by their primary name in `--help`.
 
-use super::compare::Compared;
+use super::compare::Comparison;
 use super::exit::{Exit, Result};
 use super::target::{Effect, Target, failure};
-use super::{backup, draw, keyspaces, output};
+use super::{backup, render, keyspaces, output};
 use crate::base::error::Error;
 use crate::base::wire::v1::admin_client::AdminClient;
 use crate::base::wire::v1::{
@@ -25,11 +25,11 @@ use std::time::Duration;
 use tonic::transport::Channel;
 
 /// The polling interval of `compare --wait`.
-const COMPARE_PAUSE: Duration = Duration::from_millis(500);
+const COMPARE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The administration commands.
 #[derive(Debug, Subcommand)]
-pub(super) enum ClusterCall {
+pub(super) enum ClusterCommand {
     /// Show the state of the cluster, its nodes and its keyspaces
     ///
     /// "state" is up, draining, drained, DEGRADED or DOWN. A DEGRADED node has a storage fault or a
@@ -66,10 +66,10 @@ pub(super) enum ClusterCall {
     },
     /// List, create, change and drop keyspaces
     #[command(subcommand)]
-    Keyspace(KeyspaceCall),
+    Keyspace(KeyspaceCommand),
     /// Drain, remove and reconfigure nodes
     #[command(subcommand)]
-    Node(NodeCall),
+    Node(NodeCommand),
     /// Create a checkpoint of one node's database on its own disk
     ///
     /// The checkpoint is created in `checkpoints/NAME` in the node's data directory, and its path
@@ -96,7 +96,7 @@ pub(super) enum ClusterCall {
 
 /// The subcommands of `treering keyspace`.
 #[derive(Debug, Subcommand)]
-pub(super) enum KeyspaceCall {
+pub(super) enum KeyspaceCommand {
     /// List the keyspaces and their settings
     List {
         #[command(flatten)]
@@ -151,7 +151,7 @@ pub(super) enum KeyspaceCall {
 
 /// The subcommands of `treering node`.
 #[derive(Debug, Subcommand)]
-pub(super) enum NodeCall {
+pub(super) enum NodeCommand {
     /// Set the weight of a node, which determines its share of the data
     ///
     /// Tablets are rebalanced in the background. `treering status` shows the progress.
@@ -242,14 +242,14 @@ fn factor(text: &str) -> Result<(u32, HashMap<String, u32>)> {
     if let Ok(replicas) = text.parse() {
         return Ok((replicas, HashMap::new()));
     }
-    let each = text.split(',').map(|part| {
+    let per_datacenter = text.split(',').map(|part| {
         let (name, count) = part.split_once('=')?;
         Some((name.trim().to_owned(), count.trim().parse().ok()?))
     });
-    let each: Option<HashMap<String, u32>> = each.collect();
+    let per_datacenter: Option<HashMap<String, u32>> = per_datacenter.collect();
     let detail =
         || format!("invalid value {text:?}; use a number, or one per datacenter as in dc1=3,dc2=2");
-    Ok((0, each.ok_or_else(|| Error::setting("replication-factor", detail()))?))
+    Ok((0, per_datacenter.ok_or_else(|| Error::setting("replication-factor", detail()))?))
 }
 
 /// Calls a method of the admin service that must not be sent twice, and returns its response.
@@ -260,34 +260,34 @@ macro_rules! call {
     }};
 }
 
-impl ClusterCall {
+impl ClusterCommand {
     /// Runs the command and prints its result.
     pub(super) async fn run(self) -> Result<()> {
         match self {
-            ClusterCall::Status { target, wait } => {
+            ClusterCommand::Status { target, wait } => {
                 let status = status(&target, wait, false).await?;
                 match target.json {
-                    true => output::print_json(&draw::json(&status))?,
-                    false => output::print(draw::status(&status))?,
+                    true => output::print_json(&render::json(&status))?,
+                    false => output::print(render::status(&status))?,
                 }
             }
-            ClusterCall::Compare { target, wait } => loop {
-                let compared = Compared::of(&status(&target, wait, true).await?);
-                if !wait || compared.is_equal() {
+            ClusterCommand::Compare { target, wait } => loop {
+                let comparison = Comparison::of(&status(&target, wait, true).await?);
+                if !wait || comparison.is_equal() {
                     match target.json {
-                        true => output::print_json(&compared.json())?,
-                        false => output::print(&compared)?,
+                        true => output::print_json(&comparison.json())?,
+                        false => output::print(&comparison)?,
                     }
-                    return match compared.is_equal() {
+                    return match comparison.is_equal() {
                         true => Ok(()),
                         false => Err(Exit::Negative.with(
                             "some replicas differ or are unreachable; anti-entropy repair fixes differences once all nodes are up (use --wait to wait for it)",
                         )),
                     };
                 }
-                tokio::time::sleep(COMPARE_PAUSE).await;
+                tokio::time::sleep(COMPARE_POLL_INTERVAL).await;
             },
-            ClusterCall::Ring { target, keyspace } => {
+            ClusterCommand::Ring { target, keyspace } => {
                 let status = status(&target, false, false).await?;
                 let found = status.keyspaces.iter().find(|it| it.name == keyspace);
                 let found = found.ok_or_else(|| {
@@ -295,37 +295,37 @@ impl ClusterCall {
                     Exit::Failed.with(format!("keyspace {keyspace:?} does not exist; the keyspaces are {names:?}"))
                 })?;
                 match target.json {
-                    true => output::print_json(&draw::keyspace_json(found))?,
-                    false => output::print(draw::ring(&status, found))?,
+                    true => output::print_json(&render::keyspace_json(found))?,
+                    false => output::print(render::ring(&status, found))?,
                 }
             }
-            ClusterCall::Keyspace(call) => call.run().await?,
-            ClusterCall::Node(call) => call.run().await?,
-            ClusterCall::Backup { target, directory } => {
+            ClusterCommand::Keyspace(call) => call.run().await?,
+            ClusterCommand::Node(call) => call.run().await?,
+            ClusterCommand::Backup { target, directory } => {
                 target.require_one_node("backup")?;
-                let mut copy = backup::Copy::begin(&directory, !target.json)?;
-                let mut pieces = call!(target, backup, BackupRequest {});
-                while let Some(piece) =
-                    pieces.message().await.map_err(|it| failure(&it, Effect::Read))?
+                let mut writer = backup::BackupWriter::create(&directory, !target.json)?;
+                let mut chunks = call!(target, backup, BackupRequest {});
+                while let Some(chunk) =
+                    chunks.message().await.map_err(|it| failure(&it, Effect::Read))?
                 {
                     // Write on a blocking thread, so that a slow disk does not keep this thread
                     // from responding to the node's keepalive pings.
-                    let adding =
-                        tokio::task::spawn_blocking(move || copy.add(&piece).map(|()| copy));
-                    copy = adding.await.map_err(|error| Error::Refused(error.to_string()))??;
+                    let write =
+                        tokio::task::spawn_blocking(move || writer.write_chunk(&chunk).map(|()| writer));
+                    writer = write.await.map_err(|error| Error::Refused(error.to_string()))??;
                 }
-                let (bytes, path) = (copy.finish()?, directory.display().to_string());
+                let (bytes, path) = (writer.finish()?, directory.display().to_string());
                 match target.json {
                     true => output::print_json(&json!({"path": path, "bytes": bytes}))?,
                     false => output::print_line(&format!("{path}: {}", HumanBytes(bytes)))?,
                 }
             }
-            ClusterCall::Checkpoint { target, name } => {
+            ClusterCommand::Checkpoint { target, name } => {
                 target.require_one_node("checkpoint")?;
-                let made = call!(target, checkpoint, CheckpointRequest { name });
+                let checkpoint = call!(target, checkpoint, CheckpointRequest { name });
                 match target.json {
-                    true => output::print_json(&json!({"path": made.path}))?,
-                    false => output::print_line(&made.path)?,
+                    true => output::print_json(&json!({"path": checkpoint.path}))?,
+                    false => output::print_line(&checkpoint.path)?,
                 }
             }
         }
@@ -333,10 +333,10 @@ impl ClusterCall {
     }
 }
 
-impl KeyspaceCall {
+impl KeyspaceCommand {
     async fn run(self) -> Result<()> {
         match self {
-            KeyspaceCall::List { target } => {
+            KeyspaceCommand::List { target } => {
                 let mut list = status(&target, false, false).await?.keyspaces;
                 list.sort_by(|one, other| one.name.cmp(&other.name));
                 match target.json {
@@ -344,7 +344,7 @@ impl KeyspaceCall {
                     false => output::print(keyspaces::table(&list))?,
                 }
             }
-            KeyspaceCall::Create {
+            KeyspaceCommand::Create {
                 target,
                 name,
                 factor: text,
@@ -364,10 +364,10 @@ impl KeyspaceCall {
                 };
                 call!(target, create_keyspace, request);
             }
-            KeyspaceCall::Drop { target, name } => {
+            KeyspaceCommand::Drop { target, name } => {
                 call!(target, drop_keyspace, DropKeyspaceRequest { name });
             }
-            KeyspaceCall::SetReplicationFactor { target, name, factor: text } => {
+            KeyspaceCommand::SetReplicationFactor { target, name, factor: text } => {
                 let (replicas, datacenters) = factor(&text)?;
                 call!(target, set_factor, SetFactorRequest { name, replicas, datacenters });
             }
@@ -376,19 +376,19 @@ impl KeyspaceCall {
     }
 }
 
-impl NodeCall {
+impl NodeCommand {
     async fn run(self) -> Result<()> {
         match self {
-            NodeCall::SetWeight { target, id, weight } => {
+            NodeCommand::SetWeight { target, id, weight } => {
                 let request = ChangeNodeRequest { id, weight: Some(weight), ..Default::default() };
                 call!(target, change_node, request);
             }
-            NodeCall::SetLocation { target, id, datacenter, rack } => {
+            NodeCommand::SetLocation { target, id, datacenter, rack } => {
                 let request =
                     ChangeNodeRequest { id, datacenter, rack, ..ChangeNodeRequest::default() };
                 call!(target, change_node, request);
             }
-            NodeCall::Drain { target, id } => {
+            NodeCommand::Drain { target, id } => {
                 let request = ChangeNodeRequest { id, weight: Some(0), ..Default::default() };
                 call!(target, change_node, request);
                 if !target.json {
@@ -397,10 +397,10 @@ impl NodeCall {
                     ))?;
                 }
             }
-            NodeCall::Remove { target, id, dead } => {
+            NodeCommand::Remove { target, id, dead } => {
                 call!(target, remove_node, RemoveNodeRequest { id, is_dead: dead });
             }
-            NodeCall::StopRebalancing { target } => {
+            NodeCommand::StopRebalancing { target } => {
                 call!(target, stop_moves, StopMovesRequest {});
             }
         }

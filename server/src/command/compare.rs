@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use std::fmt;
 
 /// The maximum number of tablets that the text output lists for one keyspace.
-const NAMED_COUNT_MAX: usize = 8;
+const LISTED_TABLET_COUNT_MAX: usize = 8;
 
 /// A tablet whose replicas differ, or did not all report a root.
 struct Difference {
@@ -18,7 +18,7 @@ struct Difference {
 
 impl Difference {
     /// Returns true if the reported roots differ, and false if roots are only missing.
-    fn is_certain(&self) -> bool {
+    fn has_mismatch(&self) -> bool {
         self.groups.iter().filter(|(root, _)| root.is_some()).count() > 1
     }
 
@@ -30,21 +30,21 @@ impl Difference {
     }
 }
 
-struct Keyspace {
+struct KeyspaceComparison {
     name: String,
     tablet_count: usize,
     differences: Vec<Difference>,
 }
 
 /// The result of the comparison, for each keyspace.
-pub(super) struct Compared(Vec<Keyspace>);
+pub(super) struct Comparison(Vec<KeyspaceComparison>);
 
-impl Compared {
+impl Comparison {
     /// Compares the roots in `status`. Skips keyspaces whose replication engine has no Merkle
     /// trees.
-    pub(super) fn of(status: &StatusResponse) -> Compared {
+    pub(super) fn of(status: &StatusResponse) -> Comparison {
         let keyspaces = status.keyspaces.iter().filter(|keyspace| keyspace.engine == "quorum");
-        Compared(keyspaces.map(|keyspace| Keyspace::of(status, keyspace)).collect())
+        Comparison(keyspaces.map(|keyspace| KeyspaceComparison::of(status, keyspace)).collect())
     }
 
     pub(super) fn is_equal(&self) -> bool {
@@ -53,9 +53,9 @@ impl Compared {
 
     pub(super) fn json(&self) -> Value {
         let keyspaces = self.0.iter().map(|keyspace| {
-            let list = |is_certain| -> Vec<Value> {
+            let list = |has_mismatch| -> Vec<Value> {
                 let differences = keyspace.differences.iter();
-                differences.filter(|it| it.is_certain() == is_certain).map(Difference::json).collect()
+                differences.filter(|it| it.has_mismatch() == has_mismatch).map(Difference::json).collect()
             };
             let (name, tablets) = (&keyspace.name, keyspace.tablet_count);
             json!({ "keyspace": name, "tablets": tablets, "differ": list(true), "silent": list(false) })
@@ -64,8 +64,8 @@ impl Compared {
     }
 }
 
-impl Keyspace {
-    fn of(status: &StatusResponse, keyspace: &KeyspaceStatus) -> Keyspace {
+impl KeyspaceComparison {
+    fn of(status: &StatusResponse, keyspace: &KeyspaceStatus) -> KeyspaceComparison {
         let root = |node: u64, tablet: usize| {
             let node = status.nodes.iter().find(|it| it.id == node)?;
             let roots = node.roots.iter().find(|roots| roots.keyspace == keyspace.name)?;
@@ -83,7 +83,7 @@ impl Keyspace {
             let is_equal = matches!(&groups[..], [] | [(Some(_), _)]);
             (!is_equal).then_some(Difference { tablet, groups })
         });
-        Keyspace {
+        KeyspaceComparison {
             name: keyspace.name.clone(),
             tablet_count: keyspace.tablets.len(),
             differences: differences.collect(),
@@ -91,31 +91,31 @@ impl Keyspace {
     }
 }
 
-impl fmt::Display for Compared {
+impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Keyspace { name, tablet_count, differences } in &self.0 {
+        for KeyspaceComparison { name, tablet_count, differences } in &self.0 {
             let name = escape(name);
             if differences.is_empty() {
                 writeln!(f, "{name}: the replicas of all {tablet_count} tablets are equal")?;
                 continue;
             }
-            let differ_count = differences.iter().filter(|it| it.is_certain()).count();
+            let differ_count = differences.iter().filter(|it| it.has_mismatch()).count();
             write!(f, "{name}: {differ_count} of {tablet_count} tablets differ")?;
             match differences.len() - differ_count {
                 0 => writeln!(f)?,
                 count => writeln!(f, ", and {count} have an unreachable replica")?,
             }
-            for Difference { tablet, groups } in differences.iter().take(NAMED_COUNT_MAX) {
+            for Difference { tablet, groups } in differences.iter().take(LISTED_TABLET_COUNT_MAX) {
                 let groups = groups.iter().map(|(root, nodes)| {
                     let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
-                    let silent = if root.is_none() { " (unreachable)" } else { "" };
-                    format!("{}{silent}", nodes.join(", "))
+                    let suffix = if root.is_none() { " (unreachable)" } else { "" };
+                    format!("{}{suffix}", nodes.join(", "))
                 });
                 let groups: Vec<String> = groups.collect();
                 writeln!(f, "  tablet {tablet:>5}: nodes {}", groups.join(" vs. "))?;
             }
-            if differences.len() > NAMED_COUNT_MAX {
-                writeln!(f, "  and {} more", differences.len() - NAMED_COUNT_MAX)?;
+            if differences.len() > LISTED_TABLET_COUNT_MAX {
+                writeln!(f, "  and {} more", differences.len() - LISTED_TABLET_COUNT_MAX)?;
             }
         }
         Ok(())

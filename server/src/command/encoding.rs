@@ -63,7 +63,7 @@ impl Encoding {
     }
 
     /// Returns a JSON member: `name` with text, or `{name}_hex` for hexadecimal and invalid UTF-8.
-    pub(super) fn member(self, name: &str, bytes: &[u8]) -> (String, serde_json::Value) {
+    pub(super) fn json_field(self, name: &str, bytes: &[u8]) -> (String, serde_json::Value) {
         match (self, std::str::from_utf8(bytes)) {
             (Encoding::Text, Ok(text)) => (name.to_owned(), text.into()),
             _ => (format!("{name}_hex"), hex::encode(bytes).into()),
@@ -84,8 +84,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_document_loses_no_byte_of_a_value() {
-        let member = |bytes: &[u8]| Encoding::Text.member("value", bytes);
+    fn json_uses_hex_for_invalid_utf8() {
+        let member = |bytes: &[u8]| Encoding::Text.json_field("value", bytes);
         assert_eq!(member(b"Eibe"), ("value".to_owned(), "Eibe".into()));
         assert_eq!(member(b"\xff\x00"), ("value_hex".to_owned(), "ff00".into()));
     }

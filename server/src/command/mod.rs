@@ -3,10 +3,10 @@
 //! Doc comments on the clap types in this module and its children are the text of `--help`.
 
 mod backup;
-mod calls;
+mod kv;
 mod cluster;
 mod compare;
-mod draw;
+mod render;
 mod encoding;
 mod exit;
 mod keyspaces;
@@ -18,7 +18,7 @@ mod target;
 use crate::base::error::Error;
 use crate::base::text::escape_message;
 use crate::serve;
-use crate::settings::{Given, Settings, available_memory_bytes};
+use crate::settings::{PartialSettings, Settings, available_memory_bytes};
 use clap::{Args, Parser, Subcommand};
 use exit::{Exit, Failure, Result};
 use std::path::PathBuf;
@@ -64,9 +64,9 @@ enum Command {
         rights: String,
     },
     #[command(flatten)]
-    Call(calls::Call),
+    Call(kv::KvCommand),
     #[command(flatten)]
-    Cluster(cluster::ClusterCall),
+    Cluster(cluster::ClusterCommand),
 }
 
 #[derive(Args, Debug)]
@@ -76,12 +76,12 @@ struct Serve {
     #[arg(long, env = "TREERING_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
-    given: Given,
+    given: PartialSettings,
 }
 
 impl Serve {
     fn settings(self) -> Result<Settings> {
-        let file = self.config.map(|path| Given::read(&path)).transpose()?;
+        let file = self.config.map(|path| PartialSettings::read(&path)).transpose()?;
         Ok(self.given.or(file.unwrap_or_default()).complete()?)
     }
 }
@@ -97,9 +97,9 @@ impl Program {
                 _ => Exit::Negative.with(failure.message),
             }),
             Some(Command::Config(serve)) => print_config(serve),
-            Some(Command::Token { name, rights }) => make_token(&name, &rights),
-            Some(Command::Call(call)) => wait_for(call.run()),
-            Some(Command::Cluster(call)) => wait_for(call.run()),
+            Some(Command::Token { name, rights }) => generate_token(&name, &rights),
+            Some(Command::Call(call)) => block_on(call.run()),
+            Some(Command::Cluster(call)) => block_on(call.run()),
         };
         match done {
             Ok(()) => ExitCode::SUCCESS,
@@ -117,8 +117,8 @@ fn print_config(serve: Serve) -> Result<()> {
     output::print(text.map_err(|error| Error::setting("config", error.to_string()))?)
 }
 
-fn make_token(name: &str, rights: &str) -> Result<()> {
-    let parts = [crate::node::identity::draw()?, crate::node::identity::draw()?];
+fn generate_token(name: &str, rights: &str) -> Result<()> {
+    let parts = [crate::node::identity::random_id()?, crate::node::identity::random_id()?];
     let token: String = parts.iter().map(|part| format!("{part:016x}")).collect();
     output::note(&format!("token secret (shown only once): {token}"));
     // An escaped JSON string is also a TOML string, on one line and without control characters.
@@ -131,7 +131,7 @@ fn make_token(name: &str, rights: &str) -> Result<()> {
 }
 
 /// Runs a future to completion on the current thread.
-fn wait_for<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Error::Refused(format!("cannot start the async runtime: {error}")))?;
     runtime.block_on(work)
@@ -153,7 +153,7 @@ fn run(serve: Serve) -> Result<()> {
             tracing::warn!("{}", failure.message);
         }
     });
-    wait_for(async { Ok(serving.await?) })
+    block_on(async { Ok(serving.await?) })
 }
 
 /// Raises the soft limit on open files, from which the storage engine sizes its table cache, and

@@ -20,7 +20,7 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Alarm {
     times: Mutex<Times>,
-    sooner: Notify,
+    wake_early: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ struct Times {
     /// When the state machine's earliest timer is due.
     due: Duration,
     /// When the task's current sleep ends. Zero once the task has been notified.
-    waking: Duration,
+    wakes_at: Duration,
 }
 
 impl Alarm {
@@ -36,23 +36,23 @@ impl Alarm {
     pub(super) fn set(&self, due_us: Option<u64>) {
         let mut times = self.times.lock();
         times.due = due_us.map_or(Duration::MAX, Duration::from_micros);
-        if times.due < times.waking.saturating_sub(SLACK) {
-            times.waking = Duration::ZERO;
+        if times.due < times.wakes_at.saturating_sub(SLACK) {
+            times.wakes_at = Duration::ZERO;
             drop(times);
-            self.sooner.notify_one();
+            self.wake_early.notify_one();
         }
     }
 
     /// Sleeps until a timer is due. May return early. Only one task may wait at a time.
     pub(super) async fn wait(&self, now: Duration) {
-        let _woken_or_due = tokio::time::timeout(self.plan(now), self.sooner.notified()).await;
+        let _woken_or_due = tokio::time::timeout(self.schedule_sleep(now), self.wake_early.notified()).await;
     }
 
     /// Returns how long to sleep, and records when that sleep ends.
-    fn plan(&self, now: Duration) -> Duration {
+    fn schedule_sleep(&self, now: Duration) -> Duration {
         let mut times = self.times.lock();
         let sleep = times.due.saturating_sub(now).clamp(SLEEP_MIN, SLEEP_MAX);
-        times.waking = now + sleep;
+        times.wakes_at = now + sleep;
         sleep
     }
 }
@@ -63,16 +63,16 @@ mod tests {
     use std::pin::pin;
 
     #[test]
-    fn the_sleeper_is_woken_once_and_only_for_a_timer_that_it_would_miss() {
+    fn wakes_once_and_only_for_a_timer_it_would_miss() {
         let alarm = Alarm::default();
         let wakes = |due_ms: Option<u64>| {
             alarm.set(due_ms.map(|ms| ms * 1000));
-            pin!(alarm.sooner.notified()).enable()
+            pin!(alarm.wake_early.notified()).enable()
         };
         assert!(!wakes(Some(150)));
-        assert_eq!(alarm.plan(Duration::from_millis(50)), Duration::from_millis(100));
+        assert_eq!(alarm.schedule_sleep(Duration::from_millis(50)), Duration::from_millis(100));
         assert_eq!([None, Some(145), Some(70), Some(60)].map(wakes), [false, false, true, false]);
-        assert_eq!(alarm.plan(Duration::from_millis(55)), Duration::from_millis(5));
-        assert_eq!(alarm.plan(Duration::from_millis(65)), SLEEP_MIN);
+        assert_eq!(alarm.schedule_sleep(Duration::from_millis(55)), Duration::from_millis(5));
+        assert_eq!(alarm.schedule_sleep(Duration::from_millis(65)), SLEEP_MIN);
     }
 }

@@ -78,7 +78,7 @@ impl Driver {
     /// Returns how many milliseconds the wall clocks of this node and of its reachable peers are
     /// ahead of the cluster time (negative: behind). Empty while the cluster time is unknown.
     pub fn clock_skews_ms(&self) -> BTreeMap<NodeId, i64> {
-        self.look(|node| {
+        self.inspect(|node| {
             let (now, peers) = (self.clock.now(), node.peers());
             let skew_ms = |id| match id == node.id() {
                 true => peers.own_clock_skew_ms(now.steady_us, now.wall_ms()),

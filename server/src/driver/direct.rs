@@ -8,7 +8,7 @@ use super::Driver;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::engine::Level;
 use treering_replication::store::{Key, Table};
-use treering_replication::version::Glance;
+use treering_replication::version::RecordView;
 
 /// Maximum size of a record that is read directly. A direct read copies the record, so larger
 /// records go through the state machine, which passes them on without copying.
@@ -36,33 +36,33 @@ impl Driver {
         &self,
         keyspace: KeyspaceId,
         gets: impl ExactSizeIterator<Item = Get<'a>>,
-        mut answer: impl FnMut(usize, &Glance<'_>),
+        mut on_result: impl FnMut(usize, &RecordView<'_>),
     ) {
         let Some(reads) = self.direct_reads.read().get(&keyspace).cloned() else { return };
-        let mut stored = Vec::with_capacity(KEY_BYTES * gets.len());
-        let mut begun = Vec::with_capacity(gets.len());
-        for (at, Get { key, sort, level }) in gets.enumerate() {
-            let start = stored.len();
-            let key = Key::put(key, sort, &mut stored).ok();
-            match key.and_then(|()| reads.begin(&stored[start..], level)) {
-                Some(word) => begun.push((start..stored.len(), at, level, word)),
-                None => stored.truncate(start),
+        let mut key_buffer = Vec::with_capacity(KEY_BYTES * gets.len());
+        let mut started = Vec::with_capacity(gets.len());
+        for (index, Get { key, sort, level }) in gets.enumerate() {
+            let start = key_buffer.len();
+            let key = Key::put(key, sort, &mut key_buffer).ok();
+            match key.and_then(|()| reads.begin(&key_buffer[start..], level)) {
+                Some(token) => started.push((start..key_buffer.len(), index, level, token)),
+                None => key_buffer.truncate(start),
             }
         }
-        if begun.is_empty() {
+        if started.is_empty() {
             return;
         }
         let now_ms = self.cluster_time_ms();
-        let keys: Vec<&[u8]> = begun.iter().map(|(key, ..)| &stored[key.clone()]).collect();
-        self.store.visit_cached(Table::Records(keyspace), &keys, |place, record| {
-            let (_, at, level, word) = begun[place];
+        let keys: Vec<&[u8]> = started.iter().map(|(key, ..)| &key_buffer[key.clone()]).collect();
+        self.store.visit_cached(Table::Records(keyspace), &keys, |position, record| {
+            let (_, index, level, token) = started[position];
             if record.is_none_or(|record| record.len() <= DIRECT_BYTES_MAX)
-                && let Some(glance) = &reads.end(word, keys[place], level, record, now_ms.unwrap_or(0))
+                && let Some(view) = &reads.end(token, keys[position], level, record, now_ms.unwrap_or(0))
                 // If the cluster time is unknown, a value with a TTL is left to the state machine,
                 // which delays the read until the time is known.
-                && (now_ms.is_some() || glance.expires.is_none())
+                && (now_ms.is_some() || view.expires.is_none())
             {
-                answer(at, glance);
+                on_result(index, view);
             }
         });
     }

@@ -18,22 +18,22 @@ const WAITING_BYTES_MAX: usize = 8 << 20;
 /// Smaller results are not counted: the in-flight window bounds their number.
 const COUNTED_BYTES_MIN: usize = 16 << 10;
 
-type Stored = Result<Reply, StoreError>;
+type StoreResult = Result<Reply, StoreError>;
 
 /// Passes the results of asynchronous store calls to the state machine.
 #[derive(Clone)]
-pub(super) struct Results {
+pub(super) struct ResultSink {
     driver: Weak<Driver>,
     waiting: Arc<Gate>,
 }
 
-impl Results {
-    pub(super) fn new(driver: Weak<Driver>) -> Results {
-        Results { driver, waiting: Gate::new(WAITING_BYTES_MAX) }
+impl ResultSink {
+    pub(super) fn new(driver: Weak<Driver>) -> ResultSink {
+        ResultSink { driver, waiting: Gate::new(WAITING_BYTES_MAX) }
     }
 
     /// Waits until another result may be read.
-    pub(super) async fn room(&self) {
+    pub(super) async fn await_capacity(&self) {
         self.waiting.acquire(0).await;
     }
 
@@ -41,10 +41,10 @@ impl Results {
     pub(super) async fn read(
         self,
         ticket: Ticket,
-        mut read: Pin<Box<dyn Future<Output = Stored> + Send>>,
+        mut read: Pin<Box<dyn Future<Output = StoreResult> + Send>>,
     ) {
         loop {
-            self.room().await;
+            self.await_capacity().await;
             // Polls once. The next wake-up leads back to the check above.
             let mut is_polled = false;
             let polled = poll_fn(|context| match std::mem::replace(&mut is_polled, true) {
@@ -57,14 +57,14 @@ impl Results {
         }
     }
 
-    pub(super) fn deliver(&self, ticket: Ticket, reply: Stored) {
+    pub(super) fn deliver(&self, ticket: Ticket, reply: StoreResult) {
         let Some(driver) = self.driver.upgrade() else { return };
-        let permit = self.count(&reply);
+        let permit = self.reserve(&reply);
         let event = Input::Event(Event::Stored { ticket, reply });
         driver.submit([event].into_iter().chain(permit.map(Input::Release)));
     }
 
-    fn count(&self, reply: &Stored) -> Option<Permit> {
+    fn reserve(&self, reply: &StoreResult) -> Option<Permit> {
         let bytes = match reply {
             Ok(Reply::Values(values)) => values.iter().flatten().map(|it| it.len()).sum(),
             Ok(Reply::Page { entries, .. }) => {

@@ -15,7 +15,7 @@ use treering_replication::node::Event;
 use treering_replication::store::{Call, Store};
 
 /// The longest time that a sync waits for more writes to join its group.
-const GATHER_MAX: Duration = Duration::from_millis(1);
+const GROUP_WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// Syncs the writes received from `unsynced` and reports their completion, until the driver is
 /// dropped.
@@ -23,10 +23,10 @@ pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Vec<Ticket>>) {
     let mut last_counts = [0; 2];
     while let Ok(mut tickets) = unsynced.recv() {
         let Some(driver) = driver.upgrade() else { return };
-        let until = driver.clock.elapsed() + GATHER_MAX;
-        let wanted_count = last_counts[0].max(last_counts[1]) / 2;
-        while tickets.len() < wanted_count
-            && let Ok(more) = unsynced.recv_timeout(until.saturating_sub(driver.clock.elapsed()))
+        let deadline = driver.clock.elapsed() + GROUP_WAIT_MAX;
+        let target_count = last_counts[0].max(last_counts[1]) / 2;
+        while tickets.len() < target_count
+            && let Ok(more) = unsynced.recv_timeout(deadline.saturating_sub(driver.clock.elapsed()))
         {
             tickets.extend(more);
         }

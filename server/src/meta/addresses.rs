@@ -19,36 +19,36 @@ pub(super) struct Addresses {
     /// Holds the addresses committed to the metadata log.
     state: watch::Receiver<Arc<MetaState>>,
     /// Addresses received from other nodes.
-    told: Mutex<BTreeMap<NodeId, Address>>,
+    gossiped: Mutex<BTreeMap<NodeId, Address>>,
 }
 
 impl Addresses {
     pub(super) fn new(state: watch::Receiver<Arc<MetaState>>) -> Addresses {
-        Addresses { state, told: Mutex::default() }
+        Addresses { state, gossiped: Mutex::default() }
     }
 
     /// Records a gossiped address, unless one with the same or a higher version was already
     /// received.
     pub(super) fn learn(&self, node: NodeId, address: Address) {
-        let mut told = self.told.lock();
-        if told.get(&node).is_none_or(|known| known.moves < address.moves) {
-            told.insert(node, address);
+        let mut gossiped = self.gossiped.lock();
+        if gossiped.get(&node).is_none_or(|known| known.moves < address.moves) {
+            gossiped.insert(node, address);
         }
     }
 
     /// Returns the newest known address of `node`.
-    pub(super) fn of(&self, node: NodeId) -> Option<Address> {
+    pub(super) fn get(&self, node: NodeId) -> Option<Address> {
         let logged = self.state.borrow().addresses.get(&node).cloned();
-        let told = self.told.lock().get(&node).cloned();
+        let gossiped = self.gossiped.lock().get(&node).cloned();
         // On equal versions the log wins, so that all nodes converge on the same address.
-        told.into_iter().chain(logged).max_by_key(|address| address.moves)
+        gossiped.into_iter().chain(logged).max_by_key(|address| address.moves)
     }
 
     /// Returns the addresses of all nodes, including nodes that are known only from gossip.
     pub(super) fn all(&self) -> BTreeMap<NodeId, Address> {
         let mut nodes: Vec<NodeId> = self.state.borrow().addresses.keys().copied().collect();
-        nodes.extend(self.told.lock().keys());
-        nodes.into_iter().filter_map(|node| Some((node, self.of(node)?))).collect()
+        nodes.extend(self.gossiped.lock().keys());
+        nodes.into_iter().filter_map(|node| Some((node, self.get(node)?))).collect()
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use treering_replication::base::ids::{Epoch, NodeId};
 
 /// How long a node delays its response to a `Hello` that waits for an epoch.
-const HOLD: Duration = Duration::from_secs(1);
+const EPOCH_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A node that does not respond within this time is treated as down. It allows for
 /// [`EPOCH_WAIT_MAX`], a TLS handshake and the request at round trips of 500 ms.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,7 +32,7 @@ impl Meta {
     pub(crate) async fn await_served(&self, epoch: Epoch) -> Epoch {
         let mut served = self.served.subscribe();
         // On a timeout the caller sees the older epoch.
-        let _ = timeout(HOLD, served.wait_for(|it| it.is_none_or(|it| it >= epoch))).await;
+        let _ = timeout(EPOCH_WAIT_MAX, served.wait_for(|it| it.is_none_or(|it| it >= epoch))).await;
         let served = *served.borrow();
         served.unwrap_or_else(|| self.state().cluster.epoch())
     }
@@ -64,8 +64,8 @@ async fn await_node(peers: Arc<Peers>, node: NodeId, epoch: Epoch) {
 }
 
 /// Returns the epoch that `node` serves after a short wait for `target`, or `None` if it is down.
-async fn served_epoch(peers: &Peers, node: NodeId, wanted: Epoch) -> Option<Epoch> {
-    let request = HelloRequest { await_epoch: wanted.0, ..HelloRequest::default() };
+async fn served_epoch(peers: &Peers, node: NodeId, target: Epoch) -> Option<Epoch> {
+    let request = HelloRequest { await_epoch: target.0, ..HelloRequest::default() };
     let call = peers.call(node, None, |mut client| async move { client.hello(request).await });
     let hello = timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?;
     if (hello.cluster, hello.node) != (peers.cluster, node.0) {

@@ -119,7 +119,7 @@ impl Leader {
         if !reports.iter().all(Command::is_report) {
             return Err(MetaError::Refused("a batched log entry may contain only progress reports".to_owned()));
         }
-        if self.all_understand_batches() {
+        if self.all_support_batches() {
             return self.write(Payload::Reports(reports)).await;
         }
         // Each entry is synced separately. Writing them one at a time lets heartbeats go out in
@@ -131,7 +131,7 @@ impl Leader {
         Ok(committed)
     }
 
-    fn all_understand_batches(&self) -> bool {
+    fn all_support_batches(&self) -> bool {
         let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
         let state = self.state.borrow().clone();
         let members = membership.nodes().map(|(id, _)| NodeId(*id));

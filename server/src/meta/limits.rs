@@ -176,10 +176,10 @@ fn check_text(what: &str, text: &str, bytes_max: usize) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::{Outcome, usual_settings};
+    use crate::meta::{Outcome, default_settings};
     use treering_replication::base::ids::{KeyspaceId, NodeId};
     use treering_replication::base::token::Tablets;
-    use treering_replication::placement::{Factor, Node};
+    use treering_replication::placement::{ReplicationFactor, Node};
 
     fn add_node(rack: &str, weight: u32) -> Change {
         let (datacenter, rack) = ("dc1".to_owned(), rack.to_owned());
@@ -188,7 +188,7 @@ mod tests {
 
     fn create(name: &str, tablets: u32) -> Change {
         let tablets = Tablets::new(tablets).unwrap();
-        Change::Command(Command::CreateKeyspace(Settings { tablets, ..usual_settings(name, 1) }))
+        Change::Command(Command::CreateKeyspace(Settings { tablets, ..default_settings(name, 1) }))
     }
 
     /// Applies changes without checking them, as an older leader would.
@@ -215,7 +215,7 @@ mod tests {
         let state = state_of(nodes.chain([create("wide", 65536)]));
         assert!(check(&state, &add_node("r", 100)).unwrap_err().contains("limited to 32 nodes"));
         let set_factor = |count| {
-            let (keyspace, factor) = (KeyspaceId(1), Factor::Total(count));
+            let (keyspace, factor) = (KeyspaceId(1), ReplicationFactor::Total(count));
             check(&state, &Change::Command(Command::SetFactor { keyspace, factor }))
         };
         assert_eq!(set_factor(8), Ok(()));

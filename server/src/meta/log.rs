@@ -29,15 +29,15 @@ const ENTRY_PREFIX: &[u8] = b"log/";
 const APPEND_BYTES_MAX: usize = 512 << 10;
 
 /// The delay before a write is retried on a full disk.
-const ROOM_PAUSE: Duration = Duration::from_millis(500);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Retries writes while the disk is full, and exposes whether a write is currently blocked. Raft
 /// processes no messages during that time, so callers must not queue more for it.
 #[derive(Clone, Default)]
-pub(super) struct Room(Arc<AtomicBool>);
+pub(super) struct DiskFullRetry(Arc<AtomicBool>);
 
-impl Room {
-    pub(super) fn is_awaited(&self) -> bool {
+impl DiskFullRetry {
+    pub(super) fn is_blocked(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
@@ -53,7 +53,7 @@ impl Room {
                             "the disk is full; writes to the metadata log are blocked until space is freed"
                         );
                     }
-                    tokio::time::sleep(ROOM_PAUSE).await;
+                    tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;
                 }
                 written => {
                     self.0.store(false, Ordering::Relaxed);
@@ -69,7 +69,7 @@ impl Room {
 pub(super) struct Log {
     db: Db,
     keyspace: Keyspace,
-    room: Room,
+    disk_retry: DiskFullRetry,
 }
 
 type Failure = StorageError<u64>;
@@ -78,36 +78,36 @@ fn key(index: u64) -> Vec<u8> {
     [ENTRY_PREFIX, &index.to_be_bytes()].concat()
 }
 
-fn reading(error: impl std::error::Error + 'static) -> Failure {
+fn read_error(error: impl std::error::Error + 'static) -> Failure {
     StorageIOError::read_logs(AnyError::new(&error)).into()
 }
 
-fn writing(error: impl std::error::Error + 'static) -> Failure {
+fn write_error(error: impl std::error::Error + 'static) -> Failure {
     StorageIOError::write_logs(AnyError::new(&error)).into()
 }
 
-fn newer(what: &str) -> Failure {
+fn decode_error(what: &str) -> Failure {
     let error = AnyError::error(format!("cannot decode the Raft {what}: it is corrupt or was written by a newer version"));
     StorageIOError::read_logs(error).into()
 }
 
 impl Log {
-    pub(super) fn new(db: Db, keyspace: Keyspace, room: Room) -> Log {
-        Log { db, keyspace, room }
+    pub(super) fn new(db: Db, keyspace: Keyspace, disk_retry: DiskFullRetry) -> Log {
+        Log { db, keyspace, disk_retry }
     }
 
     fn read<T: serde::de::DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, Failure> {
-        let stored = self.keyspace.get(key).map_err(reading)?;
-        stored.map(|bytes| decode(&bytes).ok_or_else(|| newer("vote"))).transpose()
+        let stored = self.keyspace.get(key).map_err(read_error)?;
+        stored.map(|bytes| decode(&bytes).ok_or_else(|| decode_error("vote"))).transpose()
     }
 
     /// Returns the id of the last entry, or `None` if all entries were purged.
     pub(super) fn last(&self) -> Result<Option<LogId<u64>>, Failure> {
-        let mut cursor = self.keyspace.cursor(&ReadOptions::default()).map_err(reading)?;
-        if cursor.seek_for_prev(&key(u64::MAX)).map_err(reading)?
+        let mut cursor = self.keyspace.cursor(&ReadOptions::default()).map_err(read_error)?;
+        if cursor.seek_for_prev(&key(u64::MAX)).map_err(read_error)?
             && cursor.key().starts_with(ENTRY_PREFIX)
         {
-            let entry: Entry<LogTypes> = decode(cursor.value()).ok_or_else(|| newer("log"))?;
+            let entry: Entry<LogTypes> = decode(cursor.value()).ok_or_else(|| decode_error("log"))?;
             return Ok(Some(entry.log_id));
         }
         Ok(None)
@@ -123,9 +123,9 @@ impl Log {
         if keys.is_empty() {
             return Ok(entries);
         }
-        for entry in self.keyspace.range(keys, &ReadOptions::default()).map_err(reading)? {
-            let (_, encoded) = entry.map_err(reading)?;
-            entries.push(decode(&encoded).ok_or_else(|| newer("log"))?);
+        for entry in self.keyspace.range(keys, &ReadOptions::default()).map_err(read_error)? {
+            let (_, encoded) = entry.map_err(read_error)?;
+            entries.push(decode(&encoded).ok_or_else(|| decode_error("log"))?);
             bytes += encoded.len();
             if bytes >= bytes_max {
                 break;
@@ -177,7 +177,7 @@ impl RaftLogStorage<LogTypes> for Log {
     async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), Failure> {
         let vote = encode(vote);
         let save = || self.keyspace.put_with(VOTE_KEY, &vote, &WriteOptions::sync());
-        self.room
+        self.disk_retry
             .write(save)
             .await
             .map_err(|error| StorageIOError::write_vote(AnyError::new(&error)).into())
@@ -195,25 +195,25 @@ impl RaftLogStorage<LogTypes> for Log {
         let mut batch = WriteBatch::new();
         for entry in entries {
             let bytes = encode(&entry);
-            batch.put(&self.keyspace, &key(entry.log_id.index), &bytes).map_err(writing)?;
+            batch.put(&self.keyspace, &key(entry.log_id.index), &bytes).map_err(write_error)?;
         }
         let write = || self.db.write(&batch, &WriteOptions::sync());
-        self.room.write(write).await.map_err(writing)?;
+        self.disk_retry.write(write).await.map_err(write_error)?;
         written.log_io_completed(Ok(()));
         Ok(())
     }
 
     async fn truncate(&mut self, from: LogId<u64>) -> Result<(), Failure> {
         let truncate = || self.keyspace.delete_range(key(from.index)..key(u64::MAX));
-        self.room.write(truncate).await.map_err(writing)
+        self.disk_retry.write(truncate).await.map_err(write_error)
     }
 
     async fn purge(&mut self, to: LogId<u64>) -> Result<(), Failure> {
         let mut batch = WriteBatch::new();
-        batch.put(&self.keyspace, PURGED_KEY, &encode(&to)).map_err(writing)?;
+        batch.put(&self.keyspace, PURGED_KEY, &encode(&to)).map_err(write_error)?;
         let purged = key(0)..key(to.index.saturating_add(1));
-        batch.delete_range(&self.keyspace, purged).map_err(writing)?;
+        batch.delete_range(&self.keyspace, purged).map_err(write_error)?;
         let write = || self.db.write(&batch, &WriteOptions::default());
-        self.room.write(write).await.map_err(writing)
+        self.disk_retry.write(write).await.map_err(write_error)
     }
 }

@@ -13,16 +13,16 @@ mod epochs;
 mod leader;
 mod limits;
 mod log;
-mod machine;
+mod state_machine;
 mod network;
 mod peers;
 mod reports;
 mod state;
-mod stored;
+mod state_store;
 mod voters;
 
 pub use state::{
-    Address, Change, DEFAULT_KEYSPACE, MetaState, Outcome, keyspace_name, usual_settings,
+    Address, Change, DEFAULT_KEYSPACE, MetaState, Outcome, keyspace_name, default_settings,
 };
 
 pub(crate) use peers::PROTOCOL;
@@ -36,8 +36,8 @@ use crate::net::hello::hello;
 use addresses::Addresses;
 use bytes::Bytes;
 use leader::{Committed, Leader};
-use log::{Log, Room};
-use machine::Machine;
+use log::{Log, DiskFullRetry};
+use state_machine::StateMachine;
 use network::{CALL_TIMEOUT, Network};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
@@ -49,7 +49,7 @@ use std::io::Cursor;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use stored::Stored;
+use state_store::StateStore;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use treering_lsm::{Db, KeyspaceOptions};
 use treering_replication::base::ids::{Epoch, NodeId};
@@ -84,18 +84,18 @@ const KEYSPACE: &str = "meta";
 /// How many times a proposal may be forwarded to a presumed leader.
 const HOPS_MAX: u32 = 3;
 /// A node with a full disk sends its proposals through the same peer for this long.
-const FORWARDER_TURN_S: u64 = 2;
+const FORWARDER_ROTATION_S: u64 = 2;
 /// Timeout of a metadata change.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two attempts to reach a leader.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Interval between two checks of the voters.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for shutting down Raft.
-const STOP: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A leader is considered lost if it has sent no append, or has had no quorum acknowledgement, for
 /// this long.
-const LEADS_MS: u64 = 2000;
+const LEADER_TIMEOUT_MS: u64 = 2000;
 
 /// A node's handle to the metadata Raft group.
 #[derive(Clone)]
@@ -109,13 +109,13 @@ pub struct Meta {
     served: watch::Sender<Option<Epoch>>,
     state: watch::Receiver<Arc<MetaState>>,
     addresses: Arc<Addresses>,
-    room: Room,
+    disk_retry: DiskFullRetry,
     /// When the last append from a leader arrived, as a value of `now_ms`. 0 means never.
-    led_ms: Arc<AtomicU64>,
+    leader_contact_ms: Arc<AtomicU64>,
     clock: Clock,
     dialer: Dialer,
     /// The Raft thread exits when the last clone of this sender is dropped.
-    _end: Arc<oneshot::Sender<Infallible>>,
+    _shutdown: Arc<oneshot::Sender<Infallible>>,
 }
 
 /// The error of a metadata change.
@@ -157,14 +157,14 @@ impl Meta {
             ..Config::default()
         };
         let config = Arc::new(config.validate().map_err(|error| error.to_string())?);
-        let room = Room::default();
-        let (stored, applied) = Stored::load(db.clone(), keyspace.clone(), room.clone())?;
-        let machine = Machine::new(stored, applied);
+        let disk_retry = DiskFullRetry::default();
+        let (store, applied) = StateStore::load(db.clone(), keyspace.clone(), disk_retry.clone())?;
+        let machine = StateMachine::new(store, applied);
         let state = machine.watch();
         let addresses = Arc::new(Addresses::new(state.clone()));
-        let log = Log::new(db.clone(), keyspace, room.clone());
+        let log = Log::new(db.clone(), keyspace, disk_retry.clone());
         let (send_raft, raft) = oneshot::channel();
-        let (end, ended) = oneshot::channel::<Infallible>();
+        let (shutdown, shutdown_signal) = oneshot::channel::<Infallible>();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let handle = runtime.handle().clone();
@@ -177,7 +177,7 @@ impl Meta {
                 let raft = Raft::new(node.0, config, network, raft_log, machine).await;
                 let _ = send_raft.send(raft);
                 // Resolves with an error when the last `Meta` handle is dropped.
-                let _ = ended.await;
+                let _ = shutdown_signal.await;
             });
         };
         let thread = std::thread::Builder::new().name("treering-meta".to_owned()).spawn(run);
@@ -201,11 +201,11 @@ impl Meta {
             served: watch::Sender::default(),
             state,
             addresses,
-            room,
-            led_ms: Arc::default(),
+            disk_retry,
+            leader_contact_ms: Arc::default(),
             clock,
             dialer,
-            _end: Arc::new(end),
+            _shutdown: Arc::new(shutdown),
         })
     }
 
@@ -215,7 +215,7 @@ impl Meta {
     }
 
     /// Initializes a new Raft group with this node as its only voter.
-    pub async fn found(&self, address: &Address) -> Result<(), String> {
+    pub async fn bootstrap(&self, address: &Address) -> Result<(), String> {
         let nodes = BTreeMap::from([(self.node.0, BasicNode::new(&address.peer))]);
         self.raft.initialize(nodes).await.map_err(|error| error.to_string())
     }
@@ -241,12 +241,12 @@ impl Meta {
     }
 
     /// Returns [`Meta::addresses`] in the form that is gossiped to other nodes.
-    pub(crate) fn places(&self) -> Vec<Place> {
+    pub(crate) fn gossip_addresses(&self) -> Vec<Place> {
         self.addresses.all().into_iter().map(|(node, address)| Place::new(node, address)).collect()
     }
 
     /// Merges addresses that another node of this cluster has gossiped.
-    pub(crate) fn learn(&self, places: Vec<Place>) {
+    pub(crate) fn merge_gossip(&self, places: Vec<Place>) {
         for (node, address) in places.into_iter().map(Place::address) {
             // This node is the authority on its own address.
             if node != self.node {
@@ -261,24 +261,24 @@ impl Meta {
 
     /// Returns true if this node has recently received an append from a leader, or is itself a
     /// leader with a live quorum.
-    pub fn is_led(&self) -> bool {
-        let led_ms = self.led_ms.load(Ordering::Relaxed);
-        if led_ms > 0 && self.now_ms() < led_ms + LEADS_MS {
+    pub fn has_leader(&self) -> bool {
+        let leader_contact_ms = self.leader_contact_ms.load(Ordering::Relaxed);
+        if leader_contact_ms > 0 && self.now_ms() < leader_contact_ms + LEADER_TIMEOUT_MS {
             return true;
         }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         metrics.state == ServerState::Leader
-            && metrics.millis_since_quorum_ack.is_some_and(|ms| ms < LEADS_MS)
+            && metrics.millis_since_quorum_ack.is_some_and(|ms| ms < LEADER_TIMEOUT_MS)
     }
 
     /// Returns the current leader, if it has been active recently, and the voters.
     pub fn leader_and_voters(&self) -> (Option<NodeId>, Vec<NodeId>) {
-        let is_led = self.is_led();
+        let has_leader = self.has_leader();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let voters = metrics.membership_config.membership().voter_ids().map(NodeId).collect();
-        (metrics.current_leader.filter(|_| is_led).map(NodeId), voters)
+        (metrics.current_leader.filter(|_| has_leader).map(NodeId), voters)
     }
 
     /// Proposes a change, forwarding it to the leader if necessary, and waits for it to commit.
@@ -287,7 +287,7 @@ impl Meta {
     /// - [`MetaError::Refused`]: the change was rejected and had no effect.
     /// - [`MetaError::NoLeader`]: the outcome is unknown; the change may have been committed.
     pub async fn propose(&self, change: Change) -> Result<Outcome, MetaError> {
-        self.propose_until(Payload::Change(change)).await.map(|proposed| proposed.0)
+        self.propose_with_retry(Payload::Change(change)).await.map(|proposed| proposed.0)
     }
 
     /// Like [`Meta::propose`], but returns only after this node has applied the change. After a
@@ -297,9 +297,9 @@ impl Meta {
             change,
             Change::Command(Command::CreateKeyspace(_) | Command::DropKeyspace(_))
         );
-        let (outcome, index) = self.propose_until(Payload::Change(change)).await?;
+        let (outcome, index) = self.propose_with_retry(Payload::Change(change)).await?;
         self.await_applied(index).await;
-        if is_for_all_nodes && tokio::time::timeout(PATIENCE, self.await_all_nodes()).await.is_err()
+        if is_for_all_nodes && tokio::time::timeout(CHANGE_TIMEOUT, self.await_all_nodes()).await.is_err()
         {
             tracing::warn!("a keyspace change is committed, but some nodes have not applied it");
         }
@@ -319,7 +319,7 @@ impl Meta {
             let singles = singles.into_iter().map(Change::Command).map(Payload::Change);
             let mut last_index = 0;
             for payload in batch.into_iter().chain(singles) {
-                match self.propose_until(payload).await {
+                match self.propose_with_retry(payload).await {
                     Ok((_, index)) => last_index = index,
                     Err(error) => {
                         tracing::debug!(%error, "cannot commit the progress of a tablet migration");
@@ -334,7 +334,7 @@ impl Meta {
     }
 
     async fn await_applied(&self, index: u64) {
-        let wait = self.raft.wait(Some(PATIENCE));
+        let wait = self.raft.wait(Some(CHANGE_TIMEOUT));
         // The entry is committed even if it does not reach this node in time.
         let _ = wait.applied_index_at_least(Some(index), "entry applied").await;
     }
@@ -349,13 +349,13 @@ impl Meta {
     /// rotates through the other nodes, which forward its proposals, so that it can still report
     /// the progress of its drain.
     fn proposal_target(&self) -> Option<NodeId> {
-        if !self.room.is_awaited() {
+        if !self.disk_retry.is_blocked() {
             return self.current_leader();
         }
         let others: Vec<NodeId> =
             self.addresses.all().into_keys().filter(|it| *it != self.node).collect();
-        let turn = self.clock.elapsed().as_secs() / FORWARDER_TURN_S;
-        others.get(turn.checked_rem(others.len() as u64)? as usize).copied()
+        let slot = self.clock.elapsed().as_secs() / FORWARDER_ROTATION_S;
+        others.get(slot.checked_rem(others.len() as u64)? as usize).copied()
     }
 
     /// Returns the protocol version of the leader, or 0 if it is unknown.
@@ -368,24 +368,24 @@ impl Meta {
     }
 
     /// Proposes `payload`, and retries while there is no leader.
-    async fn propose_until(&self, payload: Payload) -> Committed {
-        let trying = async {
+    async fn propose_with_retry(&self, payload: Payload) -> Committed {
+        let attempts = async {
             loop {
                 match self.propose_once(payload.clone(), 0).await {
-                    Err(MetaError::NoLeader) => tokio::time::sleep(RETRY_PAUSE).await,
-                    ended => return ended,
+                    Err(MetaError::NoLeader) => tokio::time::sleep(RETRY_DELAY).await,
+                    result => return result,
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, trying).await.unwrap_or(Err(MetaError::NoLeader))
+        tokio::time::timeout(CHANGE_TIMEOUT, attempts).await.unwrap_or(Err(MetaError::NoLeader))
     }
 
     async fn propose_once(&self, payload: Payload, hops: u32) -> Committed {
         let leader = self.proposal_target().ok_or(MetaError::NoLeader)?;
         if leader == self.node {
             let is_full = async {
-                while !self.room.is_awaited() {
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                while !self.disk_retry.is_blocked() {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             };
             return tokio::select! {
@@ -409,9 +409,9 @@ impl Meta {
         let call = self
             .peers
             .call(leader, first_address, |mut client| async move { client.propose(request).await });
-        let answer = call.await.map_err(|_| MetaError::NoLeader)?;
-        let outcome = decode::<Outcome>(&answer.outcome).ok_or(MetaError::NoLeader)?;
-        outcome.into_result().map(|outcome| (outcome, answer.index))
+        let response = call.await.map_err(|_| MetaError::NoLeader)?;
+        let outcome = decode::<Outcome>(&response.outcome).ok_or(MetaError::NoLeader)?;
+        outcome.into_result().map(|outcome| (outcome, response.index))
     }
 
     /// Checks that `node` does not respond. Removing a node as dead loses the data that only it
@@ -420,11 +420,11 @@ impl Meta {
     /// # Errors
     /// [`MetaError::Refused`] if the node responds.
     pub async fn check_dead(&self, node: NodeId) -> Result<(), MetaError> {
-        let Some(address) = self.addresses.of(node).map(|address| address.peer) else {
+        let Some(address) = self.addresses.get(node).map(|address| address.peer) else {
             return Ok(());
         };
         match hello(&self.dialer, &address, HelloRequest::default()).await {
-            Ok(answer) if (answer.node, answer.cluster) == (node.0, self.cluster) => {
+            Ok(response) if (response.node, response.cluster) == (node.0, self.cluster) => {
                 Err(MetaError::Refused(format!(
                     "node {} is not dead: it responds at {address}; check the node id, or else drain the node or stop it permanently first",
                     node.0
@@ -438,7 +438,7 @@ impl Meta {
     ///
     /// Returns `None` if the request is for another cluster or cannot be decoded, or if no leader
     /// is reachable.
-    pub async fn take_proposal(&self, request: &ProposeRequest) -> Option<ProposeResponse> {
+    pub async fn handle_proposal(&self, request: &ProposeRequest) -> Option<ProposeResponse> {
         if request.cluster != self.cluster {
             return None;
         }
@@ -446,17 +446,17 @@ impl Meta {
         if let Payload::Change(Change::Join { replaces: Some(dead), address, .. }) = &payload
             && request.hops == 0
             // If the new node has the old node's address, the old node cannot be running there.
-            && self.addresses.of(*dead).is_some_and(|known| known.peer != address.peer)
-            && let Err(MetaError::Refused(why)) = self.check_dead(*dead).await
+            && self.addresses.get(*dead).is_some_and(|known| known.peer != address.peer)
+            && let Err(MetaError::Refused(reason)) = self.check_dead(*dead).await
         {
-            let outcome = Bytes::from(encode(&Outcome::Refused(why)));
+            let outcome = Bytes::from(encode(&Outcome::Refused(reason)));
             return Some(ProposeResponse { outcome, index: 0 });
         }
         let proposing = self.propose_once(payload, request.hops);
-        let proposed = tokio::time::timeout(PATIENCE, proposing).await;
+        let proposed = tokio::time::timeout(CHANGE_TIMEOUT, proposing).await;
         let (outcome, index) = match proposed.unwrap_or(Err(MetaError::NoLeader)) {
             Ok(proposed) => proposed,
-            Err(MetaError::Refused(why)) => (Outcome::Refused(why), 0),
+            Err(MetaError::Refused(reason)) => (Outcome::Refused(reason), 0),
             Err(MetaError::NoLeader) => return None,
         };
         Some(ProposeResponse { outcome: Bytes::from(encode(&outcome)), index })
@@ -464,14 +464,14 @@ impl Meta {
 
     /// Returns true if this node is the target of `request` and can store what it receives.
     pub(crate) fn accepts(&self, request: &RaftRequest) -> bool {
-        request.target == self.node.0 && request.cluster == self.cluster && !self.room.is_awaited()
+        request.target == self.node.0 && request.cluster == self.cluster && !self.disk_retry.is_blocked()
     }
 
     /// Handles a Raft RPC from another node and returns the encoded result.
     ///
     /// Returns `None` if the request is for another node or cannot be decoded, or if the disk is
     /// full.
-    pub async fn take_raft(&self, request: RaftRequest) -> Option<Bytes> {
+    pub async fn handle_raft(&self, request: RaftRequest) -> Option<Bytes> {
         if !self.accepts(&request) {
             return None;
         }
@@ -484,7 +484,7 @@ impl Meta {
                 let appended = self.raft.append_entries(append).await;
                 // A sender with an outdated vote is no longer the leader.
                 if !matches!(appended, Ok(AppendEntriesResponse::HigherVote(_)) | Err(_)) {
-                    self.led_ms.store(self.now_ms(), Ordering::Relaxed);
+                    self.leader_contact_ms.store(self.now_ms(), Ordering::Relaxed);
                 }
                 encode(&appended)
             }
@@ -497,7 +497,7 @@ impl Meta {
 
     /// Keeps the Raft membership up to date whenever this node is the leader: chooses the voters,
     /// and adds all other nodes as learners. Runs until Raft stops.
-    pub async fn keep_voters(self) {
+    pub async fn maintain_voters(self) {
         let mut state = self.watch();
         loop {
             // Nodes also fail, recover and catch up without a change of the state.
@@ -505,7 +505,7 @@ impl Meta {
                 return;
             }
             // Without a quorum a membership change never returns.
-            match tokio::time::timeout(PATIENCE, self.leader.maintain_membership()).await {
+            match tokio::time::timeout(CHANGE_TIMEOUT, self.leader.maintain_membership()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::debug!(error, "cannot change the metadata voters"),
                 Err(_) => tracing::debug!("a membership change timed out"),
@@ -516,7 +516,7 @@ impl Meta {
     /// Shuts down Raft. Skipping this call loses no data.
     pub async fn stop(&self) {
         // The shutdown can hang while a write is blocked on a full disk.
-        let _ = tokio::time::timeout(STOP, self.raft.shutdown()).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.raft.shutdown()).await;
     }
 }
 

@@ -28,7 +28,7 @@ use treering_replication::base::ids::NodeId;
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Failure<E> = RPCError<u64, BasicNode, E>;
-type Appended = Result<AppendEntriesResponse<u64>, Failure<RaftError<u64>>>;
+type AppendResult = Result<AppendEntriesResponse<u64>, Failure<RaftError<u64>>>;
 type Position = Option<LogId<u64>>;
 
 /// Creates a [`RaftClient`] for each replication stream and election.
@@ -39,13 +39,13 @@ pub(super) struct Network(pub(super) Arc<Peers>);
 struct Caller {
     node: NodeId,
     /// The node's address when it joined the Raft group. Used if no newer address is known.
-    first_address: String,
+    initial_address: String,
     peers: Arc<Peers>,
 }
 
 /// The part of the log that an append covers. A heartbeat has `last == previous`.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Range {
+struct AppendRange {
     vote: Vote<u64>,
     previous: Position,
     last: Position,
@@ -53,20 +53,20 @@ struct Range {
 }
 
 /// openraft's client for one target node.
-pub(super) struct Target {
+pub(super) struct RaftClient {
     caller: Caller,
-    in_flight: Option<(Range, JoinHandle<Appended>)>,
+    in_flight: Option<(AppendRange, JoinHandle<AppendResult>)>,
     /// The result of the last append with entries, until openraft has received it.
-    undelivered: Option<(Range, AppendEntriesResponse<u64>)>,
+    undelivered: Option<(AppendRange, AppendEntriesResponse<u64>)>,
 }
 
 impl RaftNetworkFactory<LogTypes> for Network {
-    type Network = Target;
+    type Network = RaftClient;
 
-    async fn new_client(&mut self, id: u64, node: &BasicNode) -> Target {
-        let (first_address, peers) = (node.addr.clone(), Arc::clone(&self.0));
-        let caller = Caller { node: NodeId(id), first_address, peers };
-        Target { caller, in_flight: None, undelivered: None }
+    async fn new_client(&mut self, id: u64, node: &BasicNode) -> RaftClient {
+        let (initial_address, peers) = (node.addr.clone(), Arc::clone(&self.0));
+        let caller = Caller { node: NodeId(id), initial_address, peers };
+        RaftClient { caller, in_flight: None, undelivered: None }
     }
 }
 
@@ -80,7 +80,7 @@ impl Caller {
             request: Some(request),
         });
         request.set_timeout(CALL_TIMEOUT);
-        let call = self.peers.call(self.node, Some(&self.first_address), |mut client| async move {
+        let call = self.peers.call(self.node, Some(&self.initial_address), |mut client| async move {
             client.raft(request).await
         });
         let response = call.await?;
@@ -100,16 +100,16 @@ impl Caller {
         result.map_err(|error| RPCError::RemoteError(RemoteError::new(self.node.0, error)))
     }
 
-    async fn append(self, request: AppendEntriesRequest<LogTypes>) -> Appended {
+    async fn append(self, request: AppendEntriesRequest<LogTypes>) -> AppendResult {
         let sent = Some(self.peers.clock.elapsed());
         let response = self.send(Request::Append(Bytes::from(encode(&request)))).await;
         if response.as_ref().is_err_and(|status| status.code() == Code::InvalidArgument)
             && request.entries.iter().any(is_batch)
         {
             self.peers.update(self.node, |contact| contact.protocol = 0);
-            self.peers.note_rejected_batch();
+            self.peers.record_rejected_batch();
         }
-        let appended: Appended = self.parse(response);
+        let appended: AppendResult = self.parse(response);
         self.peers.update(self.node, |contact| match &appended {
             Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_)) => {
                 contact.acknowledged = contact.acknowledged.max(sent);
@@ -127,11 +127,11 @@ fn is_batch(entry: &Entry<LogTypes>) -> bool {
     matches!(entry.payload, EntryPayload::Normal(Payload::Reports(_)))
 }
 
-impl Range {
-    fn of(request: &AppendEntriesRequest<LogTypes>) -> Range {
+impl AppendRange {
+    fn of(request: &AppendEntriesRequest<LogTypes>) -> AppendRange {
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-        Range { vote: request.vote, previous, last, commit: request.leader_commit }
+        AppendRange { vote: request.vote, previous, last, commit: request.leader_commit }
     }
 
     fn is_heartbeat(&self) -> bool {
@@ -142,7 +142,7 @@ impl Range {
     /// the earlier response implies nothing about it.
     fn infer(
         &self,
-        earlier: &Range,
+        earlier: &AppendRange,
         response: &AppendEntriesResponse<u64>,
     ) -> Option<AppendEntriesResponse<u64>> {
         if (earlier.vote, earlier.previous) != (self.vote, self.previous) {
@@ -164,14 +164,14 @@ impl Range {
     }
 }
 
-impl Target {
+impl RaftClient {
     fn start(&mut self, request: AppendEntriesRequest<LogTypes>) {
-        let range = Range::of(&request);
+        let range = AppendRange::of(&request);
         self.in_flight = Some((range, tokio::spawn(self.caller.clone().append(request))));
     }
 
     /// Waits for the append in flight. If the wait is cancelled, the append stays in flight.
-    async fn finish(&mut self) -> Option<(Range, Appended)> {
+    async fn finish(&mut self) -> Option<(AppendRange, AppendResult)> {
         let (range, task) = self.in_flight.as_mut()?;
         let appended = match task.await {
             Ok(appended) => appended,
@@ -183,13 +183,13 @@ impl Target {
     }
 }
 
-impl RaftNetwork<LogTypes> for Target {
+impl RaftNetwork<LogTypes> for RaftClient {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<LogTypes>,
         _: RPCOption,
-    ) -> Appended {
-        let range = Range::of(&request);
+    ) -> AppendResult {
+        let range = AppendRange::of(&request);
         if !range.is_heartbeat() {
             // Do not delay entries behind an in-flight heartbeat. Its task continues, detached.
             self.in_flight.take_if(|(earlier, _)| earlier.is_heartbeat());
@@ -254,9 +254,9 @@ mod tests {
         Some(LogId::new(CommittedLeaderId::new(1, 1), index))
     }
 
-    fn range(previous: u64, last: u64) -> Range {
+    fn range(previous: u64, last: u64) -> AppendRange {
         let vote = Vote::new_committed(1, 1);
-        Range { vote, previous: at(previous), last: at(last), commit: None }
+        AppendRange { vote, previous: at(previous), last: at(last), commit: None }
     }
 
     #[test]
@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(range(5, 12).infer(&range(5, 9), &Conflict), Some(Conflict));
         assert_eq!(range(5, 9).infer(&range(5, 5), &Success), None);
         assert_eq!(range(3, 9).infer(&range(5, 9), &Conflict), None);
-        let next_term = Range { vote: Vote::new_committed(2, 1), ..range(5, 9) };
+        let next_term = AppendRange { vote: Vote::new_committed(2, 1), ..range(5, 9) };
         assert_eq!(next_term.infer(&range(5, 9), &Success), None);
     }
 }

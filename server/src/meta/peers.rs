@@ -68,7 +68,7 @@ impl Peers {
 
     /// Returns a connection to the node's current address, or to `fallback` if none is known.
     pub(super) fn channel(&self, node: NodeId, fallback: Option<&str>) -> Result<Channel, Status> {
-        let known = self.addresses.of(node).map(|address| address.peer);
+        let known = self.addresses.get(node).map(|address| address.peer);
         let address = known.or(fallback.map(str::to_owned));
         let address = address.ok_or_else(|| Status::unavailable("the address of the target node is unknown"))?;
         let mut peers = self.peers.lock();
@@ -119,7 +119,7 @@ impl Peers {
 
     /// Records that a node of protocol 0 could not decode a batched entry. That happens when it
     /// joins after the entry was written.
-    pub(super) fn note_rejected_batch(&self) {
+    pub(super) fn record_rejected_batch(&self) {
         self.has_rejected_batch.store(true, Ordering::Relaxed);
     }
 

@@ -9,18 +9,18 @@ use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{self, Cluster, Command, RETRY_MS, Settings};
-use treering_replication::placement::Factor;
+use treering_replication::placement::ReplicationFactor;
 use treering_replication::version::Conflict;
 
 /// The name of the keyspace that is created together with the cluster.
 pub const DEFAULT_KEYSPACE: &str = "default";
 /// Resolves the keyspace name in a client request. An empty name means [`DEFAULT_KEYSPACE`].
-pub fn keyspace_name(named: &str) -> &str {
-    if named.is_empty() { DEFAULT_KEYSPACE } else { named }
+pub fn keyspace_name(name: &str) -> &str {
+    if name.is_empty() { DEFAULT_KEYSPACE } else { name }
 }
 
 /// The replication factor that the default keyspace grows to as nodes join.
-const USUAL_FACTOR: u16 = 3;
+const DEFAULT_FACTOR: u16 = 3;
 
 /// The network addresses of a node.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -91,7 +91,7 @@ impl Outcome {
     /// Converts [`Outcome::Refused`] to an error, and returns any other outcome unchanged.
     pub fn into_result(self) -> Result<Outcome, MetaError> {
         match self {
-            Outcome::Refused(why) => Err(MetaError::Refused(why)),
+            Outcome::Refused(reason) => Err(MetaError::Refused(reason)),
             outcome => Ok(outcome),
         }
     }
@@ -146,16 +146,16 @@ impl MetaState {
     /// Applies `change` atomically. A rejected change leaves the state unmodified.
     pub fn apply(&mut self, change: &Change) -> Outcome {
         let mut next = self.clone();
-        match next.make(change) {
+        match next.try_apply(change) {
             Ok(outcome) => {
                 *self = next;
                 outcome
             }
-            Err(why) => Outcome::Refused(why),
+            Err(reason) => Outcome::Refused(reason),
         }
     }
 
-    fn make(&mut self, change: &Change) -> Result<Outcome, String> {
+    fn try_apply(&mut self, change: &Change) -> Result<Outcome, String> {
         match change {
             Change::Found { id, name } => {
                 if self.id == 0 {
@@ -172,19 +172,19 @@ impl MetaState {
                 if self.addresses.is_empty() && *ticket != self.id {
                     return Ok(Outcome::TooSoon);
                 }
-                self.check_free(address, *replaces)?;
-                let before = self.holder_count();
+                self.check_address_unused(address, *replaces)?;
+                let before = self.data_node_count();
                 let (datacenter, rack) = (datacenter.clone(), rack.clone());
-                let node = self.command(&Command::AddNode { weight: *weight, datacenter, rack })?;
+                let node = self.apply_command(&Command::AddNode { weight: *weight, datacenter, rack })?;
                 let Outcome::Node(node) = node else { return Err("internal error: adding a node did not return a node id".to_owned()) };
                 self.addresses.insert(node, address.clone());
                 self.tickets.insert(*ticket, node);
                 self.last_node = node.0;
                 if let Some(dead) = replaces {
-                    self.command(&Command::RemoveNode { node: *dead, is_dead: true })?;
+                    self.apply_command(&Command::RemoveNode { node: *dead, is_dead: true })?;
                 }
-                if self.holder_count() > before {
-                    self.grow()?;
+                if self.data_node_count() > before {
+                    self.grow_default_keyspace()?;
                 }
                 Ok(Outcome::Node(node))
             }
@@ -198,12 +198,12 @@ impl MetaState {
                 }
                 Ok(Outcome::Done)
             }
-            Change::Command(command) => self.command(command),
+            Change::Command(command) => self.apply_command(command),
         }
     }
 
-    fn check_free(&self, address: &Address, but: Option<NodeId>) -> Result<(), String> {
-        let mut others = self.addresses.iter().filter(|(node, _)| Some(**node) != but);
+    fn check_address_unused(&self, address: &Address, except: Option<NodeId>) -> Result<(), String> {
+        let mut others = self.addresses.iter().filter(|(node, _)| Some(**node) != except);
         match others.find(|(_, other)| other.peer == address.peer) {
             None => Ok(()),
             Some((node, _)) => Err(format!(
@@ -213,7 +213,7 @@ impl MetaState {
         }
     }
 
-    fn command(&mut self, command: &Command) -> Result<Outcome, String> {
+    fn apply_command(&mut self, command: &Command) -> Result<Outcome, String> {
         let outcome = self.cluster.apply(command).map_err(|error| error.to_string())?;
         let nodes = |node: &NodeId| self.cluster.node(*node).is_some();
         self.addresses.retain(|node, _| nodes(node));
@@ -226,38 +226,38 @@ impl MetaState {
     }
 
     /// Returns the number of nodes with a nonzero weight.
-    fn holder_count(&self) -> u16 {
+    fn data_node_count(&self) -> u16 {
         self.cluster.nodes().filter(|node| node.weight > 0).count() as u16
     }
 
     /// Creates the default keyspace when the first node joins. While that keyspace has a replica on
     /// every data node, each additional data node raises its replication factor by 1, up to 3.
-    fn grow(&mut self) -> Result<(), String> {
-        let nodes = self.holder_count();
+    fn grow_default_keyspace(&mut self) -> Result<(), String> {
+        let nodes = self.data_node_count();
         let Ok(id) = self.cluster.find_keyspace(DEFAULT_KEYSPACE) else {
             if self.cluster.nodes().count() == 1 && nodes == 1 {
-                let settings = usual_settings(DEFAULT_KEYSPACE, 1);
-                self.command(&Command::CreateKeyspace(settings))?;
+                let settings = default_settings(DEFAULT_KEYSPACE, 1);
+                self.apply_command(&Command::CreateKeyspace(settings))?;
             }
             return Ok(());
         };
         let factor = self.cluster.keyspace(id).map(|keyspace| keyspace.settings().factor.clone());
         let factor = factor.map_err(|error| error.to_string())?;
-        let wanted = nodes.min(USUAL_FACTOR);
-        if factor == Factor::Total(wanted.saturating_sub(1)) && wanted == nodes {
-            let factor = Factor::Total(wanted);
-            self.command(&Command::SetFactor { keyspace: id, factor })?;
+        let target = nodes.min(DEFAULT_FACTOR);
+        if factor == ReplicationFactor::Total(target.saturating_sub(1)) && target == nodes {
+            let factor = ReplicationFactor::Total(target);
+            self.apply_command(&Command::SetFactor { keyspace: id, factor })?;
         }
         Ok(())
     }
 }
 
 /// Returns the default settings for a keyspace with the given name and replication factor.
-pub fn usual_settings(name: &str, replicas: u16) -> Settings {
+pub fn default_settings(name: &str, replicas: u16) -> Settings {
     Settings {
         name: name.to_owned(),
         engine: "quorum".to_owned(),
-        factor: Factor::Total(replicas),
+        factor: ReplicationFactor::Total(replicas),
         tablets: Tablets::new(256).expect("256 is a power of two"),
         conflict: Conflict::Siblings,
         retry_ms: RETRY_MS,
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_yet_to_come_was_not_removed() {
+    fn node_that_has_not_joined_is_not_reported_as_removed() {
         let mut state = MetaState::default();
         state.apply(&Change::Found { id: 7, name: "forest".to_owned() });
         assert!(!state.was_removed(NodeId(1)));
@@ -284,7 +284,7 @@ mod tests {
         }
         let keyspace = state.cluster.find_keyspace(DEFAULT_KEYSPACE).unwrap();
         for command in [
-            Command::SetFactor { keyspace, factor: Factor::Total(1) },
+            Command::SetFactor { keyspace, factor: ReplicationFactor::Total(1) },
             Command::RemoveNode { node: NodeId(2), is_dead: true },
         ] {
             assert_eq!(state.apply(&Change::Command(command)), Outcome::Done);
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_joins_before_the_founder_has() {
+    fn join_is_deferred_until_the_founder_has_joined() {
         // A node that starts right after the founder must be able to retry its join.
         let mut state = MetaState::default();
         state.apply(&Change::Found { id: 7, name: "forest".to_owned() });
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn who_replaces_a_node_brings_no_replica_on_top() {
+    fn replacing_a_node_keeps_the_replication_factor() {
         // Replacing a node must not raise a replication factor that an operator has lowered.
         let mut state = MetaState::default();
         state.apply(&Change::Found { id: 7, name: "forest".to_owned() });
@@ -314,18 +314,18 @@ mod tests {
             assert!(matches!(state.apply(&join(ticket, replaces)), Outcome::Node(_)));
             let keyspace = state.cluster.find_keyspace(DEFAULT_KEYSPACE).unwrap();
             if ticket == 9 {
-                let lower = Command::SetFactor { keyspace, factor: Factor::Total(2) };
+                let lower = Command::SetFactor { keyspace, factor: ReplicationFactor::Total(2) };
                 assert_eq!(state.apply(&Change::Command(lower)), Outcome::Done);
             }
             state.cluster.keyspace(keyspace).unwrap().settings().factor.clone()
         };
         let factors = [(7, None), (8, None), (9, None), (10, Some(NodeId(3)))]
             .map(|(ticket, replaces)| factor_with(ticket, replaces));
-        assert_eq!(factors, [1, 2, 2, 2].map(Factor::Total));
+        assert_eq!(factors, [1, 2, 2, 2].map(ReplicationFactor::Total));
     }
 
     #[test]
-    fn old_news_of_an_address_never_wins() {
+    fn stale_address_never_replaces_a_newer_one() {
         let address = |port: u32, moves| {
             let [peer, client] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
             Address { peer, client, moves }

@@ -18,7 +18,7 @@ const VOTER_COUNT_MAX: usize = 5;
 /// A learner can be promoted if it is at most this many entries behind.
 const LAG_MAX: u64 = 100;
 /// A voter that has not acknowledged anything for this long is replaced by a live learner.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the leader waits for the responses to a liveness probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -34,8 +34,8 @@ fn choose(nodes: &[&Node], voting: &BTreeSet<u64>, live: &BTreeSet<u64>) -> BTre
     let count = count.filter(|count| *count <= nodes.len() && 2 * live_count > *count).max();
     let mut chosen: Vec<&Node> = Vec::new();
     while chosen.len() < count.unwrap_or(0) {
-        let left = nodes.iter().filter(|node| !chosen.iter().any(|other| other.id == node.id));
-        let best = left.min_by_key(|node| {
+        let candidates = nodes.iter().filter(|node| !chosen.iter().any(|other| other.id == node.id));
+        let best = candidates.min_by_key(|node| {
             let same = |of: fn(&Node) -> (&str, &str)| {
                 chosen.iter().filter(|other| of(other) == of(node)).count()
             };
@@ -78,15 +78,15 @@ impl Voters<'_> {
             added.map_err(|error| error.to_string())?;
         }
         // Past acknowledgements decide only whether a probe is worthwhile.
-        let recently = self.peers.clock.elapsed().saturating_sub(SILENCE_MAX);
+        let recently = self.peers.clock.elapsed().saturating_sub(UNRESPONSIVE_TIMEOUT);
         if !self.is_current(&self.choose(state, &self.live_since(recently))) {
             self.reconfigure(state).await?;
         }
-        let gone = known.into_iter().map(NodeId);
-        let gone = gone.filter(|node| !state.addresses.contains_key(node) && !self.contains(*node));
-        let gone: BTreeSet<u64> = gone.map(|node| node.0).collect();
-        if !gone.is_empty() {
-            let removed = self.raft.change_membership(ChangeMembers::RemoveNodes(gone), true).await;
+        let departed = known.into_iter().map(NodeId);
+        let departed = departed.filter(|node| !state.addresses.contains_key(node) && !self.contains(*node));
+        let departed: BTreeSet<u64> = departed.map(|node| node.0).collect();
+        if !departed.is_empty() {
+            let removed = self.raft.change_membership(ChangeMembers::RemoveNodes(departed), true).await;
             removed.map_err(|error| error.to_string())?;
         }
         Ok(())
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn voters_are_odd_in_number_and_stand_apart() {
+    fn voters_are_odd_in_number_and_spread_over_racks() {
         let node = |id, rack| Node::new(NodeId(id), 100, "east", rack);
         let nodes = [node(1, "a"), node(2, "a"), node(3, "b"), node(4, "c")];
         let of = |count: usize, voting: &[u64]| {
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_drained_hands_on_its_vote() {
+    fn drained_node_is_replaced_as_voter() {
         // If the only voter were removed before another node is promoted, no further change could
         // commit.
         let [drained, other] =

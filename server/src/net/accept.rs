@@ -20,7 +20,7 @@ use tokio_rustls::server::TlsStream;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
 /// A connection is closed if its TLS handshake takes longer than this.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Capacity of a serving thread's queue of new connections.
 const QUEUE_COUNT_MAX: usize = 1024;
 
@@ -37,7 +37,7 @@ pub enum Connection {
 pub type Connections = mpsc::Receiver<io::Result<Connection>>;
 
 /// Sends accepted sockets to one serving thread.
-pub type Deal = mpsc::Sender<std::net::TcpStream>;
+pub type SocketSender = mpsc::Sender<std::net::TcpStream>;
 
 /// Binds a listening socket to `address`.
 pub async fn listen(address: SocketAddr) -> Result<TcpListener> {
@@ -45,7 +45,7 @@ pub async fn listen(address: SocketAddr) -> Result<TcpListener> {
 }
 
 /// Accepts connections and assigns them to `threads` round-robin, until one of the threads exits.
-pub async fn accept(listener: TcpListener, threads: Vec<Deal>) {
+pub async fn accept(listener: TcpListener, threads: Vec<SocketSender>) {
     for thread in threads.iter().cycle() {
         let connection = loop {
             match listener.accept().await {
@@ -71,11 +71,11 @@ pub async fn accept(listener: TcpListener, threads: Vec<Deal>) {
 /// `certificates` is set, performs their TLS handshakes.
 ///
 /// Returns the sender to pass to [`accept`], and the queue of ready connections.
-pub fn take(certificates: Option<Arc<Certificates>>) -> (Deal, Connections) {
-    let (deal, mut dealt) = mpsc::channel(QUEUE_COUNT_MAX);
+pub fn spawn_receiver(certificates: Option<Arc<Certificates>>) -> (SocketSender, Connections) {
+    let (sender, mut sockets) = mpsc::channel(QUEUE_COUNT_MAX);
     let (ready, connections) = mpsc::channel(QUEUE_COUNT_MAX);
     tokio::spawn(async move {
-        while let Some(connection) = dealt.recv().await {
+        while let Some(connection) = sockets.recv().await {
             let Ok(connection) = TcpStream::from_std(connection) else { continue };
             let Some(certificates) = &certificates else {
                 if ready.send(Ok(Connection::Plain(connection))).await.is_err() {
@@ -85,7 +85,7 @@ pub fn take(certificates: Option<Arc<Certificates>>) -> (Deal, Connections) {
             };
             let (acceptor, ready) = (certificates.acceptor(), ready.clone());
             tokio::spawn(async move {
-                match tokio::time::timeout(HANDSHAKE, acceptor.accept(connection)).await {
+                match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(connection)).await {
                     Ok(Ok(connection)) => {
                         let _ = ready.send(Ok(Connection::Tls(Box::new(connection)))).await;
                     }
@@ -95,7 +95,7 @@ pub fn take(certificates: Option<Arc<Certificates>>) -> (Deal, Connections) {
             });
         }
     });
-    (deal, connections)
+    (sender, connections)
 }
 
 impl Connection {

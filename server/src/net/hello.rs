@@ -6,7 +6,7 @@ use crate::base::wire::peer::{HelloRequest, HelloResponse};
 use std::time::Duration;
 use tonic::Code;
 
-const PATIENCE: Duration = Duration::from_secs(3);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sends `Hello` to the peer port at `address`. On failure, returns a message for the operator.
 pub(crate) async fn hello(
@@ -16,13 +16,13 @@ pub(crate) async fn hello(
 ) -> std::result::Result<HelloResponse, String> {
     let channel = dialer.dial(address).map_err(|error| error.to_string())?;
     let mut client = PeerClient::new(channel);
-    let answer = tokio::time::timeout(PATIENCE, client.hello(request)).await;
-    match answer {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
+    let response = tokio::time::timeout(HELLO_TIMEOUT, client.hello(request)).await;
+    match response {
+        Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
             Err("this is a client port; use the node's peer port, which is usually the next port number".to_owned())
         }
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no response within {} s", PATIENCE.as_secs())),
+        Err(_) => Err(format!("no response within {} s", HELLO_TIMEOUT.as_secs())),
     }
 }

@@ -49,7 +49,7 @@ const PACKET_BYTES_MAX: usize = 96 << 10;
 /// The protobuf tag of `Packet::messages`.
 const MESSAGES_TAG: u8 = 0x0a;
 /// Delay between connection attempts.
-const RETRY: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// The header that holds the id of the sending node.
 pub const NODE_HEADER: &str = "treering-node";
 /// The header that holds the id of the intended receiver. A different node may have taken over its
@@ -179,8 +179,8 @@ impl Links {
             is_bulk,
         };
         self.runtime.spawn(async move {
-            while let Some(back) = connection.run(queue).await {
-                queue = back;
+            while let Some(returned) = connection.run(queue).await {
+                queue = returned;
             }
         });
         Sender { messages, bytes }
@@ -205,13 +205,13 @@ impl Connection {
             false => (None, queue.discard_during(connect).await?),
         };
         if let Some(channel) = channel {
-            let (give_back, back) = oneshot::channel();
-            let packets = Packets { queue: Some((queue, give_back)), next: first, payload: None };
+            let (return_sender, returned) = oneshot::channel();
+            let packets = Packets { queue: Some((queue, return_sender)), next: first, payload: None };
             let ended = self.call(channel, packets).await;
             tracing::debug!(to = self.address, ?ended, "peer link closed");
-            queue = back.await.ok()?;
+            queue = returned.await.ok()?;
         }
-        queue.discard_during(tokio::time::sleep(RETRY)).await?;
+        queue.discard_during(tokio::time::sleep(RECONNECT_DELAY)).await?;
         Some(queue)
     }
 
@@ -289,9 +289,9 @@ impl http_body::Body for Packets {
 
 impl Drop for Packets {
     fn drop(&mut self) {
-        if let Some((queue, give_back)) = self.queue.take() {
+        if let Some((queue, return_sender)) = self.queue.take() {
             // Fails only if the runtime is shutting down.
-            drop(give_back.send(queue));
+            drop(return_sender.send(queue));
         }
     }
 }

@@ -54,7 +54,7 @@ impl Certificates {
     /// Loads a certificate chain and its private key from PEM files. If `callers` is set, mutual
     /// TLS is required.
     pub fn load(certificate: &Path, key: &Path, callers: Option<Callers>) -> Result<Certificates> {
-        let current = make(certificate, key, callers.as_ref())?;
+        let current = build_acceptor(certificate, key, callers.as_ref())?;
         Ok(Certificates {
             certificate: certificate.to_owned(),
             key: key.to_owned(),
@@ -84,7 +84,7 @@ impl Certificates {
     /// Reads the files again, and returns true if they have changed. On an error, the previous
     /// configuration remains in use.
     pub fn reload(&self) -> Result<bool> {
-        let new = make(&self.certificate, &self.key, self.callers.as_ref())?;
+        let new = build_acceptor(&self.certificate, &self.key, self.callers.as_ref())?;
         let is_new = self.current.read().0 != new.0;
         if is_new {
             *self.current.write() = new;
@@ -104,17 +104,17 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(tokio_rustls::rustls::crypto::ring::default_provider())
 }
 
-fn make(certificate: &Path, key: &Path, callers: Option<&Callers>) -> Result<Loaded> {
-    let refuse = |path: &Path, detail: String| Error::setting(path.display().to_string(), detail);
+fn build_acceptor(certificate: &Path, key: &Path, callers: Option<&Callers>) -> Result<Loaded> {
+    let invalid = |path: &Path, detail: String| Error::setting(path.display().to_string(), detail);
     let mut files = read(certificate)?;
-    let chain = certificates(certificate, &files)?;
+    let chain = parse_certificates(certificate, &files)?;
     let key_bytes = read(key)?;
     let private = PrivateKeyDer::from_pem_slice(&key_bytes)
-        .map_err(|error| refuse(key, format!("cannot read a PEM private key: {error}")))?;
+        .map_err(|error| invalid(key, format!("cannot read a PEM private key: {error}")))?;
     files.extend(key_bytes);
     let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .map_err(|error| refuse(certificate, error.to_string()))?;
+        .map_err(|error| invalid(certificate, error.to_string()))?;
     if let Some(callers) = callers {
         files.extend(read(&callers.authorities)?);
     }
@@ -124,7 +124,7 @@ fn make(certificate: &Path, key: &Path, callers: Option<&Callers>) -> Result<Loa
         Some(verifier) => builder.with_client_cert_verifier(verifier),
     };
     let config = builder.with_single_cert(chain, private);
-    let mut config = config.map_err(|error| refuse(certificate, error.to_string()))?;
+    let mut config = config.map_err(|error| invalid(certificate, error.to_string()))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok((files, TlsAcceptor::from(Arc::new(config)), verifier))
 }
@@ -132,31 +132,31 @@ fn make(certificate: &Path, key: &Path, callers: Option<&Callers>) -> Result<Loa
 impl Callers {
     fn verifier(&self) -> Result<Arc<dyn ClientCertVerifier>> {
         let path = &self.authorities;
-        let refuse = |detail: String| Error::setting(path.display().to_string(), detail);
-        let authorities = certificates(path, &read(path)?)?;
+        let invalid = |detail: String| Error::setting(path.display().to_string(), detail);
+        let authorities = parse_certificates(path, &read(path)?)?;
         let mut roots = RootCertStore::empty();
         for certificate in authorities {
-            roots.add(certificate).map_err(|error| refuse(error.to_string()))?;
+            roots.add(certificate).map_err(|error| invalid(error.to_string()))?;
         }
-        let signed = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
-        let signed = signed.build().map_err(|error| refuse(error.to_string()))?;
-        let Some(name) = &self.name else { return Ok(signed) };
+        let ca_verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
+        let ca_verifier = ca_verifier.build().map_err(|error| invalid(error.to_string()))?;
+        let Some(name) = &self.name else { return Ok(ca_verifier) };
         let name = ServerName::try_from(name.clone())
             .map_err(|error| Error::setting("tls-peer-name", format!("{name:?}: {error}")))?;
-        Ok(Arc::new(Named { signed, name }))
+        Ok(Arc::new(NameVerifier { ca_verifier, name }))
     }
 }
 
 /// A verifier that accepts a certificate only if a trusted CA signed it and it includes `name`.
 #[derive(Debug)]
-struct Named {
-    signed: Arc<dyn ClientCertVerifier>,
+struct NameVerifier {
+    ca_verifier: Arc<dyn ClientCertVerifier>,
     name: ServerName<'static>,
 }
 
-impl ClientCertVerifier for Named {
+impl ClientCertVerifier for NameVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.signed.root_hint_subjects()
+        self.ca_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -165,7 +165,7 @@ impl ClientCertVerifier for Named {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> std::result::Result<ClientCertVerified, TlsError> {
-        let verified = self.signed.verify_client_cert(certificate, intermediates, now)?;
+        let verified = self.ca_verifier.verify_client_cert(certificate, intermediates, now)?;
         verify_server_name(&ParsedCertificate::try_from(certificate)?, &self.name)?;
         Ok(verified)
     }
@@ -176,7 +176,7 @@ impl ClientCertVerifier for Named {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> std::result::Result<HandshakeSignatureValid, TlsError> {
-        self.signed.verify_tls12_signature(message, certificate, signature)
+        self.ca_verifier.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -185,20 +185,20 @@ impl ClientCertVerifier for Named {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> std::result::Result<HandshakeSignatureValid, TlsError> {
-        self.signed.verify_tls13_signature(message, certificate, signature)
+        self.ca_verifier.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.signed.supported_verify_schemes()
+        self.ca_verifier.supported_verify_schemes()
     }
 }
 
-fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
+fn parse_certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
     let all = CertificateDer::pem_slice_iter(bytes).collect::<std::result::Result<Vec<_>, _>>();
-    let refuse = |detail: String| Error::setting(path.display().to_string(), detail);
+    let invalid = |detail: String| Error::setting(path.display().to_string(), detail);
     match all {
         Ok(all) if !all.is_empty() => Ok(all),
-        Ok(_) => Err(refuse("the file contains no PEM certificate".to_owned())),
-        Err(error) => Err(refuse(format!("cannot parse the PEM certificates: {error}"))),
+        Ok(_) => Err(invalid("the file contains no PEM certificate".to_owned())),
+        Err(error) => Err(invalid(format!("cannot parse the PEM certificates: {error}"))),
     }
 }

@@ -37,7 +37,7 @@ pub enum Right {
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct TokenFile {
     #[serde(default)]
     token: Vec<Token>,
 }
@@ -86,15 +86,15 @@ pub fn hash(token: &str) -> String {
 }
 
 fn parse(path: &Path) -> Result<HashMap<[u8; 32], Arc<Token>>> {
-    let refuse = |detail: String| Error::setting(path.display().to_string(), detail);
-    let file: File = crate::base::toml_file::parse(path, &read(path)?)?;
+    let invalid = |detail: String| Error::setting(path.display().to_string(), detail);
+    let file: TokenFile = crate::base::toml_file::parse(path, &read(path)?)?;
     let known = file.token.into_iter().map(|token| {
         let pair = |at: usize| u8::from_str_radix(token.sha256.get(at..at + 2)?, 16).ok();
         let bytes: Option<Vec<u8>> = (0..32).map(|byte| pair(2 * byte)).collect();
         let hash =
             bytes.filter(|_| token.sha256.len() == 64).and_then(|it| <[u8; 32]>::try_from(it).ok());
         let hash = hash.ok_or_else(|| {
-            refuse(format!(
+            invalid(format!(
                 "the sha256 of token {:?} must be 64 hexadecimal digits; generate it with `treering token`",
                 token.name
             ))
@@ -174,7 +174,7 @@ impl Grant {
         let Grant(token) = self;
         let has_keyspace = match (&token.keyspaces, keyspace) {
             (None, _) => true,
-            (Some(own), Some(keyspace)) => own.iter().any(|it| it == keyspace),
+            (Some(allowed), Some(keyspace)) => allowed.iter().any(|it| it == keyspace),
             (Some(_), None) => false,
         };
         if token.rights >= right && has_keyspace {
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_opens_only_what_its_line_says() {
+    fn token_grants_only_its_listed_permissions() {
         let line = format!(
             "[[token]]\nname = 'shop'\nsha256 = '{}'\nrights = 'write'\nkeyspaces = ['orders']\n",
             hash("secret")
@@ -219,16 +219,16 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_in_the_file_does_not_open_the_node() {
+    fn malformed_token_file_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("tokens.toml");
-        for slip in [
+        for contents in [
             "[[token]]\nname='a'\nsha256='12'\nrights='read'",
             "[[tokens]]",
             "[[token]]\nname='a'\nsha256='12'\nrights='all'",
         ] {
-            std::fs::write(&path, slip).unwrap();
-            assert!(Tokens::load(&path).is_err(), "{slip}");
+            std::fs::write(&path, contents).unwrap();
+            assert!(Tokens::load(&path).is_err(), "{contents}");
         }
     }
 }

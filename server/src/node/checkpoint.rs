@@ -15,8 +15,8 @@ use std::io::Write;
 use std::path::Path;
 use treering_lsm::Db;
 
-const MARK: &str = "COPY";
-const MARK_TEXT: &str = "This is a copy of one node of a multi-node cluster. `treering serve` refuses to start from this directory while this file exists.\n";
+const MARKER_FILE: &str = "COPY";
+const MARKER_TEXT: &str = "This is a copy of one node of a multi-node cluster. `treering serve` refuses to start from this directory while this file exists.\n";
 
 /// Creates a durable checkpoint in `directory`, and adds the marker file unless `is_alone`, which
 /// means a single-node cluster. A crash can leave the checkpoint without its marker.
@@ -24,7 +24,7 @@ const MARK_TEXT: &str = "This is a copy of one node of a multi-node cluster. `tr
 /// # Errors
 /// [`Error::Refused`] if [`Db::checkpoint`] fails. [`Error::File`] if the directory cannot be
 /// created, or if the marker cannot be written, in which case the checkpoint is removed.
-pub fn make(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
+pub fn create(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
     create_private(directory).map_err(Error::file(directory))?;
     db.checkpoint(directory).map_err(|error| {
         // This only removes an empty directory, and the checkpoint's error matters more.
@@ -42,7 +42,7 @@ pub fn make(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
 ///
 /// # Errors
 /// Those of [`create`], and [`Error::Refused`] if `directory` is not empty.
-pub fn make_whole(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
+pub fn create_atomically(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
     if directory.read_dir().is_ok_and(|mut files| files.next().is_some()) {
         return Err(Error::Refused(format!(
             "{} is not empty; choose another name",
@@ -51,7 +51,7 @@ pub fn make_whole(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
     }
     let mut partial = directory.to_owned();
     partial.as_mut_os_string().push(".partial");
-    make(db, &partial, is_alone)?;
+    create(db, &partial, is_alone)?;
     let renamed = std::fs::rename(&partial, directory).inspect_err(|_| discard(&partial));
     renamed
         .and_then(|()| File::open(directory.join(".."))?.sync_all())
@@ -64,8 +64,8 @@ fn discard(directory: &Path) {
 }
 
 fn mark(directory: &Path) -> std::io::Result<()> {
-    let mut file = File::create(directory.join(MARK))?;
-    file.write_all(MARK_TEXT.as_bytes())?;
+    let mut file = File::create(directory.join(MARKER_FILE))?;
+    file.write_all(MARKER_TEXT.as_bytes())?;
     file.sync_all()?;
     File::open(directory)?.sync_all()
 }
@@ -75,7 +75,7 @@ fn mark(directory: &Path) -> std::io::Result<()> {
 /// # Errors
 /// [`Error::Refused`] if the directory contains the marker file.
 pub fn check_unmarked(directory: &Path) -> Result<()> {
-    let mark = directory.join(MARK);
+    let mark = directory.join(MARKER_FILE);
     if !mark.exists() {
         return Ok(());
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Cluster;
 use treering_replication::membership::SKEW_MAX_MS;
-use treering_replication::placement::{Factor, Node};
+use treering_replication::placement::{ReplicationFactor, Node};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that has just started reports the absence of a leader only after this long.
@@ -25,7 +25,7 @@ const ELECTION_GRACE: Duration = Duration::from_secs(10);
 /// Logs the events of the cluster and of this node until the node shuts down.
 pub async fn log_events(meta: Meta, driver: Arc<Driver>, clock: Clock) {
     tokio::join!(
-        log_metadata_events(&meta, driver.look(|node| node.id()), clock),
+        log_metadata_events(&meta, driver.inspect(|node| node.id()), clock),
         log_health_events(&meta, driver, clock)
     );
 }
@@ -218,10 +218,10 @@ fn location(node: &Node) -> String {
     format!("{}/{}", escape(&node.datacenter), escape(&node.rack))
 }
 
-fn factor(factor: &Factor) -> String {
+fn factor(factor: &ReplicationFactor) -> String {
     match factor {
-        Factor::Total(count) => count.to_string(),
-        Factor::PerDatacenter(counts) => {
+        ReplicationFactor::Total(count) => count.to_string(),
+        ReplicationFactor::PerDatacenter(counts) => {
             let counts = counts.iter().map(|(name, count)| format!("{}={count}", escape(name)));
             counts.collect::<Vec<_>>().join(",")
         }
@@ -246,7 +246,7 @@ struct Health {
 impl Health {
     fn observe(meta: &Meta, driver: &Driver) -> Health {
         let storage = StorageFault::of(&driver.store().db().health());
-        let (nodes, down) = driver.look(|node| {
+        let (nodes, down) = driver.inspect(|node| {
             (node.cluster().nodes().map(|node| node.id).collect(), node.down().collect())
         });
         let (leader, voters) = meta.leader_and_voters();

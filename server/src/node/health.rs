@@ -25,7 +25,7 @@ impl StorageFault {
                 }
                 _ => None,
             }),
-            _ if report.takes_writes() => None,
+            _ if report.accepts_writes() => None,
             _ => Some(StorageFault::Failed(report.to_string())),
         }
     }

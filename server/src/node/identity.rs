@@ -23,9 +23,9 @@ const KEY: &[u8] = b"identity";
 const ADDRESS_KEY: &[u8] = b"address";
 
 /// The number of attempts to join a cluster that is still bootstrapping.
-const FOUNDING_LOOKS: u32 = 100;
+const JOIN_ATTEMPT_COUNT: u32 = 100;
 /// The delay between those attempts.
-const FOUNDING_LOOK: Duration = Duration::from_millis(100);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The persistent identity of a node.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -40,7 +40,7 @@ pub struct Identity {
 
 /// The identity record in the data directory.
 #[derive(Debug, Deserialize, Serialize)]
-enum Stored {
+enum StoredIdentity {
     /// The node has requested to join, and the cluster may have accepted it. Reusing `ticket` makes
     /// the retry after a restart idempotent.
     Joining { ticket: u64 },
@@ -49,15 +49,15 @@ enum Stored {
 }
 
 /// Returns a nonzero random number from the operating system, for use as a unique ID.
-pub fn draw() -> Result<u64> {
-    let drawn =
+pub fn random_id() -> Result<u64> {
+    let value =
         getrandom::u64().map_err(|error| Error::Refused(format!("cannot generate a random number: {error}")))?;
-    Ok(drawn.max(1))
+    Ok(value.max(1))
 }
 
 /// Returns true if the versions have the same major version, and minor versions that differ by at
 /// most 1.
-fn are_neighbours(one: &str, other: &str) -> bool {
+fn are_compatible_versions(one: &str, other: &str) -> bool {
     let parts = |version: &str| {
         let mut parts = version.split('.').map(|part| part.parse::<u64>().ok());
         Some((parts.next()??, parts.next()??))
@@ -90,13 +90,13 @@ pub async fn identify(
         db.open_or_create_keyspace(KEYSPACE, KeyspaceOptions::default()).map_err(failed)?;
     let stored = keyspace.get(KEY).map_err(failed)?;
     let stored = stored.map(|bytes| {
-        postcard::from_bytes::<Stored>(&bytes).map_err(|_| {
+        postcard::from_bytes::<StoredIdentity>(&bytes).map_err(|_| {
             Error::Refused(
                 "the node identity in the data directory was written by a newer version of Treering; start the node with that version".to_owned(),
             )
         })
     });
-    let save = |stored: &Stored| {
+    let save = |stored: &StoredIdentity| {
         let bytes = postcard::to_allocvec(stored).expect("an identity is serializable");
         keyspace.put_with(KEY, &bytes, &WriteOptions::sync()).map_err(failed)
     };
@@ -104,37 +104,37 @@ pub async fn identify(
     let old: Address = old.and_then(|bytes| decode(&bytes)).unwrap_or_default();
     let has_moved = (&old.peer, &old.client) != (&address.peer, &address.client);
     address.moves = old.moves + u64::from(has_moved);
-    let settle = || match has_moved {
+    let save_address = || match has_moved {
         // Persist the address before advertising it. Otherwise a crash could give two different
         // addresses the same version.
         true => keyspace.put_with(ADDRESS_KEY, &encode(address), &WriteOptions::sync()),
         false => Ok(()),
     };
     match stored.transpose()? {
-        Some(Stored::Known(identity)) => {
-            settle().map_err(failed)?;
+        Some(StoredIdentity::Known(identity)) => {
+            save_address().map_err(failed)?;
             Ok(identity)
         }
         None if settings.join.is_empty() => {
-            check_founder(db, &keyspace, settings)?;
-            let identity = Identity { cluster: draw()?, node: NodeId(1), is_founder: true };
-            settle().map_err(failed)?;
-            save(&Stored::Known(identity))?;
+            check_can_bootstrap(db, &keyspace, settings)?;
+            let identity = Identity { cluster: random_id()?, node: NodeId(1), is_founder: true };
+            save_address().map_err(failed)?;
+            save(&StoredIdentity::Known(identity))?;
             Ok(identity)
         }
-        Some(Stored::Joining { .. }) if settings.join.is_empty() => Err(Error::Refused(format!(
+        Some(StoredIdentity::Joining { .. }) if settings.join.is_empty() => Err(Error::Refused(format!(
             "{} belongs to a node that has not finished joining a cluster; restart with --join, or empty the directory to start a new cluster",
             settings.data.display()
         ))),
         joining => {
             let ticket = match joining {
-                Some(Stored::Joining { ticket }) => ticket,
-                _ => draw()?,
+                Some(StoredIdentity::Joining { ticket }) => ticket,
+                _ => random_id()?,
             };
-            settle().map_err(failed)?;
-            save(&Stored::Joining { ticket })?;
+            save_address().map_err(failed)?;
+            save(&StoredIdentity::Joining { ticket })?;
             let identity = join(ticket, settings, address, dialer).await?;
-            save(&Stored::Known(identity))?;
+            save(&StoredIdentity::Known(identity))?;
             Ok(identity)
         }
     }
@@ -142,13 +142,13 @@ pub async fn identify(
 
 /// Checks that the node may bootstrap a new cluster: `--replace` is not set, and the database does
 /// not hold another application's data.
-fn check_founder(db: &Db, own: &Keyspace, settings: &Settings) -> Result<()> {
+fn check_can_bootstrap(db: &Db, identity_keyspace: &Keyspace, settings: &Settings) -> Result<()> {
     if settings.replace.is_some() {
         let detail = "requires --join, because the node must join the cluster of the node that it replaces";
         return Err(Error::setting("replace", detail));
     }
     let names = db.keyspace_names();
-    let is_foreign = |name: &String| *name != own.name() && name != "default";
+    let is_foreign = |name: &String| *name != identity_keyspace.name() && name != "default";
     let entries = db.default_keyspace().range(.., &ReadOptions::default());
     let is_used = entries.is_ok_and(|mut entries| entries.next().is_some());
     if names.iter().any(is_foreign) || is_used {
@@ -203,10 +203,10 @@ async fn join(
     dialer: &Dialer,
 ) -> Result<Identity> {
     let change = Bytes::from(encode(&joining(ticket, settings, address)));
-    for _ in 0..FOUNDING_LOOKS {
-        match ask_to_join(change.clone(), settings, dialer).await? {
+    for _ in 0..JOIN_ATTEMPT_COUNT {
+        match try_join(change.clone(), settings, dialer).await? {
             Some(identity) => return Ok(identity),
-            None => tokio::time::sleep(FOUNDING_LOOK).await,
+            None => tokio::time::sleep(JOIN_RETRY_DELAY).await,
         }
     }
     Err(Error::Refused(
@@ -216,21 +216,21 @@ async fn join(
 
 /// Sends the join request to each seed in turn. Returns `None` if the cluster is still
 /// bootstrapping.
-async fn ask_to_join(
+async fn try_join(
     change: Bytes,
     settings: &Settings,
     dialer: &Dialer,
 ) -> Result<Option<Identity>> {
-    let mut tries = Vec::new();
+    let mut errors = Vec::new();
     for seed in &settings.join {
         let other = match hello(dialer, seed, HelloRequest::default()).await {
             Ok(other) => other,
             Err(why) => {
-                tries.push(format!("{seed}: {why}"));
+                errors.push(format!("{seed}: {why}"));
                 continue;
             }
         };
-        if !are_neighbours(&other.version, env!("CARGO_PKG_VERSION")) {
+        if !are_compatible_versions(&other.version, env!("CARGO_PKG_VERSION")) {
             return Err(Error::Refused(format!(
                 "{seed} runs version {} and this node runs {}; the nodes of a cluster must run the same minor version or adjacent ones",
                 other.version,
@@ -240,13 +240,13 @@ async fn ask_to_join(
         let request = ProposeRequest { cluster: other.cluster, change: change.clone(), hops: 0 };
         let mut client = PeerClient::new(dialer.dial(seed)?);
         let outcome = match client.propose(request).await {
-            Ok(answer) => decode::<Outcome>(&answer.into_inner().outcome),
+            Ok(response) => decode::<Outcome>(&response.into_inner().outcome),
             // The new cluster has not elected a leader yet.
             Err(status) if status.code() == Code::Unavailable && other.cluster_name.is_empty() => {
                 return Ok(None);
             }
             Err(status) => {
-                tries.push(format!("{seed}: {}", status.message()));
+                errors.push(format!("{seed}: {}", status.message()));
                 continue;
             }
         };
@@ -259,10 +259,10 @@ async fn ask_to_join(
             Some(Outcome::Refused(why)) => {
                 return Err(Error::Refused(format!("the cluster rejected this node: {why}")));
             }
-            _ => tries.push(format!("{seed}: invalid response")),
+            _ => errors.push(format!("{seed}: invalid response")),
         }
     }
-    Err(Error::Refused(format!("cannot join the cluster through any --join address: {}", tries.join("; "))))
+    Err(Error::Refused(format!("cannot join the cluster through any --join address: {}", errors.join("; "))))
 }
 
 #[cfg(test)]
@@ -270,9 +270,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_neighbouring_versions_share_a_cluster() {
-        assert!(are_neighbours("0.1.0", "0.1.9") && are_neighbours("0.1.0", "0.2.0"));
-        assert!(!are_neighbours("0.1.0", "0.3.0") && !are_neighbours("0.9.0", "1.0.0"));
-        assert!(!are_neighbours("", "0.1.0"));
+    fn only_adjacent_minor_versions_are_compatible() {
+        assert!(are_compatible_versions("0.1.0", "0.1.9") && are_compatible_versions("0.1.0", "0.2.0"));
+        assert!(!are_compatible_versions("0.1.0", "0.3.0") && !are_compatible_versions("0.9.0", "1.0.0"));
+        assert!(!are_compatible_versions("", "0.1.0"));
     }
 }

@@ -156,7 +156,7 @@ impl Metrics {
         let pipe_direct_reads = Counter::default();
         let help = "Reads on Pipe streams that were served directly from memory; these are not included in treering_call_seconds";
         registry.register("pipe_direct_reads", help, pipe_direct_reads.clone());
-        registry.register_collector(Box::new(State { driver, meta, clock }));
+        registry.register_collector(Box::new(ScrapeCollector { driver, meta, clock }));
         Metrics { registry, calls, pipe_direct_reads, clock }
     }
 
@@ -166,9 +166,9 @@ impl Metrics {
     }
 
     /// Records the latency and outcome of a request that started at `started`.
-    pub fn end(&self, method: Method, began: Duration, is_ok: bool) {
-        let took = self.clock.elapsed().saturating_sub(began);
-        self.calls[method as usize][usize::from(!is_ok)].observe(took.as_secs_f64());
+    pub fn end(&self, method: Method, started: Duration, is_ok: bool) {
+        let latency = self.clock.elapsed().saturating_sub(started);
+        self.calls[method as usize][usize::from(!is_ok)].observe(latency.as_secs_f64());
     }
 
     /// Counts reads on a `Pipe` stream that were served directly from memory.
@@ -240,19 +240,19 @@ fn label_value(text: &str) -> String {
 }
 
 /// Collects storage, admission, cluster and replication metrics at scrape time.
-struct State {
+struct ScrapeCollector {
     driver: Arc<Driver>,
     meta: Meta,
     clock: Clock,
 }
 
-impl fmt::Debug for State {
+impl fmt::Debug for ScrapeCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("ScrapeCollector")
     }
 }
 
-impl Collector for State {
+impl Collector for ScrapeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let stats = self.driver.store().db().stats();
         let admission = self.driver.admission();
@@ -294,7 +294,7 @@ impl Collector for State {
             (
                 "engine_failed",
                 "1 if the storage engine rejects writes, otherwise 0",
-                u64::from(!self.driver.store().db().health().takes_writes()),
+                u64::from(!self.driver.store().db().health().accepts_writes()),
             ),
             ("uptime_seconds", "Seconds since the node started", self.clock.elapsed().as_secs()),
             (
@@ -310,7 +310,7 @@ impl Collector for State {
             (
                 "nodes_down",
                 "Number of nodes that the failure detector marks as down",
-                self.driver.look(|node| node.down().count()) as u64,
+                self.driver.inspect(|node| node.down().count()) as u64,
             ),
         ];
         for (name, help, value) in gauges {
@@ -318,13 +318,13 @@ impl Collector for State {
             let descriptor = encoder.encode_descriptor(name, help, None, metric.metric_type())?;
             metric.encode(descriptor)?;
         }
-        let own = self.driver.look(|node| node.id());
+        let own = self.driver.inspect(|node| node.id());
         let skew_ms = self.driver.clock_skews_ms().get(&own).copied().unwrap_or(0);
         let help = "Seconds by which this node's clock is ahead of the cluster time; negative if behind";
         let skew =
             encoder.encode_descriptor("clock_skew_seconds", help, None, MetricType::Gauge)?;
         ConstGauge::new(skew_ms as f64 / 1000.0).encode(skew)?;
-        let keyspaces = self.driver.look(|node| node.gauges());
+        let keyspaces = self.driver.inspect(|node| node.gauges());
         let name_of = |id| match state.cluster.keyspace(id) {
             Ok(keyspace) => label_value(&keyspace.settings().name),
             Err(_) => id.to_string(),
@@ -366,7 +366,7 @@ impl Collector for State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use treering_replication::node::make_engine;
+    use treering_replication::node::create_engine;
 
     #[test]
     fn every_engine_label_is_exported_with_its_type() {
@@ -375,7 +375,7 @@ mod tests {
         };
         let mut label_count = 0;
         for name in ["quorum", "local"] {
-            let engine = make_engine(name).unwrap();
+            let engine = create_engine(name).unwrap();
             for (label, _) in engine.gauges() {
                 assert!(matches!(kind(label), Some(MetricType::Gauge)), "{name}: {label}");
                 label_count += 1;

@@ -24,32 +24,32 @@ use treering_lsm::base::checksum;
 use treering_lsm::file::name::CURRENT;
 
 /// The size of one read, and of the payload of one response.
-const PIECE_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 /// The number of chunks that are read ahead of the client.
-const AHEAD_COUNT: usize = 4;
+const READ_AHEAD_COUNT: usize = 4;
 /// The backup is aborted if the client accepts no chunk for this long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The chunks of a backup. If the backup fails, the last item is the error.
-pub type Pieces = mpsc::Receiver<Result<BackupResponse>>;
+pub type BackupChunks = mpsc::Receiver<Result<BackupResponse>>;
 type Sender = mpsc::Sender<Result<BackupResponse>>;
 
 /// Streams backups of a node, one at a time.
 #[derive(Clone, Debug)]
-pub struct Mover {
+pub struct BackupStreamer {
     /// The directory of the temporary checkpoint.
     directory: PathBuf,
-    turn: Arc<Semaphore>,
+    running: Arc<Semaphore>,
 }
 
-impl Mover {
+impl BackupStreamer {
     /// Creates a streamer, and removes any checkpoint left by a crash. The temporary checkpoint is
     /// `.backup` in `checkpoints`, a name that operators cannot use for their own checkpoints.
-    pub fn new(checkpoints: &Path) -> Mover {
-        let mover =
-            Mover { directory: checkpoints.join(".backup"), turn: Arc::new(Semaphore::new(1)) };
-        mover.tidy();
-        mover
+    pub fn new(checkpoints: &Path) -> BackupStreamer {
+        let streamer =
+            BackupStreamer { directory: checkpoints.join(".backup"), running: Arc::new(Semaphore::new(1)) };
+        streamer.remove_checkpoint();
+        streamer
     }
 
     /// Starts a backup, or returns `None` if another one is in progress. `is_alone` means that the
@@ -57,66 +57,66 @@ impl Mover {
     ///
     /// # Errors
     /// Fails if the backup thread cannot be spawned.
-    pub fn begin(&self, db: Db, is_alone: bool) -> io::Result<Option<Pieces>> {
-        let Ok(turn) = Arc::clone(&self.turn).try_acquire_owned() else { return Ok(None) };
-        let (sender, pieces) = mpsc::channel(AHEAD_COUNT + 1);
-        let last_word = sender.clone().try_reserve_owned().expect("a new channel has capacity");
-        let mover = self.clone();
+    pub fn start(&self, db: Db, is_alone: bool) -> io::Result<Option<BackupChunks>> {
+        let Ok(permit) = Arc::clone(&self.running).try_acquire_owned() else { return Ok(None) };
+        let (sender, chunks) = mpsc::channel(READ_AHEAD_COUNT + 1);
+        let error_slot = sender.clone().try_reserve_owned().expect("a new channel has capacity");
+        let streamer = self.clone();
         std::thread::Builder::new().name("treering-mover".to_owned()).spawn(move || {
             let sent = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                mover.run(db, is_alone, &sender)
+                streamer.run(db, is_alone, &sender)
             }));
-            mover.tidy();
+            streamer.remove_checkpoint();
             // Release the permit before the stream ends, so that a client can start the next backup
             // as soon as it sees the end.
-            drop(turn);
+            drop(permit);
             if let Err(error) =
                 sent.unwrap_or_else(|_| Err(Error::Refused("the backup thread panicked".to_owned())))
             {
                 tracing::warn!(%error, "backup aborted");
-                last_word.send(Err(error));
+                error_slot.send(Err(error));
             }
         })?;
-        Ok(Some(pieces))
+        Ok(Some(chunks))
     }
 
     fn run(&self, db: Db, is_alone: bool, sender: &Sender) -> Result<()> {
-        checkpoint::make(&db, &self.directory, is_alone)?;
-        let has_ring = db.stats().io_backend.starts_with("uring");
+        checkpoint::create(&db, &self.directory, is_alone)?;
+        let has_uring = db.stats().io_backend.starts_with("uring");
         drop(db);
-        match has_ring.then(|| tokio_uring::Runtime::new(&tokio_uring::builder())) {
-            Some(Ok(runtime)) => runtime.block_on(self.send(Source::ring, sender)),
+        match has_uring.then(|| tokio_uring::Runtime::new(&tokio_uring::builder())) {
+            Some(Ok(runtime)) => runtime.block_on(self.send(FileReader::uring, sender)),
             _ => {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
                 runtime
                     .map_err(Error::file(&self.directory))?
-                    .block_on(self.send(Source::Plain, sender))
+                    .block_on(self.send(FileReader::Plain, sender))
             }
         }
     }
 
-    async fn send(&self, source: fn(std::fs::File) -> Source, sender: &Sender) -> Result<()> {
-        let files = self.list().map_err(Error::file(&self.directory))?;
+    async fn send(&self, source: fn(std::fs::File) -> FileReader, sender: &Sender) -> Result<()> {
+        let files = self.list_files().map_err(Error::file(&self.directory))?;
         let total_bytes = files.iter().map(|(_, size)| size).sum();
         for (name, size) in files {
             let path = self.directory.join(&name);
             let source = source(std::fs::File::open(&path).map_err(Error::file(&path))?);
-            for offset in (0..size.max(1)).step_by(PIECE_BYTES as usize) {
-                let length = PIECE_BYTES.min(size - offset) as usize;
+            for offset in (0..size.max(1)).step_by(CHUNK_BYTES as usize) {
+                let length = CHUNK_BYTES.min(size - offset) as usize;
                 let bytes = source.read(offset, length).await.map_err(Error::file(&path))?;
                 let (file, checksum) = (name.clone(), checksum::extend(0, &bytes));
-                let piece =
+                let chunk =
                     BackupResponse { file, offset, bytes: bytes.into(), checksum, total_bytes };
-                let untaken =
+                let client_gone =
                     |_| Error::Refused("the backup client disconnected or stopped reading".to_owned());
-                sender.send_timeout(Ok(piece), PATIENCE).await.map_err(untaken)?;
+                sender.send_timeout(Ok(chunk), SEND_TIMEOUT).await.map_err(client_gone)?;
             }
         }
         Ok(())
     }
 
     /// Returns the names and sizes of the checkpoint's files, with `CURRENT` last.
-    fn list(&self) -> io::Result<Vec<(String, u64)>> {
+    fn list_files(&self) -> io::Result<Vec<(String, u64)>> {
         let mut files = Vec::new();
         for entry in std::fs::read_dir(&self.directory)? {
             let entry = entry?;
@@ -126,7 +126,7 @@ impl Mover {
         Ok(files)
     }
 
-    fn tidy(&self) {
+    fn remove_checkpoint(&self) {
         if let Err(error) = std::fs::remove_dir_all(&self.directory)
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -136,23 +136,23 @@ impl Mover {
 }
 
 /// An open file, read through io_uring or with ordinary system calls.
-enum Source {
-    Ring(tokio_uring::fs::File),
+enum FileReader {
+    Uring(tokio_uring::fs::File),
     Plain(std::fs::File),
 }
 
-impl Source {
-    fn ring(file: std::fs::File) -> Source {
-        Source::Ring(tokio_uring::fs::File::from_std(file))
+impl FileReader {
+    fn uring(file: std::fs::File) -> FileReader {
+        FileReader::Uring(tokio_uring::fs::File::from_std(file))
     }
 
     async fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; length];
         let (read, bytes) = match self {
             // `read_exact_at` of tokio-uring does not support an empty buffer.
-            Source::Ring(_) if length == 0 => (Ok(()), bytes),
-            Source::Ring(file) => file.read_exact_at(bytes, offset).await,
-            Source::Plain(file) => (file.read_exact_at(&mut bytes, offset), bytes),
+            FileReader::Uring(_) if length == 0 => (Ok(()), bytes),
+            FileReader::Uring(file) => file.read_exact_at(bytes, offset).await,
+            FileReader::Plain(file) => (file.read_exact_at(&mut bytes, offset), bytes),
         };
         read.map(|()| bytes)
     }
@@ -165,33 +165,33 @@ mod tests {
     use treering_random::Random;
 
     #[tokio::test]
-    async fn a_backup_leaves_nothing_behind_whether_it_is_taken_or_not() {
+    async fn checkpoint_is_removed_after_completed_and_abandoned_backups() {
         for io in [IoChoice::Auto, IoChoice::Posix] {
             let directory = tempfile::tempdir().unwrap();
             let mut options = Options::default();
             options.io = io;
             let db = Db::open(directory.path(), options).unwrap();
             // An incompressible value that is larger than the read-ahead.
-            let mut chance = Random::new(1);
-            let value: Vec<_> = (0..PIECE_BYTES).map(|_| chance.next_u64().to_le_bytes()).collect();
+            let mut random = Random::new(1);
+            let value: Vec<_> = (0..CHUNK_BYTES).map(|_| random.next_u64().to_le_bytes()).collect();
             db.put(b"oak", value.as_flattened()).unwrap();
-            let mover = Mover::new(&directory.path().join("checkpoints"));
+            let streamer = BackupStreamer::new(&directory.path().join("checkpoints"));
 
-            let mut untaken = mover.begin(db.clone(), true).unwrap().unwrap();
-            untaken.recv().await.unwrap().unwrap();
-            assert!(mover.begin(db.clone(), true).unwrap().is_none(), "only one backup may run");
-            drop(untaken);
-            drop(mover.turn.acquire().await);
-            assert!(!mover.directory.exists());
+            let mut abandoned = streamer.start(db.clone(), true).unwrap().unwrap();
+            abandoned.recv().await.unwrap().unwrap();
+            assert!(streamer.start(db.clone(), true).unwrap().is_none(), "only one backup may run");
+            drop(abandoned);
+            drop(streamer.running.acquire().await);
+            assert!(!streamer.directory.exists());
 
-            let mut pieces = mover.begin(db, false).unwrap().unwrap();
+            let mut chunks = streamer.start(db, false).unwrap().unwrap();
             let (mut bytes, mut last) = (0, BackupResponse::default());
-            while let Some(piece) = pieces.recv().await {
-                last = piece.unwrap();
+            while let Some(chunk) = chunks.recv().await {
+                last = chunk.unwrap();
                 bytes += last.bytes.len() as u64;
             }
             assert_eq!((&last.file[..], last.total_bytes), (CURRENT, bytes));
-            assert!(!mover.directory.exists());
+            assert!(!streamer.directory.exists());
         }
     }
 }

@@ -12,16 +12,16 @@ use treering_replication::cluster::Cluster;
 
 /// How long to wait for an unknown name. A keyspace that was just created through another node may
 /// not be known here yet.
-const PATIENCE: Duration = Duration::from_millis(500);
+const UNKNOWN_NAME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A cache of the ID and tablet count of each keyspace, by name.
 #[derive(Debug)]
-pub struct Names {
+pub struct KeyspaceNames {
     ids: RwLock<HashMap<String, (KeyspaceId, Tablets)>>,
     source: Mutex<Source>,
     state: watch::Receiver<Arc<MetaState>>,
     /// Notifies the waiters in [`KeyspaceNames::await_name`] when the cache is rebuilt.
-    news: watch::Sender<()>,
+    updates: watch::Sender<()>,
 }
 
 /// The cluster state from which the cache is built.
@@ -32,19 +32,19 @@ struct Source {
     is_open: bool,
 }
 
-impl Names {
+impl KeyspaceNames {
     /// Creates a cache from the current state. Call [`KeyspaceNames::set`] to update it.
-    pub fn new(state: watch::Receiver<Arc<MetaState>>) -> Names {
-        let names = Names::closed(state);
+    pub fn new(state: watch::Receiver<Arc<MetaState>>) -> KeyspaceNames {
+        let names = KeyspaceNames::closed(state);
         names.set(&names.state());
         names.open();
         names
     }
 
     /// Creates a cache that resolves no names until [`KeyspaceNames::open`] is called.
-    pub(crate) fn closed(state: watch::Receiver<Arc<MetaState>>) -> Names {
+    pub(crate) fn closed(state: watch::Receiver<Arc<MetaState>>) -> KeyspaceNames {
         let (ids, source) = (RwLock::default(), Mutex::default());
-        Names { ids, source, state, news: watch::Sender::default() }
+        KeyspaceNames { ids, source, state, updates: watch::Sender::default() }
     }
 
     /// Starts to resolve names, which admits client requests.
@@ -85,7 +85,7 @@ impl Names {
         });
         let known = known.collect();
         *self.ids.write() = known;
-        self.news.send_replace(());
+        self.updates.send_replace(());
     }
 
     /// Returns the latest cluster metadata that this node has applied.
@@ -103,15 +103,15 @@ impl Names {
     pub async fn await_name(&self, name: &str) -> Option<(KeyspaceId, Tablets)> {
         // Wait on the cache instead of the metadata: the cache is updated only after the
         // replication layer knows the keyspace too.
-        let mut news = self.news.subscribe();
-        let arrival = async {
+        let mut updates = self.updates.subscribe();
+        let lookup = async {
             loop {
                 if let Some(found) = self.find(name) {
                     return Some(found);
                 }
-                news.changed().await.ok()?;
+                updates.changed().await.ok()?;
             }
         };
-        tokio::time::timeout(PATIENCE, arrival).await.ok().flatten()
+        tokio::time::timeout(UNKNOWN_NAME_TIMEOUT, lookup).await.ok().flatten()
     }
 }

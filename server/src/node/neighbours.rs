@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use treering_replication::base::ids::{Epoch, NodeId};
 
 /// The interval between discovery rounds, which spans several Raft heartbeats.
-const SILENCE: Duration = Duration::from_secs(1);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A peer reported that this node has been removed from the cluster.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -23,7 +23,7 @@ pub struct Removed;
 
 /// Discovers the current addresses of the other nodes.
 #[derive(Clone)]
-pub struct Neighbours {
+pub struct PeerDiscovery {
     /// The metadata service, which holds the known addresses.
     pub meta: Meta,
     /// Opens connections to peers.
@@ -36,41 +36,41 @@ pub struct Neighbours {
     pub node: NodeId,
 }
 
-impl Neighbours {
+impl PeerDiscovery {
     /// Exchanges node addresses with all known peers and seeds.
     ///
     /// # Errors
     /// [`Removed`] if a peer reports that this node was removed. A node that was removed while it
     /// was down no longer receives the Raft log, so it can only find out this way.
-    pub async fn greet(&self) -> Result<(), Removed> {
-        self.survey().await.map(drop)
+    pub async fn exchange_addresses(&self) -> Result<(), Removed> {
+        self.poll_peers().await.map(drop)
     }
 
     /// Like [`PeerDiscovery::exchange_addresses`], and returns the latest epoch among the peers
     /// that respond.
-    pub(crate) async fn survey(&self) -> Result<Epoch, Removed> {
+    pub(crate) async fn poll_peers(&self) -> Result<Epoch, Removed> {
         let known = self.meta.addresses().into_values().map(|address| address.peer);
         let mut addresses: BTreeSet<String> = known.chain(self.seeds.iter().cloned()).collect();
         addresses.remove(&self.own);
-        let mut greetings: JoinSet<_> = addresses
+        let mut requests: JoinSet<_> = addresses
             .into_iter()
             .map(|address| {
-                let (cluster, places) = (self.meta.cluster(), self.meta.places());
+                let (cluster, places) = (self.meta.cluster(), self.meta.gossip_addresses());
                 let request = HelloRequest { cluster, places, node: self.node.0, await_epoch: 0 };
                 let dialer = self.dialer.clone();
                 async move { hello(&dialer, &address, request).await }
             })
             .collect();
         let (mut newest, mut epochs) = (Epoch(0), JoinSet::new());
-        while let Some(greeted) = greetings.join_next().await {
+        while let Some(response) = requests.join_next().await {
             // Ignore unreachable addresses: another peer may know the node's current one.
-            if let Ok(Ok(mut other)) = greeted
+            if let Ok(Ok(mut other)) = response
                 && other.cluster == self.meta.cluster()
             {
                 if other.was_removed {
                     return Err(Removed);
                 }
-                self.meta.learn(std::mem::take(&mut other.places));
+                self.meta.merge_gossip(std::mem::take(&mut other.places));
                 let meta = self.meta.clone();
                 epochs.spawn(async move { meta.epoch_of(&other).await });
             }
@@ -83,14 +83,14 @@ impl Neighbours {
 
     /// Exchanges addresses every second while there is no leader. Returns only if this node has
     /// been removed from the cluster.
-    pub async fn keep(self) -> Removed {
+    pub async fn run(self) -> Removed {
         loop {
-            if !self.meta.is_led()
-                && let Err(removed) = self.greet().await
+            if !self.meta.has_leader()
+                && let Err(removed) = self.exchange_addresses().await
             {
                 return removed;
             }
-            tokio::time::sleep(SILENCE).await;
+            tokio::time::sleep(DISCOVERY_INTERVAL).await;
         }
     }
 }

@@ -40,18 +40,18 @@ pub(super) fn services(
             .register_encoded_file_descriptor_set(DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let built = |error: tonic_reflection::server::Error| Error::Refused(error.to_string());
+    let to_error = |error: tonic_reflection::server::Error| Error::Refused(error.to_string());
     let control_limit = control::REQUEST_BYTES_MAX;
     let control_routes =
         Routes::new(AdminServer::new(admin.clone()).max_decoding_message_size(control_limit))
             .add_service(health_service.max_decoding_message_size(control_limit))
             .add_service(
-                reflection().build_v1().map_err(built)?.max_decoding_message_size(control_limit),
+                reflection().build_v1().map_err(to_error)?.max_decoding_message_size(control_limit),
             )
             .add_service(
                 reflection()
                     .build_v1alpha()
-                    .map_err(built)?
+                    .map_err(to_error)?
                     .max_decoding_message_size(control_limit),
             );
     let admission = Arc::clone(admin.driver.admission());

@@ -1,10 +1,10 @@
 //! The serving threads. Each runs its own runtime and owns the connections assigned to it.
 
-use super::Pair;
-use crate::admission::{Admission, Metered};
+use super::PortCertificates;
+use crate::admission::{Admission, MeteredConnection};
 use crate::base::error::{Error, Result};
 use crate::base::wire::{CALL_COUNT_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX};
-use crate::net::accept::{self, Connection, Deal};
+use crate::net::accept::{self, Connection, SocketSender};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -17,48 +17,48 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
 /// The routes and shared state that a thread needs to start serving.
-struct Work {
+struct ThreadSetup {
     services: [Routes; 2],
-    certificates: Pair,
+    certificates: PortCertificates,
     admission: Arc<Admission>,
-    ending: watch::Receiver<bool>,
-    send_deals: std::sync::mpsc::Sender<(Deal, Deal)>,
+    shutdown: watch::Receiver<bool>,
+    reply: std::sync::mpsc::Sender<(SocketSender, SocketSender)>,
 }
 
 /// The serving threads, each with its own runtime. They start before the routes exist.
 pub(super) struct Threads {
     pub(super) runtimes: Vec<Handle>,
-    waiting: Vec<oneshot::Sender<Work>>,
-    pub(super) clients: Vec<Deal>,
-    pub(super) peers: Vec<Deal>,
-    ended: Vec<oneshot::Receiver<()>>,
+    setup_senders: Vec<oneshot::Sender<ThreadSetup>>,
+    pub(super) clients: Vec<SocketSender>,
+    pub(super) peers: Vec<SocketSender>,
+    exit_receivers: Vec<oneshot::Receiver<()>>,
 }
 
 impl Threads {
     pub(super) fn start(count: usize) -> Result<Threads> {
-        let (runtimes, waiting, clients) = (Vec::new(), Vec::new(), Vec::new());
+        let (runtimes, setup_senders, clients) = (Vec::new(), Vec::new(), Vec::new());
         let mut threads =
-            Threads { runtimes, waiting, clients, peers: Vec::new(), ended: Vec::new() };
+            Threads { runtimes, setup_senders, clients, peers: Vec::new(), exit_receivers: Vec::new() };
         let failed =
             |error: std::io::Error| Error::Refused(format!("cannot spawn a serving thread: {error}"));
         for number in 0..count {
-            let (wait, work) = oneshot::channel::<Work>();
-            let (ended, end) = oneshot::channel();
+            let (setup_sender, setup_receiver) = oneshot::channel::<ThreadSetup>();
+            let (exit_sender, exit_receiver) = oneshot::channel();
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(failed)?;
             threads.runtimes.push(runtime.handle().clone());
             let serve = move || {
                 runtime.block_on(async move {
                     // The sender is dropped if the node fails to start.
-                    let Ok(Work { services, certificates, admission, ending, send_deals }) =
-                        work.await
+                    let Ok(ThreadSetup { services, certificates, admission, shutdown, reply }) =
+                        setup_receiver.await
                     else {
                         return;
                     };
                     let [client_certificates, peer_certificates] = certificates;
-                    let (clients, client_connections) = accept::take(client_certificates.clone());
-                    let (peers, peer_connections) = accept::take(peer_certificates);
-                    let _ = send_deals.send((clients, peers));
+                    let (clients, client_connections) = accept::spawn_receiver(client_certificates.clone());
+                    let (peers, peer_connections) = accept::spawn_receiver(peer_certificates);
+                    let _ = reply.send((clients, peers));
                     let [client_routes, peer_routes] = services;
                     let plan = admission.plan;
                     let for_clients = server()
@@ -71,25 +71,25 @@ impl Threads {
                         .max_frame_size(plan.frame_bytes as u32);
                     let admit = move |connection: Connection| {
                         let is_trusted = connection.trust_check(client_certificates.clone());
-                        Metered::new(connection, &admission, is_trusted)
+                        MeteredConnection::new(connection, &admission, is_trusted)
                     };
                     let admit =
                         move |accepted: std::io::Result<_>| accepted.map(&admit).transpose();
                     let clients = ReceiverStream::new(client_connections).filter_map(admit);
                     let peers = ReceiverStream::new(peer_connections);
                     tokio::join!(
-                        answer(for_clients, client_routes, clients, ending.clone()),
-                        answer(server(), peer_routes, peers, ending),
+                        serve_connections(for_clients, client_routes, clients, shutdown.clone()),
+                        serve_connections(server(), peer_routes, peers, shutdown),
                     );
                 });
-                let _ = ended.send(());
+                let _ = exit_sender.send(());
             };
             std::thread::Builder::new()
                 .name(format!("treering-{number}"))
                 .spawn(serve)
                 .map_err(failed)?;
-            threads.waiting.push(wait);
-            threads.ended.push(end);
+            threads.setup_senders.push(setup_sender);
+            threads.exit_receivers.push(exit_receiver);
         }
         Ok(threads)
     }
@@ -97,17 +97,17 @@ impl Threads {
     pub(super) fn serve(
         &mut self,
         services: &[Routes; 2],
-        certificates: &Pair,
+        certificates: &PortCertificates,
         admission: &Arc<Admission>,
-        ending: &watch::Receiver<bool>,
+        shutdown: &watch::Receiver<bool>,
     ) -> Result<()> {
-        for wait in self.waiting.drain(..) {
-            let (send_deals, deals) = std::sync::mpsc::channel();
+        for setup_sender in self.setup_senders.drain(..) {
+            let (reply, reply_receiver) = std::sync::mpsc::channel();
             let (services, certificates) = (services.clone(), certificates.clone());
-            let (admission, ending) = (Arc::clone(admission), ending.clone());
-            let _ = wait.send(Work { services, certificates, admission, ending, send_deals });
+            let (admission, shutdown) = (Arc::clone(admission), shutdown.clone());
+            let _ = setup_sender.send(ThreadSetup { services, certificates, admission, shutdown, reply });
             let (clients, peers) =
-                deals.recv().map_err(|_| Error::Refused("a serving thread exited during startup".to_owned()))?;
+                reply_receiver.recv().map_err(|_| Error::Refused("a serving thread exited during startup".to_owned()))?;
             self.clients.push(clients);
             self.peers.push(peers);
         }
@@ -118,8 +118,8 @@ impl Threads {
     pub(super) async fn join(self) {
         drop((self.clients, self.peers));
         let all = async {
-            for end in self.ended {
-                let _ = end.await;
+            for exit_receiver in self.exit_receivers {
+                let _ = exit_receiver.await;
             }
         };
         // Open streams never end on their own, so the wait needs a timeout.
@@ -138,16 +138,16 @@ fn server() -> Server {
         .max_concurrent_streams(CALL_COUNT_MAX)
 }
 
-async fn answer<C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static>(
+async fn serve_connections<C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static>(
     mut server: Server,
     routes: Routes,
     connections: impl Stream<Item = std::io::Result<C>>,
-    mut ending: watch::Receiver<bool>,
+    mut shutdown: watch::Receiver<bool>,
 ) {
-    let end = async move {
-        let _ = ending.wait_for(|is_ending| *is_ending).await;
+    let signal = async move {
+        let _ = shutdown.wait_for(|is_ending| *is_ending).await;
     };
-    let served = server.add_routes(routes).serve_with_incoming_shutdown(connections, end);
+    let served = server.add_routes(routes).serve_with_incoming_shutdown(connections, signal);
     if let Err(error) = served.await {
         tracing::error!(%error, "the gRPC server of a serving thread failed");
     }

@@ -2,7 +2,7 @@
 
 mod until_revoked;
 
-use super::answer::{denied, error, status};
+use super::response::{denied, error, status};
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::admin_client::AdminClient;
@@ -15,13 +15,13 @@ use crate::base::wire::v1::{
     StopMovesRequest, StopMovesResponse, TabletStatus,
 };
 use crate::driver::Driver;
-use crate::meta::{Change, Meta, MetaError, MetaState, usual_settings};
+use crate::meta::{Change, Meta, MetaError, MetaState, default_settings};
 use crate::net::dial::Dialer;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::checkpoint;
 use crate::node::health::StorageFault;
-use crate::node::mover::Mover;
-use crate::node::moves::Moves;
+use crate::node::mover::BackupStreamer;
+use crate::node::moves::RebalanceProgress;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,15 +33,15 @@ use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Command, Keyspace, Phase};
-use treering_replication::placement::Factor;
+use treering_replication::placement::ReplicationFactor;
 use treering_replication::store::roots;
 use treering_replication::version::Conflict;
 use until_revoked::UntilRevoked;
 
 /// The timeout for a peer's status. It covers a new TLS connection at 500 ms round trips.
-const STATUS_PATIENCE: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for a peer's status if it includes the Merkle roots of the peer's tablets.
-const ROOTS_PATIENCE: Duration = Duration::from_secs(30);
+const ROOTS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node's implementation of the `Admin` service.
 #[derive(Clone)]
@@ -59,9 +59,9 @@ pub struct AdminService {
     /// The directory in which checkpoints are created.
     pub checkpoints: PathBuf,
     /// The backup streamer, which sends a checkpoint to a client.
-    pub mover: Mover,
+    pub mover: BackupStreamer,
     /// Estimates the remaining time of tablet migrations.
-    pub moves: Arc<Moves>,
+    pub moves: Arc<RebalanceProgress>,
     /// The accepted tokens. `None` disables token authentication.
     pub tokens: Option<Arc<Tokens>>,
     /// True for the instance on the peer port, which serves only `Status`.
@@ -72,19 +72,19 @@ fn invalid(message: impl Into<String>) -> Status {
     status(error(Code::InvalidArgument, ErrorReason::Invalid, message))
 }
 
-fn store_failed(why: impl ToString) -> Status {
-    status(error(Code::FailedPrecondition, ErrorReason::StoreFailed, why.to_string()))
+fn store_failed(cause: impl ToString) -> Status {
+    status(error(Code::FailedPrecondition, ErrorReason::StoreFailed, cause.to_string()))
 }
 
-fn factor(replicas: u32, datacenters: HashMap<String, u32>) -> Result<Option<Factor>, Status> {
+fn factor(replicas: u32, datacenters: HashMap<String, u32>) -> Result<Option<ReplicationFactor>, Status> {
     // Saturate. Placement rejects an excessive count with a better error message.
     let count = |replicas: u32| u16::try_from(replicas).unwrap_or(u16::MAX);
     match (replicas, datacenters.is_empty()) {
         (0, true) => Ok(None),
-        (replicas, true) => Ok(Some(Factor::Total(count(replicas)))),
+        (replicas, true) => Ok(Some(ReplicationFactor::Total(count(replicas)))),
         (0, false) => {
             let each = datacenters.into_iter().map(|(name, replicas)| (name, count(replicas)));
-            Ok(Some(Factor::PerDatacenter(each.collect())))
+            Ok(Some(ReplicationFactor::PerDatacenter(each.collect())))
         }
         _ => Err(invalid("specify either a total replica count or a count for each datacenter, not both")),
     }
@@ -92,7 +92,7 @@ fn factor(replicas: u32, datacenters: HashMap<String, u32>) -> Result<Option<Fac
 
 impl AdminService {
     /// Checks that the caller has the cluster-wide permission `right`.
-    fn allow<T>(&self, request: &Request<T>, right: Right) -> Result<(), Status> {
+    fn authorize<T>(&self, request: &Request<T>, right: Right) -> Result<(), Status> {
         if self.is_for_nodes && right != Right::Read {
             return Err(Status::permission_denied(
                 "this call is not available on the peer port; connect to the client port",
@@ -144,12 +144,12 @@ impl AdminService {
     }
 
     /// Returns this node's status, including its storage statistics and gauges.
-    fn own_status(&self) -> NodeStatus {
+    fn local_status(&self) -> NodeStatus {
         let state = self.meta.state();
         let stats = self.driver.store().db().stats();
         let fault = StorageFault::of(&self.driver.store().db().health());
         let trouble = fault.map(|fault| fault.to_string()).unwrap_or_default();
-        let gauges = self.driver.look(|node| node.gauges());
+        let gauges = self.driver.inspect(|node| node.gauges());
         let gauges = gauges.into_iter().flat_map(|(id, gauges)| {
             let name = state.cluster.keyspace(id).map(|keyspace| keyspace.settings().name.clone());
             let keyspace = name.unwrap_or_else(|_| id.to_string());
@@ -165,12 +165,12 @@ impl AdminService {
             bytes: stats.keyspaces.iter().flat_map(|it| &it.levels).map(|level| level.bytes).sum(),
             trouble,
             gauges: gauges.collect(),
-            ..self.known_status(&state, self.node)
+            ..self.status_from_metadata(&state, self.node)
         }
     }
 
     /// Returns the part of a node's status that comes from the cluster metadata.
-    fn known_status(&self, state: &MetaState, id: NodeId) -> NodeStatus {
+    fn status_from_metadata(&self, state: &MetaState, id: NodeId) -> NodeStatus {
         let address = state.addresses.get(&id).cloned().unwrap_or_default();
         let (_, voters) = self.meta.leader_and_voters();
         let known = state.cluster.node(id);
@@ -188,10 +188,10 @@ impl AdminService {
 
     /// Returns this node's status and, if `with_roots` is set, the Merkle root of each tablet.
     /// Keyspaces whose roots cannot be read are omitted.
-    async fn full_status(&self, with_roots: bool) -> NodeStatus {
+    async fn local_status_with_roots(&self, with_roots: bool) -> NodeStatus {
         let service = self.clone();
         // Reading the storage engine's statistics can block on a manifest write.
-        let own = tokio::task::spawn_blocking(move || service.own_status()).await;
+        let own = tokio::task::spawn_blocking(move || service.local_status()).await;
         let mut status = own.unwrap_or_default();
         if with_roots {
             let (state, store) = (self.meta.state(), Arc::clone(self.driver.store()));
@@ -212,8 +212,8 @@ impl AdminService {
     async fn cluster_status(&self, request: &StatusRequest) -> Result<StatusResponse, Status> {
         if request.at_rest {
             let mut states = self.meta.watch();
-            let rests = states.wait_for(|state| !state.cluster.is_moving()).await;
-            rests.map_err(|_| Status::unavailable("the node is shutting down"))?;
+            let rebalanced = states.wait_for(|state| !state.cluster.is_moving()).await;
+            rebalanced.map_err(|_| Status::unavailable("the node is shutting down"))?;
         }
         let state = self.meta.state();
         let (leader, _) = self.meta.leader_and_voters();
@@ -226,25 +226,25 @@ impl AdminService {
         };
         let with_roots = request.with_roots;
         if request.is_local {
-            response.nodes.push(self.full_status(with_roots).await);
+            response.nodes.push(self.local_status_with_roots(with_roots).await);
             self.set_clock_skews(&mut response.nodes);
             return Ok(response);
         }
-        let down: Vec<NodeId> = self.driver.look(|node| node.down().collect());
+        let down: Vec<NodeId> = self.driver.inspect(|node| node.down().collect());
         let mut addresses = self.meta.addresses();
         addresses.retain(|id, _| *id != self.node && state.addresses.contains_key(id));
-        let asked = addresses.into_iter().map(|(id, address)| {
+        let requests = addresses.into_iter().map(|(id, address)| {
             let (service, address) = (self.clone(), address.peer);
-            (id, tokio::spawn(async move { service.ask_status(address, with_roots).await }))
+            (id, tokio::spawn(async move { service.fetch_status(address, with_roots).await }))
         });
-        let asked: Vec<_> = asked.collect();
-        response.nodes.push(self.full_status(with_roots).await);
-        for (id, answer) in asked {
-            let known = self.known_status(&state, id);
-            let told = answer.await.ok().flatten();
-            let is_down = told.is_none() || down.contains(&id);
+        let requests: Vec<_> = requests.collect();
+        response.nodes.push(self.local_status_with_roots(with_roots).await);
+        for (id, task) in requests {
+            let known = self.status_from_metadata(&state, id);
+            let reported = task.await.ok().flatten();
+            let is_down = reported.is_none() || down.contains(&id);
             let is_voter = known.is_voter;
-            response.nodes.push(NodeStatus { is_down, is_voter, ..told.unwrap_or(known) });
+            response.nodes.push(NodeStatus { is_down, is_voter, ..reported.unwrap_or(known) });
         }
         self.set_clock_skews(&mut response.nodes);
         response.nodes.sort_by_key(|node| node.id);
@@ -266,26 +266,26 @@ impl AdminService {
     }
 
     /// Fetches the status of the node at `address`. Returns `None` if the call fails or times out.
-    async fn ask_status(&self, address: String, with_roots: bool) -> Option<NodeStatus> {
+    async fn fetch_status(&self, address: String, with_roots: bool) -> Option<NodeStatus> {
         let channel = self.dialer.dial(&address).ok()?;
-        let asking = async move {
+        let call = async move {
             let request = StatusRequest { is_local: true, at_rest: false, with_roots };
             AdminClient::new(channel)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .status(request)
                 .await
         };
-        let patience = if with_roots { ROOTS_PATIENCE } else { STATUS_PATIENCE };
-        let answer = tokio::time::timeout(patience, asking).await.ok()?.ok()?;
-        answer.into_inner().nodes.into_iter().next()
+        let timeout = if with_roots { ROOTS_TIMEOUT } else { STATUS_TIMEOUT };
+        let response = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
+        response.into_inner().nodes.into_iter().next()
     }
 }
 
 fn keyspace_status(keyspace: &Keyspace, time_left: Option<Duration>) -> KeyspaceStatus {
     let settings = keyspace.settings();
     let (replicas, datacenters) = match &settings.factor {
-        Factor::Total(replicas) => (u32::from(*replicas), HashMap::new()),
-        Factor::PerDatacenter(each) => {
+        ReplicationFactor::Total(replicas) => (u32::from(*replicas), HashMap::new()),
+        ReplicationFactor::PerDatacenter(each) => {
             (0, each.iter().map(|(name, count)| (name.clone(), u32::from(*count))).collect())
         }
     };
@@ -316,7 +316,7 @@ impl Admin for AdminService {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        self.allow(&request, Right::Read)?;
+        self.authorize(&request, Right::Read)?;
         tokio::select! {
             // The revocation takes precedence if both are ready.
             biased;
@@ -329,15 +329,15 @@ impl Admin for AdminService {
         &self,
         request: Request<CreateKeyspaceRequest>,
     ) -> Result<Response<CreateKeyspaceResponse>, Status> {
-        self.allow(&request, Right::Admin)?;
+        self.authorize(&request, Right::Admin)?;
         let request = request.into_inner();
         let node_count = self.meta.state().cluster.nodes().filter(|it| it.weight > 0).count();
-        let mut settings = usual_settings(&request.name, (node_count as u16).clamp(1, 3));
+        let mut settings = default_settings(&request.name, (node_count as u16).clamp(1, 3));
         if let Some(factor) = factor(request.replicas, request.datacenters)? {
             settings.factor = factor;
         }
         if !request.engine.is_empty() {
-            if treering_replication::node::make_engine(&request.engine).is_none() {
+            if treering_replication::node::create_engine(&request.engine).is_none() {
                 let engine = request.engine;
                 let message = format!(
                     "unknown replication engine {engine:?}; use quorum or local"
@@ -361,7 +361,7 @@ impl Admin for AdminService {
         &self,
         request: Request<DropKeyspaceRequest>,
     ) -> Result<Response<DropKeyspaceResponse>, Status> {
-        self.allow(&request, Right::Admin)?;
+        self.authorize(&request, Right::Admin)?;
         let keyspace = self.keyspace(&request.get_ref().name)?;
         self.change(Command::DropKeyspace(keyspace)).await?;
         Ok(Response::new(DropKeyspaceResponse {}))
@@ -371,7 +371,7 @@ impl Admin for AdminService {
         &self,
         request: Request<SetFactorRequest>,
     ) -> Result<Response<SetFactorResponse>, Status> {
-        self.allow(&request, Right::Admin)?;
+        self.authorize(&request, Right::Admin)?;
         let request = request.into_inner();
         let keyspace = self.keyspace(&request.name)?;
         let factor = factor(request.replicas, request.datacenters)?;
@@ -384,7 +384,7 @@ impl Admin for AdminService {
         &self,
         request: Request<ChangeNodeRequest>,
     ) -> Result<Response<ChangeNodeResponse>, Status> {
-        self.allow(&request, Right::Admin)?;
+        self.authorize(&request, Right::Admin)?;
         let request = request.into_inner();
         let id = NodeId(request.id);
         let state = self.meta.state();
@@ -403,7 +403,7 @@ impl Admin for AdminService {
         &self,
         request: Request<RemoveNodeRequest>,
     ) -> Result<Response<RemoveNodeResponse>, Status> {
-        self.allow(&request, Right::Admin)?;
+        self.authorize(&request, Right::Admin)?;
         let RemoveNodeRequest { id, is_dead } = request.into_inner();
         self.change(Command::RemoveNode { node: NodeId(id), is_dead }).await?;
         Ok(Response::new(RemoveNodeResponse {}))
@@ -413,7 +413,7 @@ impl Admin for AdminService {
         &self,
         request: Request<StopMovesRequest>,
     ) -> Result<Response<StopMovesResponse>, Status> {
-        self.allow(&request, Right::Admin)?;
+        self.authorize(&request, Right::Admin)?;
         self.change(Command::StopMoves).await?;
         Ok(Response::new(StopMovesResponse {}))
     }
@@ -422,27 +422,27 @@ impl Admin for AdminService {
         &self,
         request: Request<CheckpointRequest>,
     ) -> Result<Response<CheckpointResponse>, Status> {
-        self.allow(&request, Right::Admin)?;
+        self.authorize(&request, Right::Admin)?;
         let name = request.into_inner().name;
-        let is_plain = !name.is_empty()
+        let is_valid = !name.is_empty()
             && name.len() <= 100
             && name.chars().all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it))
             && !name.starts_with('.');
-        if !is_plain {
+        if !is_valid {
             return Err(invalid(format!(
                 "invalid checkpoint name {name:?}; use 1 to 100 ASCII letters, digits, '-', '_' or '.', and do not start with '.'"
             )));
         }
         let (store, path) = (Arc::clone(self.driver.store()), self.checkpoints.join(name));
-        let made = {
+        let created = {
             let (path, is_alone) = (path.clone(), self.meta.state().is_alone(self.node));
             // Creating a checkpoint blocks on fsync.
-            let making = tokio::task::spawn_blocking(move || {
-                checkpoint::make_whole(store.db(), &path, is_alone)
+            let task = tokio::task::spawn_blocking(move || {
+                checkpoint::create_atomically(store.db(), &path, is_alone)
             });
-            making.await.map_err(|error| Status::internal(error.to_string()))?
+            task.await.map_err(|error| Status::internal(error.to_string()))?
         };
-        made.map_err(store_failed)?;
+        created.map_err(store_failed)?;
         Ok(Response::new(CheckpointResponse { path: path.display().to_string() }))
     }
 
@@ -452,16 +452,16 @@ impl Admin for AdminService {
         &self,
         request: Request<BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        self.allow(&request, Right::Admin)?;
+        self.authorize(&request, Right::Admin)?;
         let db = self.driver.store().db().clone();
-        let pieces =
-            self.mover.begin(db, self.meta.state().is_alone(self.node)).map_err(store_failed)?;
-        let pieces = pieces.ok_or_else(|| {
+        let chunks =
+            self.mover.start(db, self.meta.state().is_alone(self.node)).map_err(store_failed)?;
+        let chunks = chunks.ok_or_else(|| {
             let message = "another backup of this node is in progress; retry when it has finished";
             status(error(Code::ResourceExhausted, ErrorReason::Overloaded, message))
         })?;
-        let pieces = ReceiverStream::new(pieces).map(|it| it.map_err(store_failed));
+        let chunks = ReceiverStream::new(chunks).map(|it| it.map_err(store_failed));
         let revoked = self.revoked(&request, Right::Admin);
-        Ok(Response::new(Box::pin(UntilRevoked::new(pieces, revoked))))
+        Ok(Response::new(Box::pin(UntilRevoked::new(chunks, revoked))))
     }
 }

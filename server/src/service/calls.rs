@@ -4,13 +4,13 @@
 //! the length prefix, and does not report when a response has been sent. These routes reserve
 //! memory for both the request and the response.
 
-use super::answer::{denied, overloaded, status};
-use super::framing::{self, Bursts, Next};
+use super::response::{denied, overloaded, status};
+use super::framing::{self, MessageReader, Next};
 use super::kv::{CallState, KvService, WAIT_MAX};
 use super::outbox::Outbox;
 use super::pipe::PIPE_PATH;
-use super::{operation, question, scan};
-use crate::admission::{Admission, Responses};
+use super::{operation, request, scan};
+use crate::admission::{Admission, ResponseMemory};
 use crate::base::gate::{Permit, attach};
 use crate::base::wire::v1::kv_server::{Kv, SERVICE_NAME};
 use crate::base::wire::v1::{Error, ScanRequest};
@@ -83,7 +83,7 @@ impl KvService {
         &self,
         head: &http::request::Parts,
         bytes: usize,
-    ) -> Result<(Permit, Arc<Responses>), Status> {
+    ) -> Result<(Permit, Arc<ResponseMemory>), Status> {
         let admission = self.admission();
         let slot = admission.calls.try_acquire(bytes + Admission::header_bytes(&head.headers));
         let slot = slot.ok_or_else(|| status(overloaded(admission, "open calls")))?;
@@ -99,26 +99,26 @@ impl KvService {
         let (head, body) = request.into_parts();
         let (slot, responses) = self.open_call(&head, CALL_BYTES)?;
         let headers = MetadataMap::from_headers(head.headers);
-        let mut bursts = Bursts::new(body, SMALL_BYTES_MAX);
+        let mut reader = MessageReader::new(body, SMALL_BYTES_MAX);
         let (mut permit, mut waited) = (None, Duration::ZERO);
-        let not_one = || Status::internal("this call requires exactly one request message");
-        let message = match bursts.next_soon().await? {
-            Next::End => return Err(not_one()),
-            Next::Burst(burst) if framing::messages(&burst).count() > 1 => return Err(not_one()),
+        let wrong_count = || Status::internal("this call requires exactly one request message");
+        let message = match reader.next_with_timeout().await? {
+            Next::End => return Err(wrong_count()),
+            Next::Burst(burst) if framing::messages(&burst).count() > 1 => return Err(wrong_count()),
             Next::Burst(burst) => burst.slice(framing::PREFIX_BYTES..),
             Next::Large(bytes) => {
                 let reserved;
                 (reserved, waited) = Box::pin(self.reserve_message(bytes, &headers)).await?;
                 permit = Some(reserved);
-                bursts.read_large(bytes).await?.into()
+                reader.read_large(bytes).await?.into()
             }
         };
-        if !matches!(bursts.next_soon().await?, Next::End) {
-            return Err(not_one());
+        if !matches!(reader.next_with_timeout().await?, Next::End) {
+            return Err(wrong_count());
         }
         check(&message).map_err(status)?;
         let message = T::decode(message).map_err(|error| Status::internal(error.to_string()))?;
-        let state = Arc::new(CallState::new(responses, question::deadline(&headers), waited));
+        let state = Arc::new(CallState::new(responses, request::deadline(&headers), waited));
         let mut extensions = Extensions::new();
         extensions.insert(Arc::clone(&state));
         let request = Request::from_parts(headers, extensions, message);
@@ -139,16 +139,16 @@ impl KvService {
         if bytes > admission.plan.request_bytes_max {
             return Err(status(operation::too_large(bytes, admission.plan.request_bytes_max)));
         }
-        let pool = admission.client_messages.of(bytes);
+        let pool = admission.client_messages.for_size(bytes);
         if let Some(permit) = pool.try_acquire(bytes) {
             return Ok((permit, Duration::ZERO));
         }
         let rejected = || status(overloaded(admission, "request memory"));
         let _waiting = admission.start_waiting(bytes).ok_or_else(rejected)?;
-        let patience = question::deadline(headers).map_or(WAIT_MAX, |it| WAIT_MAX.min(it / 2));
-        let began = self.clock.elapsed();
-        let permit = tokio::time::timeout(patience, pool.acquire(bytes)).await;
-        Ok((permit.map_err(|_| rejected())?, self.clock.elapsed() - began))
+        let max_wait = request::deadline(headers).map_or(WAIT_MAX, |it| WAIT_MAX.min(it / 2));
+        let started_at = self.clock.elapsed();
+        let permit = tokio::time::timeout(max_wait, pool.acquire(bytes)).await;
+        Ok((permit.map_err(|_| rejected())?, self.clock.elapsed() - started_at))
     }
 
     async fn serve_scan(

@@ -77,7 +77,7 @@ pub(super) enum Next {
 }
 
 /// Reads the messages of a request body.
-pub(super) struct Bursts<B> {
+pub(super) struct MessageReader<B> {
     /// `None` once the body has ended or failed.
     body: Option<B>,
     bytes: BytesMut,
@@ -87,16 +87,16 @@ pub(super) struct Bursts<B> {
     message_bytes_max: usize,
 }
 
-impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> Bursts<B> {
+impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B> {
     /// Creates a reader that reports messages of more than `small_bytes_max` as [`Next::Large`].
-    pub(super) fn new(body: B, small_bytes_max: usize) -> Bursts<B> {
+    pub(super) fn new(body: B, small_bytes_max: usize) -> MessageReader<B> {
         let (bytes, message_bytes_max) = (BytesMut::new(), MESSAGE_BYTES_MAX);
-        Bursts { body: Some(body), bytes, failure: None, small_bytes_max, message_bytes_max }
+        MessageReader { body: Some(body), bytes, failure: None, small_bytes_max, message_bytes_max }
     }
 
     /// Replaces the limit on the length of a message.
-    pub(super) fn with_limit(self, message_bytes_max: usize) -> Bursts<B> {
-        Bursts { message_bytes_max, ..self }
+    pub(super) fn with_limit(self, message_bytes_max: usize) -> MessageReader<B> {
+        MessageReader { message_bytes_max, ..self }
     }
 
     /// Waits for the next message. An error is returned after all messages that precede it.
@@ -133,7 +133,7 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> Bursts<B> {
     }
 
     /// Like [`MessageReader::poll_next`], but fails after [`PROGRESS_TIMEOUT`].
-    pub(super) async fn next_soon(&mut self) -> Result<Next, Status> {
+    pub(super) async fn next_with_timeout(&mut self) -> Result<Next, Status> {
         let next = tokio::time::timeout(PROGRESS_TIMEOUT, poll_fn(|it| self.poll_next(it)));
         next.await.unwrap_or_else(|_| Err(too_slow()))
     }
@@ -223,9 +223,9 @@ mod tests {
     use tonic::Code;
 
     /// A body that yields its bytes in chunks of a fixed size, and is pending between chunks.
-    struct Pieces(Bytes, usize, bool);
+    struct ChunkedBody(Bytes, usize, bool);
 
-    impl http_body::Body for Pieces {
+    impl http_body::Body for ChunkedBody {
         type Data = Bytes;
         type Error = Status;
 
@@ -233,19 +233,19 @@ mod tests {
             self: Pin<&mut Self>,
             context: &mut Context<'_>,
         ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-            let Pieces(bytes, size, is_ready) = self.get_mut();
+            let ChunkedBody(bytes, size, is_ready) = self.get_mut();
             *is_ready = !*is_ready;
             if !*is_ready {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            let piece = bytes.split_to(bytes.len().min(*size));
-            Poll::Ready((!piece.is_empty()).then(|| Ok(Frame::data(piece))))
+            let chunk = bytes.split_to(bytes.len().min(*size));
+            Poll::Ready((!chunk.is_empty()).then(|| Ok(Frame::data(chunk))))
         }
     }
 
     #[tokio::test]
-    async fn every_message_comes_however_it_is_cut_and_whatever_is_wrong_behind_it() {
+    async fn all_messages_arrive_for_any_chunking_and_trailing_error() {
         let lengths = (0..600).map(|number| number % 7).chain([2 * BURST_BYTES, 0, 3]);
         let sent: Vec<Vec<u8>> = lengths.map(|length| vec![length as u8; length]).collect();
         let whole: Vec<u8> =
@@ -259,18 +259,18 @@ mod tests {
             (&[1, 0, 0, 0, 0], Code::Unimplemented),
             (b"GET /", Code::Internal),
         ];
-        for ((end, wanted), size) in
+        for ((end, expected), size) in
             ends.into_iter().flat_map(|it| [3, 1000, usize::MAX].map(|size| (it, size)))
         {
-            let mut bursts = Bursts::new(Pieces([&whole, end].concat().into(), size, false), 1000);
+            let mut reader = MessageReader::new(ChunkedBody([&whole, end].concat().into(), size, false), 1000);
             let mut received = Vec::new();
             let code = loop {
-                match bursts.next_soon().await {
+                match reader.next_with_timeout().await {
                     Ok(Next::Burst(burst)) => {
                         assert!((1..=BURST_COUNT_MAX).contains(&messages(&burst).count()));
                         received.extend(messages(&burst).map(<[u8]>::to_vec));
                     }
-                    Ok(Next::Large(length)) => match bursts.read_large(length).await {
+                    Ok(Next::Large(length)) => match reader.read_large(length).await {
                         Ok(message) => received.push(message),
                         Err(status) => break status.code(),
                     },
@@ -278,7 +278,7 @@ mod tests {
                     Err(status) => break status.code(),
                 }
             };
-            assert!(code == wanted && received == sent, "{code} for {end:?} in chunks of {size}");
+            assert!(code == expected && received == sent, "{code} for {end:?} in chunks of {size}");
         }
     }
 }

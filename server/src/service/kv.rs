@@ -1,10 +1,10 @@
 //! The `Kv` service: checks permissions, admits operations and passes them to the [`Driver`].
 
-use super::answer::{self, error, overloaded, status};
-use super::operation::{DeferredTurn, OperationExt, Timing, check_count};
-use super::peer::number;
-use super::question;
-use crate::admission::{Admission, Cost, Reservation, Responses};
+use super::response::{self, error, overloaded, status};
+use super::operation::{DeferredProcessing, OperationExt, Timing, check_count};
+use super::peer::header_u64;
+use super::request;
+use crate::admission::{Admission, Cost, Reservation, ResponseMemory};
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::kv_server::Kv;
@@ -21,7 +21,7 @@ use crate::meta::keyspace_name;
 use crate::net::links::CLUSTER_HEADER;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::metrics::{Method, Metrics};
-use crate::node::names::Names;
+use crate::node::names::KeyspaceNames;
 use parking_lot::Mutex;
 use prost::Message;
 use std::sync::Arc;
@@ -32,11 +32,11 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
-use treering_replication::engine::{Answer, Refusal};
-use treering_replication::version::{Glance, OperationId};
+use treering_replication::engine::{Response, RequestError};
+use treering_replication::version::{RecordView, OperationId};
 
 /// Limit on the total size of the results of one `MultiGet`, which must fit in one message.
-const FOUND_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
+const MULTI_GET_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
 /// The longest that a unary call waits for admission. It also waits no more than half of its
 /// timeout.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ const QUOTED_NAME_LENGTH_MAX: usize = 256;
 
 /// The timing and the response memory of a unary call.
 pub(super) struct CallState {
-    pub(super) responses: Arc<Responses>,
+    pub(super) responses: Arc<ResponseMemory>,
     /// The call's `grpc-timeout`.
     pub(super) timeout: Option<Duration>,
     /// How long the call has waited for memory for its message.
@@ -55,7 +55,7 @@ pub(super) struct CallState {
 
 impl CallState {
     pub(super) fn new(
-        responses: Arc<Responses>,
+        responses: Arc<ResponseMemory>,
         timeout: Option<Duration>,
         waited: Duration,
     ) -> CallState {
@@ -68,21 +68,21 @@ impl CallState {
     }
 
     /// Returns how much longer an operation with this timeout option may wait for admission.
-    fn patience(&self, timeout_ms: u32) -> Duration {
-        let timeout = Duration::from_millis(question::timeout_ms(timeout_ms, self.timeout).into());
+    fn max_wait(&self, timeout_ms: u32) -> Duration {
+        let timeout = Duration::from_millis(request::timeout_ms(timeout_ms, self.timeout).into());
         WAIT_MAX.min(timeout / 2).saturating_sub(self.waited)
     }
 
     /// Returns the timing of an operation that has waited `waited` for the in-flight window.
     fn timing(&self, timeout_ms: u32, waited: Duration) -> Timing {
         let waited = self.waited + waited;
-        let timeout_ms = question::timeout_ms(timeout_ms, self.timeout);
+        let timeout_ms = request::timeout_ms(timeout_ms, self.timeout);
         Timing { waited, timeout_ms: timeout_ms.saturating_sub(waited.as_millis() as u32).max(1) }
     }
 
     /// Reserves response memory for a read result. Drops the result and fails if the call's results
     /// would exceed `bytes_max`, or if no memory is available.
-    fn keep(
+    fn reserve_result(
         &self,
         found: GetResponse,
         bytes_max: usize,
@@ -91,8 +91,8 @@ impl CallState {
         let (bytes, mut reserved) = (found.encoded_len(), self.reserved.lock());
         if reserved.as_ref().map_or(0, Reservation::bytes) + bytes > bytes_max {
             return Err(match bytes_max {
-                FOUND_BYTES_MAX => multi_get_too_large(),
-                _ => answer::too_many_siblings(bytes),
+                MULTI_GET_BYTES_MAX => multi_get_too_large(),
+                _ => response::too_many_siblings(bytes),
             });
         }
         let more = self.responses.try_reserve(bytes);
@@ -109,7 +109,7 @@ impl CallState {
 #[derive(Clone)]
 pub struct KvService {
     pub(super) driver: Arc<Driver>,
-    pub(super) names: Arc<Names>,
+    pub(super) names: Arc<KeyspaceNames>,
     pub(super) clock: Clock,
     pub(super) tokens: Option<Arc<Tokens>>,
     pub(super) metrics: Arc<Metrics>,
@@ -121,7 +121,7 @@ impl KvService {
     /// Creates the service. If `tokens` is `None`, calls need no token.
     pub fn new(
         driver: Arc<Driver>,
-        names: Arc<Names>,
+        names: Arc<KeyspaceNames>,
         clock: Clock,
         tokens: Option<Arc<Tokens>>,
         metrics: Arc<Metrics>,
@@ -136,7 +136,7 @@ impl KvService {
 
     /// Resolves to a `DEADLINE_EXCEEDED` status at `deadline`, a reading of the node's clock. Never
     /// resolves for `None`.
-    pub(super) async fn expire(&self, deadline: Option<Duration>) -> Status {
+    pub(super) async fn await_deadline(&self, deadline: Option<Duration>) -> Status {
         let Some(deadline) = deadline else { return std::future::pending().await };
         tokio::time::sleep(deadline.saturating_sub(self.clock.elapsed())).await;
         Status::deadline_exceeded("the stream's deadline was exceeded")
@@ -145,7 +145,7 @@ impl KvService {
     /// Rejects a request that is addressed to another cluster, such as one that used this address
     /// before.
     pub(super) fn check_cluster(&self, headers: &MetadataMap) -> Result<(), Status> {
-        if number(headers, CLUSTER_HEADER).is_none_or(|meant| meant == self.cluster) {
+        if header_u64(headers, CLUSTER_HEADER).is_none_or(|expected| expected == self.cluster) {
             return Ok(());
         }
         let message = "this node belongs to a different cluster; refresh the routing table from another node";
@@ -153,7 +153,7 @@ impl KvService {
     }
 
     /// Checks that the caller has `right` in the request's keyspace, and unwraps the request.
-    pub(super) fn open<T>(
+    pub(super) fn authorize<T>(
         &self,
         request: Request<T>,
         right: Right,
@@ -164,11 +164,11 @@ impl KvService {
             let keyspace = keyspace_name(keyspace(request.get_ref()));
             let grant = tokens.grant(request.metadata());
             let allowed = grant.and_then(|it| it.check(right, Some(keyspace)));
-            allowed.map_err(|denial| status(answer::denied(&denial)))?;
+            allowed.map_err(|denial| status(response::denied(&denial)))?;
         }
         // The state is missing if the call did not come through `KvService::routes`.
         let call = request.extensions().get().cloned().unwrap_or_else(|| {
-            let timeout = question::deadline(request.metadata());
+            let timeout = request::deadline(request.metadata());
             Arc::new(CallState::new(self.admission().new_responses(), timeout, Duration::ZERO))
         });
         Ok((request.into_inner(), call))
@@ -195,18 +195,18 @@ impl KvService {
 
     /// Returns the id of the keyspace `name` for direct reads. Returns `None` if the name is
     /// unknown or the node is draining.
-    pub(super) fn readable(&self, name: &str) -> Option<KeyspaceId> {
+    pub(super) fn direct_read_keyspace(&self, name: &str) -> Option<KeyspaceId> {
         self.names.find(name).filter(|_| !self.driver.is_draining()).map(|(id, _)| id)
     }
 
     fn get_directly(&self, request: &GetRequest) -> Option<GetResponse> {
-        let began = self.metrics.begin();
-        let level = question::read_level(request.options)?;
+        let started_at = self.metrics.begin();
+        let level = request::read_level(request.options)?;
         let get = std::iter::once(Get { key: &request.key, sort: &request.sort, level });
         let mut found = None;
-        let answer = |_, glance: &Glance<'_>| found = Some(answer::glanced(glance));
-        self.driver.read_directly(self.readable(&request.keyspace)?, get, answer);
-        found.inspect(|_| self.metrics.end(Method::Get, began, true))
+        let on_result = |_, view: &RecordView<'_>| found = Some(response::from_view(view));
+        self.driver.read_directly(self.direct_read_keyspace(&request.keyspace)?, get, on_result);
+        found.inspect(|_| self.metrics.end(Method::Get, started_at, true))
     }
 
     /// Admits and executes one operation. `convert` runs as soon as the result exists.
@@ -214,54 +214,54 @@ impl KvService {
         &self,
         operation: Operation,
         call: &CallState,
-        convert: impl FnOnce(Answer) -> Result<T, Error> + Send + 'static,
+        convert: impl FnOnce(Response) -> Result<T, Error> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let method = if operation.is_read() { Method::Get } else { Method::Write };
-        let began = self.metrics.begin();
+        let started_at = self.metrics.begin();
         let executing = async {
             let cost = self.cost(&operation)?;
             let (keyspace, _) = self.keyspace(operation.keyspace()).await?;
             let timeout_ms = operation.timeout_ms();
-            let (permit, waited) = self.admit(cost, call.patience(timeout_ms)).await?;
+            let (permit, waited) = self.admit(cost, call.max_wait(timeout_ms)).await?;
             if self.driver.is_draining() {
                 return Err(draining());
             }
-            let request = self.request(operation, call.timing(timeout_ms, waited))?;
+            let request = self.build_request(operation, call.timing(timeout_ms, waited))?;
             let (sender, result) = oneshot::channel();
             // Sending fails only if the client has gone.
-            let react = move |answer| drop(sender.send(convert(answer)));
-            if self.submit(keyspace, request, (cost, permit), react) {
-                self.driver.take_turn();
+            let callback = move |response| drop(sender.send(convert(response)));
+            if self.submit(keyspace, request, (cost, permit), callback) {
+                self.driver.process_inbox();
             }
             // The node may shut down before it responds.
             result.await.unwrap_or_else(|_| match method {
                 Method::Get => Err(draining()),
-                _ => Err(answer::refused(&Refusal::Unknown {
+                _ => Err(response::request_error(&RequestError::Unknown {
                     operation: OperationId::NONE,
                     acknowledged: 0,
                 })),
             })
         };
         let result = executing.await;
-        self.metrics.end(method, began, result.is_ok());
+        self.metrics.end(method, started_at, result.is_ok());
         result.map(Response::new).map_err(status)
     }
 
     /// Returns a function that converts the result of a read and reserves memory for it.
-    fn keeper(
+    fn read_converter(
         &self,
         call: &Arc<CallState>,
         bytes_max: usize,
-    ) -> impl FnOnce(Answer) -> Result<GetResponse, Error> + Send + 'static {
+    ) -> impl FnOnce(Response) -> Result<GetResponse, Error> + Send + 'static {
         let (call, admission) = (Arc::clone(call), Arc::clone(self.admission()));
-        move |answer| call.keep(answer::get(answer)?, bytes_max, &admission)
+        move |response| call.reserve_result(response::get(response)?, bytes_max, &admission)
     }
 }
 
 fn multi_get_too_large() -> Error {
     let message = format!(
         "the values of the requested keys exceed {} MiB in total; request this key in a separate call",
-        FOUND_BYTES_MAX >> 20
+        MULTI_GET_BYTES_MAX >> 20
     );
     let error = error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
     Error { retry_after_ms: 1, ..error }
@@ -277,93 +277,93 @@ pub(super) fn draining() -> Error {
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let (request, call) = self.open(request, Right::Read, |it| &it.keyspace)?;
+        let (request, call) = self.authorize(request, Right::Read, |it| &it.keyspace)?;
         if let Some(found) = self.get_directly(&request) {
             return Ok(Response::new(found));
         }
-        self.execute(Operation::Get(request), &call, self.keeper(&call, MESSAGE_BYTES_MAX)).await
+        self.execute(Operation::Get(request), &call, self.read_converter(&call, MESSAGE_BYTES_MAX)).await
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<WriteResponse>, Status> {
-        let (request, call) = self.open(request, Right::Write, |it| &it.keyspace)?;
-        self.execute(Operation::Put(request), &call, answer::write).await
+        let (request, call) = self.authorize(request, Right::Write, |it| &it.keyspace)?;
+        self.execute(Operation::Put(request), &call, response::write).await
     }
 
     async fn delete(
         &self,
         request: Request<DeleteRequest>,
     ) -> Result<Response<WriteResponse>, Status> {
-        let (request, call) = self.open(request, Right::Write, |it| &it.keyspace)?;
-        self.execute(Operation::Delete(request), &call, answer::write).await
+        let (request, call) = self.authorize(request, Right::Write, |it| &it.keyspace)?;
+        self.execute(Operation::Delete(request), &call, response::write).await
     }
 
     async fn write(
         &self,
         request: Request<WriteRequest>,
     ) -> Result<Response<WriteResponse>, Status> {
-        let (request, call) = self.open(request, Right::Write, |it| &it.keyspace)?;
-        self.execute(Operation::Write(request), &call, answer::write).await
+        let (request, call) = self.authorize(request, Right::Write, |it| &it.keyspace)?;
+        self.execute(Operation::Write(request), &call, response::write).await
     }
 
     async fn multi_get(
         &self,
         request: Request<MultiGetRequest>,
     ) -> Result<Response<MultiGetResponse>, Status> {
-        let (request, call) = self.open(request, Right::Read, |it| &it.keyspace)?;
-        let began = self.metrics.begin();
+        let (request, call) = self.authorize(request, Right::Read, |it| &it.keyspace)?;
+        let started_at = self.metrics.begin();
         check_count(request.keys.len(), "keys").map_err(status)?;
         let (keyspace, _) = self.keyspace(&request.keyspace).await.map_err(status)?;
         if self.driver.is_draining() {
             return Err(status(draining()));
         }
-        let mut known = vec![None; request.keys.len()];
-        if let Some(level) = question::read_level(request.options) {
+        let mut direct = vec![None; request.keys.len()];
+        if let Some(level) = request::read_level(request.options) {
             let gets = request.keys.iter().map(|it| Get { key: &it.key, sort: &it.sort, level });
-            self.driver.read_directly(keyspace, gets, |at, glance| {
-                let found = answer::glanced(glance);
-                known[at] = Some(call.keep(found, FOUND_BYTES_MAX, self.admission()));
+            self.driver.read_directly(keyspace, gets, |index, view| {
+                let found = response::from_view(view);
+                direct[index] = Some(call.reserve_result(found, MULTI_GET_BYTES_MAX, self.admission()));
             });
         }
         // Queue as many of the remaining keys as the in-flight window allows before stepping the
         // state machine, so that they form one batch.
         let (options, mut waited) = (request.options, Duration::ZERO);
         let timeout_ms = options.map_or(0, |it| it.timeout_ms);
-        let mut turns = DeferredTurn::new(&self.driver);
-        let mut answers = Vec::with_capacity(known.len());
-        for (key, known) in request.keys.into_iter().zip(known) {
-            let (sender, answer) = oneshot::channel();
-            answers.push(answer);
+        let mut deferred = DeferredProcessing::new(&self.driver);
+        let mut receivers = Vec::with_capacity(direct.len());
+        for (key, direct) in request.keys.into_iter().zip(direct) {
+            let (sender, response) = oneshot::channel();
+            receivers.push(response);
             // Sending fails only if the client has gone.
-            if let Some(known) = known {
-                drop(sender.send(known));
+            if let Some(direct) = direct {
+                drop(sender.send(direct));
                 continue;
             }
-            let patience = call.patience(timeout_ms).saturating_sub(waited);
+            let max_wait = call.max_wait(timeout_ms).saturating_sub(waited);
             let cost = Cost::Get(key.key.len() + key.sort.len());
-            let admitted = turns.wait(self.admit(cost, patience)).await;
-            waited += admitted.as_ref().map_or(patience, |(_, waited)| *waited);
+            let admitted = deferred.wait(self.admit(cost, max_wait)).await;
+            waited += admitted.as_ref().map_or(max_wait, |(_, waited)| *waited);
             let get = GetRequest { keyspace: String::new(), key: key.key, sort: key.sort, options };
             let timing = call.timing(timeout_ms, waited);
-            match admitted.and_then(|it| Ok((it.0, self.request(Operation::Get(get), timing)?))) {
+            match admitted.and_then(|it| Ok((it.0, self.build_request(Operation::Get(get), timing)?))) {
                 Ok((permit, request)) => {
-                    let keep = self.keeper(&call, FOUND_BYTES_MAX);
-                    let react = move |answer| drop(sender.send(keep(answer)));
-                    turns.is_owed |= self.submit(keyspace, request, (cost, permit), react);
+                    let convert = self.read_converter(&call, MULTI_GET_BYTES_MAX);
+                    let callback = move |response| drop(sender.send(convert(response)));
+                    deferred.has_queued |= self.submit(keyspace, request, (cost, permit), callback);
                 }
                 Err(error) => drop(sender.send(Err(error))),
             }
         }
-        drop(turns);
-        let mut outcomes = Vec::with_capacity(answers.len());
-        for answer in answers {
-            let outcome = match answer.await {
+        drop(deferred);
+        let mut outcomes = Vec::with_capacity(receivers.len());
+        for response in receivers {
+            let outcome = match response.await {
                 Ok(Ok(found)) => outcome::Outcome::Found(found),
                 Ok(Err(error)) => outcome::Outcome::Error(error),
                 Err(_) => outcome::Outcome::Error(draining()),
             };
             outcomes.push(Outcome { outcome: Some(outcome) });
         }
-        self.metrics.end(Method::MultiGet, began, true);
+        self.metrics.end(Method::MultiGet, started_at, true);
         Ok(Response::new(MultiGetResponse { outcomes }))
     }
 
@@ -383,7 +383,7 @@ impl Kv for KvService {
         &self,
         request: Request<RouteRequest>,
     ) -> Result<Response<RouteResponse>, Status> {
-        let (request, _) = self.open(request, Right::Read, |it| &it.keyspace)?;
+        let (request, _) = self.authorize(request, Right::Read, |it| &it.keyspace)?;
         let (id, _) = self.keyspace(&request.keyspace).await.map_err(status)?;
         let state = self.names.state();
         let addresses = state.addresses.iter();

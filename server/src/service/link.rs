@@ -4,7 +4,7 @@
 //! the replication layer has dropped the packet's messages. A slow replica thus applies
 //! backpressure to its coordinators.
 
-use super::framing::{self, Bursts, Next};
+use super::framing::{self, MessageReader, Next};
 use super::peer::PeerService;
 use crate::base::gate::attach;
 use crate::base::wire::MESSAGE_BYTES_MAX;
@@ -44,18 +44,18 @@ impl PeerService {
             self.driver.receive(from, packet.messages);
             Ok(())
         };
-        let mut bursts = Bursts::new(body, SMALL_BYTES_MAX).with_limit(2 * MESSAGE_BYTES_MAX);
+        let mut reader = MessageReader::new(body, SMALL_BYTES_MAX).with_limit(2 * MESSAGE_BYTES_MAX);
         loop {
-            match poll_fn(|context| bursts.poll_next(context)).await? {
+            match poll_fn(|context| reader.poll_next(context)).await? {
                 Next::End => return Ok(()),
                 Next::Burst(burst) => {
                     framing::messages(&burst).try_for_each(|it| deliver(burst.slice_ref(it)))?;
                 }
                 Next::Large(bytes) => {
-                    let pool = self.driver.admission().peer_messages.of(bytes);
+                    let pool = self.driver.admission().peer_messages.for_size(bytes);
                     match tokio::time::timeout(WAIT_MAX, pool.acquire(bytes)).await {
-                        Ok(permit) => deliver(attach(bursts.read_large(bytes).await?, permit))?,
-                        Err(_) => drop(bursts.skip_large(bytes).await?),
+                        Ok(permit) => deliver(attach(reader.read_large(bytes).await?, permit))?,
+                        Err(_) => drop(reader.skip_large(bytes).await?),
                     }
                 }
             }

@@ -1,17 +1,17 @@
 //! A node's gRPC services: `Kv` for clients, `Admin` for operators and `Peer` for other nodes.
 
 mod admin;
-mod answer;
+mod response;
 mod calls;
 mod framing;
-mod get_bytes;
+mod get_codec;
 mod kv;
 mod link;
 mod operation;
 mod outbox;
 mod peer;
 mod pipe;
-mod question;
+mod request;
 mod scan;
 
 pub use admin::AdminService;

@@ -4,9 +4,9 @@
 //! Repeated fields are counted before they are decoded, and an operation is measured and admitted
 //! before its keys and causal contexts are built.
 
-use super::answer::{error, overloaded};
+use super::response::{error, overloaded};
 use super::kv::KvService;
-use super::question;
+use super::request;
 use crate::admission::Cost;
 use crate::base::gate::Permit;
 use crate::base::wire::v1::pipe_request::Operation;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
 use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::{Answer, ENTRY_COUNT_MAX, Request};
+use treering_replication::engine::{Response, ENTRY_COUNT_MAX, Request};
 
 /// A decoded context takes up to this many times its encoded size.
 const CONTEXT_EXPANSION: usize = 8;
@@ -137,14 +137,14 @@ pub(super) struct Timing {
 
 /// Defers [`Driver::process_inbox`] while a task queues requests, so that they are processed, and
 /// sent to other nodes, as one batch. The deferred call runs before the task waits, and on drop.
-pub(super) struct DeferredTurn<'a> {
+pub(super) struct DeferredProcessing<'a> {
     driver: &'a Driver,
-    pub(super) is_owed: bool,
+    pub(super) has_queued: bool,
 }
 
-impl DeferredTurn<'_> {
-    pub(super) fn new(driver: &Driver) -> DeferredTurn<'_> {
-        DeferredTurn { driver, is_owed: false }
+impl DeferredProcessing<'_> {
+    pub(super) fn new(driver: &Driver) -> DeferredProcessing<'_> {
+        DeferredProcessing { driver, has_queued: false }
     }
 
     /// Awaits `work`. If it is not ready, first processes the queued requests.
@@ -153,23 +153,23 @@ impl DeferredTurn<'_> {
         poll_fn(|context| {
             let done = work.as_mut().poll(context);
             if done.is_pending() {
-                self.take();
+                self.flush();
             }
             done
         })
         .await
     }
 
-    fn take(&mut self) {
-        if std::mem::take(&mut self.is_owed) {
-            self.driver.take_turn();
+    fn flush(&mut self) {
+        if std::mem::take(&mut self.has_queued) {
+            self.driver.process_inbox();
         }
     }
 }
 
-impl Drop for DeferredTurn<'_> {
+impl Drop for DeferredProcessing<'_> {
     fn drop(&mut self) {
-        self.take();
+        self.flush();
     }
 }
 
@@ -201,26 +201,26 @@ impl KvService {
     pub(super) async fn admit(
         &self,
         cost: Cost,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<(Permit, Duration), Error> {
         let window = &self.admission().window;
         if let Some(permit) = window.try_admit(window.bytes_of(cost)) {
             return Ok((permit, Duration::ZERO));
         }
-        let began = self.clock.elapsed();
-        match tokio::time::timeout(patience, window.admit(|| window.bytes_of(cost))).await {
-            Ok(permit) => Ok((permit, self.clock.elapsed() - began)),
+        let started_at = self.clock.elapsed();
+        match tokio::time::timeout(max_wait, window.admit(|| window.bytes_of(cost))).await {
+            Ok(permit) => Ok((permit, self.clock.elapsed() - started_at)),
             Err(_) => Err(overloaded(self.admission(), "requests in flight")),
         }
     }
 
     /// Converts an admitted operation to a request of the replication layer.
-    pub(super) fn request(&self, operation: Operation, timing: Timing) -> Result<Request, Error> {
+    pub(super) fn build_request(&self, operation: Operation, timing: Timing) -> Result<Request, Error> {
         let mut request = match operation {
-            Operation::Get(get) => question::get(&get, timing.timeout_ms),
-            Operation::Put(put) => question::put(put, &self.driver, timing.timeout_ms),
-            Operation::Delete(delete) => question::delete(&delete, timing.timeout_ms),
-            Operation::Write(write) => question::batch(write, &self.driver, timing.timeout_ms),
+            Operation::Get(get) => request::get(&get, timing.timeout_ms),
+            Operation::Put(put) => request::put(put, &self.driver, timing.timeout_ms),
+            Operation::Delete(delete) => request::delete(&delete, timing.timeout_ms),
+            Operation::Write(write) => request::batch(write, &self.driver, timing.timeout_ms),
         }?;
         // Deduplication relies on the age of a retry, so add the time spent waiting for admission.
         if let Request::Write(write) = &mut request
@@ -240,12 +240,12 @@ impl KvService {
         keyspace: KeyspaceId,
         request: Request,
         (cost, permit): (Cost, Permit),
-        react: impl FnOnce(Answer) + Send + 'static,
+        callback: impl FnOnce(Response) + Send + 'static,
     ) -> bool {
         let admission = Arc::clone(self.admission());
-        self.driver.put_request(keyspace, request, move |answer| {
-            admission.window.complete(cost, permit, &answer);
-            react(answer);
+        self.driver.enqueue_request(keyspace, request, move |response| {
+            admission.window.complete(cost, permit, &response);
+            callback(response);
         })
     }
 }

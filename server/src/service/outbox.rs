@@ -4,7 +4,7 @@
 //! Producers pause while too many bytes are unsent.
 
 use super::framing::{self, PREFIX_BYTES};
-use crate::admission::{Reservation, Responses};
+use crate::admission::{Reservation, ResponseMemory};
 use crate::base::gate::{Gate, Permit, attach};
 use crate::base::wire::v1::PipeResponse;
 use axum::body::Body;
@@ -42,14 +42,14 @@ pub(super) struct Outbox {
     items: mpsc::UnboundedSender<Item>,
     unsent: Arc<Gate>,
     unsent_bytes_max: usize,
-    pub(super) responses: Arc<Responses>,
+    pub(super) responses: Arc<ResponseMemory>,
 }
 
 impl Outbox {
     /// Returns an outbox and the HTTP response that drains it. The response body holds the call's
     /// permit `slot`.
     pub(super) fn open(
-        responses: Arc<Responses>,
+        responses: Arc<ResponseMemory>,
         unsent_bytes_max: usize,
         slot: Permit,
     ) -> (Outbox, http::Response<Body>) {
@@ -62,12 +62,12 @@ impl Outbox {
 
     /// Queues a response. `reservation` covers it and [`RESPONSE_OVERHEAD_BYTES`].
     pub(super) fn send(&self, response: PipeResponse, reservation: Reservation) {
-        self.queue(Item::Response(response, self.count(reservation)));
+        self.queue(Item::Response(response, self.charge(reservation)));
     }
 
     /// Queues framed messages.
     pub(super) fn send_encoded(&self, messages: Vec<u8>, reservation: Reservation) {
-        self.queue(Item::Encoded(messages, self.count(reservation)));
+        self.queue(Item::Encoded(messages, self.charge(reservation)));
     }
 
     /// Sets the status that follows the last response.
@@ -77,12 +77,12 @@ impl Outbox {
 
     /// Returns true if the stream may produce more responses. While response memory is scarce, all
     /// earlier responses must have been sent first.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.unsent.used() <= self.limit()
     }
 
     /// Waits until the client has received enough for the stream to continue.
-    pub(super) async fn room(&self) {
+    pub(super) async fn await_capacity(&self) {
         self.unsent.set_limit(self.limit());
         self.unsent.acquire(0).await;
     }
@@ -96,7 +96,7 @@ impl Outbox {
         if self.responses.is_scarce() { 0 } else { self.unsent_bytes_max }
     }
 
-    fn count(&self, shared: Reservation) -> Unsent {
+    fn charge(&self, shared: Reservation) -> Unsent {
         Unsent { stream: self.unsent.force(shared.bytes()), shared }
     }
 

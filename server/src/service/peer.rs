@@ -20,7 +20,7 @@ pub struct PeerService {
     node: NodeId,
     cluster: u64,
     /// A random number, chosen at startup, that identifies this run of the process.
-    life: u64,
+    incarnation: u64,
 }
 
 impl PeerService {
@@ -30,28 +30,28 @@ impl PeerService {
         meta: Meta,
         node: NodeId,
         cluster: u64,
-        life: u64,
+        incarnation: u64,
     ) -> PeerService {
-        PeerService { driver, meta, node, cluster, life }
+        PeerService { driver, meta, node, cluster, incarnation }
     }
 
     /// Checks that a link is meant for this node, and returns the node that opened it.
     pub(super) fn link_sender(&self, headers: &MetadataMap) -> Result<NodeId, Status> {
-        if number(headers, TARGET_HEADER) != Some(self.node.0) {
+        if header_u64(headers, TARGET_HEADER) != Some(self.node.0) {
             return Err(Status::permission_denied("the link is addressed to a different node, which may have used this address before"));
         }
-        if number(headers, CLUSTER_HEADER) != Some(self.cluster) {
+        if header_u64(headers, CLUSTER_HEADER) != Some(self.cluster) {
             return Err(Status::permission_denied("this node belongs to a different cluster"));
         }
-        number(headers, NODE_HEADER).map(NodeId).ok_or_else(unreadable)
+        header_u64(headers, NODE_HEADER).map(NodeId).ok_or_else(undecodable)
     }
 }
 
-pub(super) fn number(headers: &MetadataMap, name: &str) -> Option<u64> {
+pub(super) fn header_u64(headers: &MetadataMap, name: &str) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
-fn unreadable() -> Status {
+fn undecodable() -> Status {
     Status::invalid_argument(
         "cannot decode the peer message; all nodes of a cluster must run the same or adjacent minor versions",
     )
@@ -65,7 +65,7 @@ impl Peer for PeerService {
         if !self.meta.accepts(request.get_ref()) {
             return Err(Status::unavailable("this node is not the target, or its disk is full"));
         }
-        let result = self.meta.take_raft(request.into_inner()).await.ok_or_else(unreadable)?;
+        let result = self.meta.handle_raft(request.into_inner()).await.ok_or_else(undecodable)?;
         Ok(Response::new(RaftResponse { result, protocol: PROTOCOL }))
     }
 
@@ -73,9 +73,9 @@ impl Peer for PeerService {
         &self,
         request: Request<ProposeRequest>,
     ) -> Result<Response<ProposeResponse>, Status> {
-        let proposed = self.meta.take_proposal(request.get_ref()).await;
-        let none = || Status::unavailable("no metadata leader is reachable");
-        proposed.map(Response::new).ok_or_else(none)
+        let proposed = self.meta.handle_proposal(request.get_ref()).await;
+        let no_leader = || Status::unavailable("no metadata leader is reachable");
+        proposed.map(Response::new).ok_or_else(no_leader)
     }
 
     async fn hello(
@@ -83,9 +83,9 @@ impl Peer for PeerService {
         request: Request<HelloRequest>,
     ) -> Result<Response<HelloResponse>, Status> {
         let HelloRequest { cluster, places, node, await_epoch } = request.into_inner();
-        let is_neighbour = cluster == self.cluster;
-        if is_neighbour {
-            self.meta.learn(places);
+        let is_same_cluster = cluster == self.cluster;
+        if is_same_cluster {
+            self.meta.merge_gossip(places);
         }
         let served_epoch = self.meta.await_served(Epoch(await_epoch)).await.0;
         Ok(Response::new(HelloResponse {
@@ -96,9 +96,9 @@ impl Peer for PeerService {
             cluster_name: self.meta.state().name.clone(),
             node: self.node.0,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            life: self.life,
-            was_removed: is_neighbour && self.meta.state().was_removed(NodeId(node)),
-            places: if is_neighbour { self.meta.places() } else { Vec::new() },
+            life: self.incarnation,
+            was_removed: is_same_cluster && self.meta.state().was_removed(NodeId(node)),
+            places: if is_same_cluster { self.meta.gossip_addresses() } else { Vec::new() },
         }))
     }
 }

@@ -5,13 +5,13 @@
 //! block later operations. The task stops reading while the node is at capacity or the client is
 //! not reading its responses, so HTTP/2 flow control applies backpressure to the client.
 
-use super::answer::{self, error, overloaded, status};
-use super::framing::{self, BURST_COUNT_MAX, Bursts, Next};
-use super::get_bytes::{FoundBytes, PipeGet};
+use super::response::{self, error, overloaded, status};
+use super::framing::{self, BURST_COUNT_MAX, MessageReader, Next};
+use super::get_codec::{GetEncoder, PipeGet};
 use super::kv::{KvService, draining};
-use super::operation::{self, DeferredTurn, OperationExt, Timing};
+use super::operation::{self, DeferredProcessing, OperationExt, Timing};
 use super::outbox::{Outbox, RESPONSE_OVERHEAD_BYTES};
-use super::question;
+use super::request;
 use crate::admission::Cost;
 use crate::base::gate::Permit;
 use crate::base::wire::MESSAGE_BYTES_MAX;
@@ -108,9 +108,9 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
     let headers = MetadataMap::from_headers(head.headers);
     service.check_cluster(&headers)?;
     let caller = Caller::new(service.tokens.clone(), &headers);
-    let caller = caller.map_err(|denial| status(answer::denied(&denial)))?;
+    let caller = caller.map_err(|denial| status(response::denied(&denial)))?;
     let deadline =
-        question::deadline(&headers).map(|it| service.clock.elapsed().saturating_add(it));
+        request::deadline(&headers).map(|it| service.clock.elapsed().saturating_add(it));
     let unsent_bytes_max = UNSENT_BYTES_MAX.min(service.admission().plan.response_bytes / 4);
     let (outbox, response) = Outbox::open(responses, unsent_bytes_max, slot);
     let stream = Arc::new(Stream { service, outbox, deadline });
@@ -120,32 +120,32 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
             let Some(tokens) = &service.tokens else { return std::future::pending().await };
             tokens.removed(&headers).await
         };
-        let turn = DeferredTurn::new(&service.driver);
-        let mut reader = Reader { stream: &stream, caller, turn, credit: None };
+        let deferred = DeferredProcessing::new(&service.driver);
+        let mut reader = Reader { stream: &stream, caller, deferred, credit: None };
         // However the stream ends, operations in flight still complete and get a response.
         tokio::select! {
             biased;
-            denial = removed => outbox.finish(Err(status(answer::denied(&denial)))),
-            expired = service.expire(deadline) => outbox.finish(Err(expired)),
+            denial = removed => outbox.finish(Err(status(response::denied(&denial)))),
+            expired = service.await_deadline(deadline) => outbox.finish(Err(expired)),
             () = outbox.closed() => {}
-            result = reader.read(Bursts::new(body, SMALL_BYTES_MAX)) => outbox.finish(result),
+            result = reader.read(MessageReader::new(body, SMALL_BYTES_MAX)) => outbox.finish(result),
         }
     });
     Ok(response)
 }
 
 /// An operation that has not received its response yet.
-struct Pending {
+struct PendingOperation {
     stream: Arc<Stream>,
     id: u64,
     is_read: bool,
-    began: Duration,
+    started_at: Duration,
     /// The memory reservation of a large request message.
     _memory: Option<Permit>,
 }
 
-impl Pending {
-    fn answer(self, outcome: Result<Outcome, Error>) {
+impl PendingOperation {
+    fn complete(self, outcome: Result<Outcome, Error>) {
         let Stream { service, outbox, .. } = &*self.stream;
         let respond = |outcome| PipeResponse { id: self.id, outcome: Some(outcome) };
         let mut response = respond(outcome.unwrap_or_else(Outcome::Error));
@@ -154,7 +154,7 @@ impl Pending {
             let bytes = response.encoded_len();
             if bytes > MESSAGE_BYTES_MAX {
                 // An oversized message would fail the stream and every operation on it.
-                response = respond(Outcome::Error(answer::too_many_siblings(bytes)));
+                response = respond(Outcome::Error(response::too_many_siblings(bytes)));
             } else {
                 reservation =
                     outbox.responses.try_reserve_for_stream(RESPONSE_OVERHEAD_BYTES + bytes);
@@ -172,7 +172,7 @@ impl Pending {
         let method = if self.is_read { Method::Get } else { Method::Write };
         service.metrics.end(
             method,
-            self.began,
+            self.started_at,
             !matches!(response.outcome, Some(Outcome::Error(_))),
         );
         outbox.send(response, reservation);
@@ -185,24 +185,24 @@ impl Pending {
         let stream = Arc::clone(&self.stream);
         let (service, now) = (&stream.service, stream.service.clock.elapsed());
         // The stream's deadline shortens the timeout of an operation, but never extends it.
-        let own_ms = question::timeout_ms(operation.timeout_ms(), None);
+        let requested_ms = request::timeout_ms(operation.timeout_ms(), None);
         let timeout_ms =
-            question::timeout_ms(own_ms, stream.deadline.map(|it| it.saturating_sub(now)));
-        let timing = Timing { waited: now.saturating_sub(self.began), timeout_ms };
+            request::timeout_ms(requested_ms, stream.deadline.map(|it| it.saturating_sub(now)));
+        let timing = Timing { waited: now.saturating_sub(self.started_at), timeout_ms };
         let request = match service.driver.is_draining() {
             true => Err(draining()),
-            false => service.request(operation, timing),
+            false => service.build_request(operation, timing),
         };
         match request {
-            Ok(request) => service.submit(keyspace, request, admitted, move |answer| {
+            Ok(request) => service.submit(keyspace, request, admitted, move |response| {
                 let outcome = match self.is_read {
-                    true => answer::get(answer).map(Outcome::Found),
-                    false => answer::write(answer).map(Outcome::Written),
+                    true => response::get(response).map(Outcome::Found),
+                    false => response::write(response).map(Outcome::Written),
                 };
-                self.answer(outcome);
+                self.complete(outcome);
             }),
             Err(error) => {
-                self.answer(Err(error));
+                self.complete(Err(error));
                 false
             }
         }
@@ -215,7 +215,7 @@ impl Pending {
         let admission = service.admission();
         let bytes = TASK_BYTES + operation.keyspace().len() + admission.window.bytes_of(cost);
         let Some(slot) = admission.calls.try_acquire(bytes) else {
-            return self.answer(Err(overloaded(admission, "open calls")));
+            return self.complete(Err(overloaded(admission, "open calls")));
         };
         tokio::spawn(async move {
             let admitting = async {
@@ -225,10 +225,10 @@ impl Pending {
             match admitting.await {
                 Ok((keyspace, permit)) => {
                     if self.submit(keyspace, operation, (cost, permit)) {
-                        service.driver.take_turn();
+                        service.driver.process_inbox();
                     }
                 }
-                Err(error) => self.answer(Err(error)),
+                Err(error) => self.complete(Err(error)),
             }
             drop(slot);
         });
@@ -239,22 +239,22 @@ impl Pending {
 struct Reader<'a> {
     stream: &'a Arc<Stream>,
     caller: Caller,
-    turn: DeferredTurn<'a>,
+    deferred: DeferredProcessing<'a>,
     /// The part of the in-flight window that is reserved for the rest of the current burst.
     credit: Option<Permit>,
 }
 
 impl Reader<'_> {
-    async fn read(&mut self, mut bursts: Bursts<Body>) -> Result<(), Status> {
+    async fn read(&mut self, mut input: MessageReader<Body>) -> Result<(), Status> {
         let Stream { service, outbox, .. } = &**self.stream;
         loop {
-            if !outbox.has_room() && self.pause(outbox.room()).await.is_none() {
+            if !outbox.has_capacity() && self.pause(outbox.await_capacity()).await.is_none() {
                 return Err(status(overloaded(service.admission(), "unsent responses")));
             }
-            match self.turn.wait(poll_fn(|context| bursts.poll_next(context))).await? {
+            match self.deferred.wait(poll_fn(|context| input.poll_next(context))).await? {
                 Next::End => return Ok(()),
                 Next::Burst(burst) => self.read_burst(burst).await?,
-                Next::Large(bytes) => self.read_large(&mut bursts, bytes).await?,
+                Next::Large(bytes) => self.read_large(&mut input, bytes).await?,
             }
             self.credit = None;
         }
@@ -263,28 +263,28 @@ impl Reader<'_> {
     /// Stops reading until `work` is done. Returns `None` if too many streams are paused already.
     async fn pause<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         let _waiting = self.stream.service.admission().start_waiting(usize::MAX)?;
-        Some(self.turn.wait(work).await)
+        Some(self.deferred.wait(work).await)
     }
 
     async fn read_burst(&mut self, burst: Bytes) -> Result<(), Status> {
-        let is_left = self.read_directly(&burst);
-        let mut left_count = is_left.iter().filter(|it| **it).count();
-        if left_count == 0 {
+        let is_pending = self.read_directly(&burst);
+        let mut pending_count = is_pending.iter().filter(|it| **it).count();
+        if pending_count == 0 {
             return Ok(());
         }
-        let began = self.stream.service.metrics.begin();
-        for (message, _) in framing::messages(&burst).zip(is_left).filter(|it| it.1) {
+        let started_at = self.stream.service.metrics.begin();
+        for (message, _) in framing::messages(&burst).zip(is_pending).filter(|it| it.1) {
             // Copied, because a slice would keep the whole burst in memory.
-            self.execute(Bytes::copy_from_slice(message), None, began, left_count).await?;
-            left_count -= 1;
+            self.execute(Bytes::copy_from_slice(message), None, started_at, pending_count).await?;
+            pending_count -= 1;
         }
         Ok(())
     }
 
-    async fn read_large(&mut self, bursts: &mut Bursts<Body>, bytes: usize) -> Result<(), Status> {
+    async fn read_large(&mut self, input: &mut MessageReader<Body>, bytes: usize) -> Result<(), Status> {
         let service = &self.stream.service;
-        let (admission, began) = (service.admission(), service.metrics.begin());
-        let pool = admission.client_messages.of(bytes);
+        let (admission, started_at) = (service.admission(), service.metrics.begin());
+        let pool = admission.client_messages.for_size(bytes);
         let rejection = if bytes > admission.plan.request_bytes_max {
             operation::too_large(bytes, admission.plan.request_bytes_max)
         } else {
@@ -296,14 +296,14 @@ impl Reader<'_> {
                 permit => permit,
             };
             if permit.is_some() {
-                let message = self.turn.wait(bursts.read_large(bytes)).await?;
-                return self.execute(message.into(), permit, began, 1).await;
+                let message = self.deferred.wait(input.read_large(bytes)).await?;
+                return self.execute(message.into(), permit, started_at, 1).await;
             }
             overloaded(admission, "request memory")
         };
-        let head = self.turn.wait(bursts.skip_large(bytes)).await?;
+        let head = self.deferred.wait(input.skip_large(bytes)).await?;
         match id_of(&head, bytes) {
-            Some(id) => self.pending(id, false, began, None).answer(Err(rejection)),
+            Some(id) => self.pending(id, false, started_at, None).complete(Err(rejection)),
             None => return Err(status(rejection)),
         }
         Ok(())
@@ -313,24 +313,24 @@ impl Reader<'_> {
     /// whether it still has to be executed.
     fn read_directly(&mut self, burst: &[u8]) -> [bool; BURST_COUNT_MAX] {
         let Stream { service, outbox, .. } = &**self.stream;
-        let mut is_left = [false; BURST_COUNT_MAX];
+        let mut is_pending = [false; BURST_COUNT_MAX];
         let mut gets = Vec::with_capacity(BURST_COUNT_MAX.min(burst.len() / GET_BYTES_MIN));
-        for (at, message) in framing::messages(burst).enumerate() {
-            is_left[at] = true;
-            if let Some(get) = PipeGet::take(message) {
-                gets.push((get, at));
+        for (index, message) in framing::messages(burst).enumerate() {
+            is_pending[index] = true;
+            if let Some(get) = PipeGet::parse(message) {
+                gets.push((get, index));
             }
         }
-        for gets in gets.chunk_by(|one, next| one.0.has_keyspace_of(&next.0)) {
+        for gets in gets.chunk_by(|one, next| one.0.has_same_keyspace(&next.0)) {
             let name = str::from_utf8(gets[0].0.keyspace).ok();
             let name = name.filter(|name| self.caller.check(true, name).is_ok());
-            let Some(keyspace) = name.and_then(|it| service.readable(it)) else { continue };
-            let (mut bytes, mut count) = (FoundBytes::new(gets.len()), 0);
-            let asked = gets.iter().map(|(read, _)| read.get);
-            service.driver.read_directly(keyspace, asked, |place, glance| {
-                let (read, at) = &gets[place];
-                bytes.put(read.id, glance);
-                is_left[*at] = false;
+            let Some(keyspace) = name.and_then(|it| service.direct_read_keyspace(it)) else { continue };
+            let (mut bytes, mut count) = (GetEncoder::new(gets.len()), 0);
+            let reads = gets.iter().map(|(read, _)| read.get);
+            service.driver.read_directly(keyspace, reads, |position, view| {
+                let (read, index) = &gets[position];
+                bytes.put(read.id, view);
+                is_pending[*index] = false;
                 count += 1;
             });
             if count == 0 {
@@ -343,14 +343,14 @@ impl Reader<'_> {
                     outbox.send_encoded(bytes, reservation);
                 }
                 // Fall back to executing them individually, as far as memory allows.
-                None => gets.iter().for_each(|(_, at)| is_left[*at] = true),
+                None => gets.iter().for_each(|(_, index)| is_pending[*index] = true),
             }
         }
-        is_left
+        is_pending
     }
 
-    fn pending(&self, id: u64, is_read: bool, began: Duration, memory: Option<Permit>) -> Pending {
-        Pending { stream: Arc::clone(self.stream), id, is_read, began, _memory: memory }
+    fn pending(&self, id: u64, is_read: bool, started_at: Duration, memory: Option<Permit>) -> PendingOperation {
+        PendingOperation { stream: Arc::clone(self.stream), id, is_read, started_at, _memory: memory }
     }
 
     /// Decodes, admits and submits one message. `pending_count` counts it and the unexecuted rest
@@ -359,32 +359,32 @@ impl Reader<'_> {
         &mut self,
         message: Bytes,
         memory: Option<Permit>,
-        began: Duration,
-        left_count: usize,
+        started_at: Duration,
+        pending_count: usize,
     ) -> Result<(), Status> {
         let service = &self.stream.service;
         if let Err((id, error)) = operation::check_pipe_request(&message) {
-            self.pending(id, false, began, None).answer(Err(error));
+            self.pending(id, false, started_at, None).complete(Err(error));
             return Ok(());
         }
         let PipeRequest { id, operation } =
             PipeRequest::decode(message).map_err(|error| Status::internal(error.to_string()))?;
         let is_read = operation.as_ref().is_some_and(Operation::is_read);
-        let pending = self.pending(id, is_read, began, memory);
+        let pending = self.pending(id, is_read, started_at, memory);
         let checked = operation.ok_or_else(unknown_operation).and_then(|operation| {
-            self.caller.check(is_read, operation.keyspace()).map_err(|it| answer::denied(&it))?;
+            self.caller.check(is_read, operation.keyspace()).map_err(|it| response::denied(&it))?;
             Ok((service.cost(&operation)?, operation))
         });
         match checked {
-            Err(error) => pending.answer(Err(error)),
+            Err(error) => pending.complete(Err(error)),
             Ok((cost, operation)) => match service.names.find(operation.keyspace()) {
                 None => pending.await_keyspace(operation, cost),
-                Some((keyspace, _)) => match self.admit(cost, left_count).await {
+                Some((keyspace, _)) => match self.admit(cost, pending_count).await {
                     Some(permit) => {
-                        self.turn.is_owed |= pending.submit(keyspace, operation, (cost, permit));
+                        self.deferred.has_queued |= pending.submit(keyspace, operation, (cost, permit));
                     }
                     None => {
-                        pending.answer(Err(overloaded(service.admission(), "requests in flight")))
+                        pending.complete(Err(overloaded(service.admission(), "requests in flight")))
                     }
                 },
             },
@@ -398,12 +398,12 @@ impl Reader<'_> {
         let window = &self.stream.service.admission().window;
         if self.credit.as_ref().is_none_or(|credit| credit.bytes() < window.bytes_of(cost)) {
             self.credit = None;
-            let wanted = || {
+            let credit_bytes = || {
                 let bytes = window.bytes_of(cost);
                 (bytes * count).min(CREDIT_BYTES_MAX).max(bytes)
             };
-            self.credit = match window.try_admit(wanted()) {
-                None => self.pause(window.admit(wanted)).await,
+            self.credit = match window.try_admit(credit_bytes()) {
+                None => self.pause(window.admit(credit_bytes)).await,
                 credit => credit,
             };
         }

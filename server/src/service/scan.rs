@@ -1,11 +1,11 @@
 //! The `Scan` call: reads and streams one page at a time, no faster than the client receives them.
 
-use super::answer::{self, denied, overloaded, status};
+use super::response::{self, denied, overloaded, status};
 use super::framing;
 use super::kv::{KvService, draining};
 use super::outbox::Outbox;
-use super::question;
-use crate::admission::{Cost, Reservation, Responses, page_bytes};
+use super::request;
+use crate::admission::{Cost, Reservation, ResponseMemory, page_bytes};
 use crate::base::wire::v1::{
     Error, ErrorReason, ReadOptions, ScanRequest, ScanResponse, scan_response,
 };
@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::{Answer, Found, Page};
+use treering_replication::engine::{Response, Found, Page};
 use treering_replication::store::Span;
 
 /// A scan reads its next page only while at most this many bytes are unsent: about one page.
@@ -38,7 +38,7 @@ pub(super) struct Scanner {
     current: Option<Span>,
     spans: Box<dyn Iterator<Item = Span> + Send + Sync>,
     remaining_count: u64,
-    responses: Arc<Responses>,
+    responses: Arc<ResponseMemory>,
 }
 
 /// The conditions that end a scan early: a revoked permission or an expired deadline.
@@ -59,7 +59,7 @@ impl Expiry {
         tokio::select! {
             biased;
             denial = revoked => Err(status(denied(&denial))),
-            expired = self.service.expire(self.deadline) => Err(expired),
+            expired = self.service.await_deadline(self.deadline) => Err(expired),
             done = work => done.map_err(status),
         }
     }
@@ -72,14 +72,14 @@ impl KvService {
         request: Request<ScanRequest>,
     ) -> Result<(Scanner, Expiry), Status> {
         let headers = request.metadata().clone();
-        let (request, call) = self.open(request, Right::Read, |it| &it.keyspace)?;
+        let (request, call) = self.authorize(request, Right::Read, |it| &it.keyspace)?;
         let (keyspace, tablets) = self.keyspace(&request.keyspace).await.map_err(status)?;
         let scanner = Scanner {
             service: self.clone(),
             keyspace,
             options: request.options,
             current: None,
-            spans: question::spans(&request, tablets).map_err(status)?,
+            spans: request::spans(&request, tablets).map_err(status)?,
             remaining_count: if request.limit == 0 { u64::MAX } else { request.limit },
             responses: Arc::clone(&call.responses),
         };
@@ -102,7 +102,7 @@ impl Scanner {
                 framing::put(&mut encoded, &page);
                 drop(page);
                 outbox.send_encoded(encoded, reservation);
-                outbox.room().await;
+                outbox.await_capacity().await;
             }
             Ok(())
         };
@@ -134,7 +134,7 @@ impl Scanner {
     async fn next(&mut self) -> Result<Option<(ScanResponse, Reservation)>, Error> {
         let span = self.current.take().or_else(|| self.spans.next());
         let Some(span) = span.filter(|_| self.remaining_count > 0) else { return Ok(None) };
-        let began = self.service.metrics.begin();
+        let started_at = self.service.metrics.begin();
         let mut retry_count = 0;
         let read = loop {
             match self.read(span.clone()).await {
@@ -147,7 +147,7 @@ impl Scanner {
                 read => break read,
             }
         };
-        self.service.metrics.end(Method::Scan, began, read.is_ok());
+        self.service.metrics.end(Method::Scan, started_at, read.is_ok());
         let (page, reservation) = read?;
         self.current = page.next.map(|start| Span { start, end: span.end });
         let count = page.entries.len().min(self.remaining_count.try_into().unwrap_or(usize::MAX));
@@ -162,12 +162,12 @@ impl Scanner {
         if service.driver.is_draining() {
             return Err(draining());
         }
-        let request = question::scan(span, self.options)?;
+        let request = request::scan(span, self.options)?;
         let (permit, _) = service.admit(Cost::Scan, Duration::MAX).await?;
         let (sender, result) = oneshot::channel();
         let (responses, admission) = (Arc::clone(&self.responses), Arc::clone(service.admission()));
-        let react = move |answer: Answer| {
-            let reserved = answer::page(answer).and_then(|page| {
+        let callback = move |response: Response| {
+            let reserved = response::page(response).and_then(|page| {
                 let bytes = page_bytes(&page) + (page.entries.len() + 1) * ENTRY_BYTES;
                 let reservation = responses.try_reserve_for_stream(bytes);
                 Ok((page, reservation.ok_or_else(|| overloaded(&admission, "unsent responses"))?))
@@ -175,8 +175,8 @@ impl Scanner {
             // Fails only if the client has gone.
             drop(sender.send(reserved));
         };
-        if service.submit(self.keyspace, request, (Cost::Scan, permit), react) {
-            service.driver.take_turn();
+        if service.submit(self.keyspace, request, (Cost::Scan, permit), callback) {
+            service.driver.process_inbox();
         }
         result.await.unwrap_or_else(|_| Err(draining()))
     }
@@ -188,7 +188,7 @@ fn entry(found: Found) -> scan_response::Entry {
     scan_response::Entry {
         key: stored.slice_ref(key),
         sort: stored.slice_ref(sort),
-        context: answer::context(&found.seen),
-        values: found.values.into_iter().map(answer::value).collect(),
+        context: response::context(&found.seen),
+        values: found.values.into_iter().map(response::value).collect(),
     }
 }

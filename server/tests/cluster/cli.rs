@@ -33,9 +33,9 @@ fn assert_printable(text: &str) {
 }
 
 #[test]
-fn a_closed_pipe_changes_no_exit_code() {
+fn closed_pipe_does_not_change_the_exit_code() {
     let node = Node::start(&[]);
-    node.say(&["put", "oak", "600 years"]);
+    node.cli_ok(&["put", "oak", "600 years"]);
     let elsewhere = tempfile::tempdir().unwrap();
     let backup = format!("backup {}/copy", elsewhere.path().display());
     let commands = [
@@ -66,13 +66,13 @@ fn a_closed_pipe_changes_no_exit_code() {
 }
 
 #[test]
-fn a_node_serves_with_closed_output() {
+fn node_serves_with_closed_stdout_and_stderr() {
     let mut node = Node::new(&["--log", "info"]);
     let process = node.command().stdout(closed_pipe()).stderr(closed_pipe()).spawn().unwrap();
     node.process = Some(process);
-    super::node::until("the node is ready", || {
+    super::node::wait_until("the node is ready", || {
         assert!(node.process.as_mut().unwrap().try_wait().unwrap().is_none(), "the node exited");
-        node.ask(&["put", "oak", "600 years"]).status.success()
+        node.cli(&["put", "oak", "600 years"]).status.success()
     });
     assert!(node.stop());
 }
@@ -84,22 +84,22 @@ fn binary_keys_and_values_round_trip() {
     let mut put = command(&node, &["put", "file"]).stdin(Stdio::piped()).spawn().unwrap();
     put.stdin.take().unwrap().write_all(&bytes).unwrap();
     assert!(put.wait().unwrap().success());
-    assert_eq!(node.ask(&["get", "file", "--raw"]).stdout, bytes);
-    assert_eq!(node.ask(&["get", "file"]).stdout, [&bytes[..], b"\n"].concat());
+    assert_eq!(node.cli(&["get", "file", "--raw"]).stdout, bytes);
+    assert_eq!(node.cli(&["get", "file"]).stdout, [&bytes[..], b"\n"].concat());
 
-    node.say(&["put", "--key-hex", "00ff", "--sort", "0x0A00", "text"]);
-    assert_eq!(node.say(&["get", "--hex", "00ff", "--sort", "0a00"]), "74657874\n");
-    assert_eq!(node.say(&["scan", "--key-hex", "00ff"]), "00ff/0a00 = text\n");
-    assert!(node.say(&["scan"]).lines().any(|line| line == r"\x00\xff/\n\x00 = text"));
+    node.cli_ok(&["put", "--key-hex", "00ff", "--sort", "0x0A00", "text"]);
+    assert_eq!(node.cli_ok(&["get", "--hex", "00ff", "--sort", "0a00"]), "74657874\n");
+    assert_eq!(node.cli_ok(&["scan", "--key-hex", "00ff"]), "00ff/0a00 = text\n");
+    assert!(node.cli_ok(&["scan"]).lines().any(|line| line == r"\x00\xff/\n\x00 = text"));
     let entry: Value =
-        serde_json::from_str(&node.say(&["scan", "--key-hex", "00ff", "--json"])).unwrap();
+        serde_json::from_str(&node.cli_ok(&["scan", "--key-hex", "00ff", "--json"])).unwrap();
     assert_eq!(entry, json!({"key_hex": "00ff", "sort_hex": "0a00", "value": "text", "values": 1}));
-    node.say(&["delete", "--key-hex", "00ff", "--sort", "0a00"]);
-    assert_eq!(node.say(&["scan", "--key-hex", "00ff"]), "");
+    node.cli_ok(&["delete", "--key-hex", "00ff", "--sort", "0a00"]);
+    assert_eq!(node.cli_ok(&["scan", "--key-hex", "00ff"]), "");
 
     let latin1 = [&b"\xe9"[..], b"\xfc"].map(OsStr::from_bytes);
     assert!(command(&node, &["put"]).args(latin1).status().unwrap().success());
-    assert_eq!(node.say(&["get", "--hex", "e9"]), "fc\n");
+    assert_eq!(node.cli_ok(&["get", "--hex", "e9"]), "fc\n");
 }
 
 #[test]
@@ -107,11 +107,11 @@ fn user_text_is_escaped_in_all_output() {
     let node = Node::start(&[]);
     // New keyspace names must not contain control characters.
     let name = r#"a"b\c"#;
-    node.say(&["keyspace", "create", name, "--tablets", "4"]);
-    node.say(&["put", "oak = elm", HOSTILE]);
+    node.cli_ok(&["keyspace", "create", name, "--tablets", "4"]);
+    node.cli_ok(&["put", "oak = elm", HOSTILE]);
     let escaped = r#"a"b\nyew = fake\x1b[2J\xc2\x9b"#;
-    assert_eq!(node.say(&["scan"]), format!("oak \\x3d elm = {escaped}\n"));
-    assert_eq!(node.say(&["scan", "--raw"]), format!("oak = elm = {HOSTILE}\n"));
+    assert_eq!(node.cli_ok(&["scan"]), format!("oak \\x3d elm = {escaped}\n"));
+    assert_eq!(node.cli_ok(&["scan", "--raw"]), format!("oak = elm = {HOSTILE}\n"));
     for arguments in [
         &["scan", "--json"][..],
         &["get", "oak = elm", "--json"],
@@ -120,7 +120,7 @@ fn user_text_is_escaped_in_all_output() {
         &["keyspace", "list"],
         &["status", "--json"],
     ] {
-        assert_printable(&node.say(arguments));
+        assert_printable(&node.cli_ok(arguments));
     }
     for arguments in [
         &["get", HOSTILE][..],
@@ -130,7 +130,7 @@ fn user_text_is_escaped_in_all_output() {
         &["keyspace", "create", "forest", "--engine", HOSTILE],
         &["backup", &format!("/nonexistent/{HOSTILE}")],
     ] {
-        assert_printable(&node.refuse(arguments));
+        assert_printable(&node.cli_err(arguments));
     }
 
     // script(1) runs the command on a pseudo-terminal.
@@ -153,7 +153,7 @@ fn token_output_is_valid_toml_for_any_name() {
 #[test]
 fn exit_codes_distinguish_the_failures() {
     let node = Node::start(&[]);
-    let code = |arguments: &[&str]| node.ask(arguments).status.code().unwrap();
+    let code = |arguments: &[&str]| node.cli(arguments).status.code().unwrap();
     assert_eq!(code(&["get", "oak"]), 1);
     assert_eq!(code(&["get", "--key-hex", "oak"]), 2);
     assert_eq!(code(&["put", "oak", "1", "--ttl", "0"]), 2);
@@ -165,18 +165,18 @@ fn exit_codes_distinguish_the_failures() {
 
     let tokens = tempfile::NamedTempFile::new().unwrap();
     let guarded = Node::start(&["--tokens", tokens.path().to_str().unwrap()]);
-    assert_eq!(guarded.ask(&["get", "oak"]).status.code(), Some(7));
+    assert_eq!(guarded.cli(&["get", "oak"]).status.code(), Some(7));
 }
 
 #[test]
 fn levels_are_accepted_in_any_case_and_as_numbers() {
     let node = Node::start(&[]);
     for level in ["QUORUM", "LOCAL_QUORUM", "each-quorum", "One", "1"] {
-        node.say(&["put", "oak", level, "--level", level]);
-        assert_eq!(node.say(&["get", "oak", "--level", level]), format!("{level}\n"));
+        node.cli_ok(&["put", "oak", level, "--level", level]);
+        assert_eq!(node.cli_ok(&["get", "oak", "--level", level]), format!("{level}\n"));
     }
     // The number reaches the node, which has fewer replicas.
-    let error = node.refuse(&["put", "oak", "1", "--level", "3"]);
+    let error = node.cli_err(&["put", "oak", "1", "--level", "3"]);
     assert!(error.contains('3') && !error.contains("--level"), "{error}");
 }
 
@@ -187,13 +187,13 @@ fn commands_fail_over_to_the_next_node() {
     // It accepts connections and never responds, like a stopped process.
     let hung = TcpListener::bind("127.0.0.1:0").unwrap();
     let hung_address = hung.local_addr().unwrap().to_string();
-    node.say(&["put", "oak", "600 years", "--node", &format!("{closed},{hung_address}")]);
-    assert_eq!(node.say(&["get", "oak", "--node", &closed]), "600 years\n");
-    assert_eq!(node.say(&["scan", "--node", &node.peer]), "oak = 600 years\n");
+    node.cli_ok(&["put", "oak", "600 years", "--node", &format!("{closed},{hung_address}")]);
+    assert_eq!(node.cli_ok(&["get", "oak", "--node", &closed]), "600 years\n");
+    assert_eq!(node.cli_ok(&["scan", "--node", &node.peer]), "oak = 600 years\n");
     let mut create = command(&node, &["keyspace", "create", "forest"]);
     create.env("TREERING_NODE", format!("{closed}, {}", node.client));
     assert!(create.status().unwrap().success());
-    assert!(node.refuse(&["checkpoint", "monday", "--node", &closed]).contains("choose one"));
+    assert!(node.cli_err(&["checkpoint", "monday", "--node", &closed]).contains("choose one"));
 
     let other = closed_address();
     let output = run(&["status", "--node", &closed, "--node", &other]);
@@ -205,12 +205,12 @@ fn commands_fail_over_to_the_next_node() {
 #[test]
 fn keyspace_list_shows_every_keyspace() {
     let node = Node::start(&[]);
-    node.say(&["keyspace", "create", "birch", "--tablets", "4", "--last-writer-wins"]);
-    let table = node.say(&["keyspace", "list"]);
+    node.cli_ok(&["keyspace", "create", "birch", "--tablets", "4", "--last-writer-wins"]);
+    let table = node.cli_ok(&["keyspace", "list"]);
     let rows: Vec<Vec<&str>> = table.lines().map(|it| it.split_whitespace().collect()).collect();
     assert_eq!(rows.len(), 3, "{table}");
     assert_eq!(rows[1], ["birch", "1", "quorum", "4", "last-writer-wins"]);
     let name = |line| serde_json::from_str::<Value>(line).unwrap()["name"].clone();
-    let lines = node.say(&["keyspace", "list", "--json"]);
+    let lines = node.cli_ok(&["keyspace", "list", "--json"]);
     assert_eq!(lines.lines().map(name).collect::<Vec<_>>(), ["birch", "default"]);
 }

@@ -1,6 +1,6 @@
 //! Settings, resource limits, file modes and the default log of a node.
 
-use super::node::{Node, PROGRAM, until};
+use super::node::{Node, PROGRAM, wait_until};
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -28,7 +28,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn a_setting_is_rejected_alike_from_every_source() {
+fn invalid_setting_gives_the_same_error_from_every_source() {
     for (key, value) in [
         ("tls-client-ca", "ca.pem"),
         ("tls-peer-ca", "ca.pem"),
@@ -83,9 +83,9 @@ fn default_memory_respects_the_cgroup_limit() {
 }
 
 #[test]
-fn the_soft_limit_on_open_files_is_raised() {
+fn soft_limit_on_open_files_is_raised() {
     let mut node = Node::new(&[]);
-    node.begin_with(after_shell("ulimit -Sn 128 && ulimit -Hn 1000", &node));
+    node.launch_with(after_shell("ulimit -Sn 128 && ulimit -Hn 1000", &node));
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.process_id())).unwrap();
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     assert_eq!(line.split_whitespace().collect::<Vec<_>>(), ["1000", "1000", "files"]);
@@ -95,31 +95,31 @@ fn the_soft_limit_on_open_files_is_raised() {
 fn new_directories_are_private_and_existing_ones_keep_their_mode() {
     let mut node = Node::new(&[]);
     std::fs::remove_dir(node.data()).unwrap();
-    node.begin_with(after_shell("umask 022", &node));
-    node.say(&["checkpoint", "monday"]);
-    node.say(&["backup", node.data().join("backup").to_str().unwrap()]);
+    node.launch_with(after_shell("umask 022", &node));
+    node.cli_ok(&["checkpoint", "monday"]);
+    node.cli_ok(&["backup", node.data().join("backup").to_str().unwrap()]);
     for name in ["checkpoints", "checkpoints/monday", "backup", ""] {
         assert_eq!(mode(&node.data().join(name)), 0o700, "{name:?}");
     }
     node.kill();
     std::fs::set_permissions(node.data(), Permissions::from_mode(0o750)).unwrap();
-    node.begin();
+    node.launch();
     assert_eq!(mode(node.data()), 0o750);
 }
 
 #[test]
-fn the_default_log_has_no_raft_errors_while_a_node_is_down() {
+fn default_log_has_no_raft_errors_while_a_node_is_down() {
     let log = tempfile::NamedTempFile::new().unwrap();
     // An empty filter selects the default.
     let mut first = Node::new(&["--log", ""]);
     let mut command = first.command();
     command.stderr(log.reopen().unwrap());
-    first.begin_with(command);
+    first.launch_with(command);
     let mut second = Node::start(&["--join", &first.peer]);
-    first.status_at_rest();
+    first.wait_for_rebalancing();
     second.kill();
-    until("the second node is down", || first.say(&["status"]).contains("DOWN"));
-    let unavailable = first.ask(&["put", "oak", "600 years", "--level", "all"]);
+    wait_until("the second node is down", || first.cli_ok(&["status"]).contains("DOWN"));
+    let unavailable = first.cli(&["put", "oak", "600 years", "--level", "all"]);
     assert!(first.stop());
     let log = std::fs::read_to_string(log).unwrap();
     assert!(log.contains("INFO") && !log.contains("RPCError") && !log.contains("ERROR"), "{log}");

@@ -1,6 +1,6 @@
 //! Nodes whose disks are full, on small tmpfs mounts. Skipped where mounting is not allowed.
 
-use super::node::{Node, until};
+use super::node::{Node, wait_until};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -49,14 +49,14 @@ impl Drop for Volume {
 fn start_on_volume(flags: &[&str]) -> Option<(Volume, Node)> {
     let mut node = Node::new(flags);
     let volume = Volume::mount(node.data())?;
-    node.begin();
+    node.launch();
     Some((volume, node))
 }
 
 fn restart_full((volume, node): &mut (Volume, Node)) {
     node.kill();
     volume.fill();
-    node.begin();
+    node.launch();
 }
 
 /// Sends one put, without retries. On failure, returns the error's reason and message.
@@ -77,7 +77,7 @@ fn put_once(node: &Node, keyspace: &str, key: &str) -> Result<(), (String, Strin
 /// an unknown outcome and must name the cause.
 fn assert_reports_no_space(node: &Node, keyspace: &str) {
     let mut unknown_count = 0;
-    until("a write fails with NO_SPACE", || {
+    wait_until("a write fails with NO_SPACE", || {
         let Err((reason, message)) = put_once(node, keyspace, "big") else { return false };
         // Peers that have just restarted may still be marked as down.
         if reason == "UNAVAILABLE" {
@@ -93,26 +93,26 @@ fn assert_reports_no_space(node: &Node, keyspace: &str) {
 #[test]
 fn single_node_restarts_on_a_full_disk_serves_reads_and_resumes() {
     let Some(mut full) = start_on_volume(&[]) else { return };
-    full.1.say(&["keyspace", "create", "cache", "--engine", "local"]);
-    full.1.say(&["put", "oak", "600"]);
+    full.1.cli_ok(&["keyspace", "create", "cache", "--engine", "local"]);
+    full.1.cli_ok(&["put", "oak", "600"]);
     full.0.fill();
     assert_reports_no_space(&full.1, "");
     for _ in 0..2 {
         restart_full(&mut full);
-        assert_eq!(full.1.say(&["get", "oak"]).trim(), "600");
-        assert_eq!(full.1.say(&["scan", "--keyspace", "cache"]), "");
+        assert_eq!(full.1.cli_ok(&["get", "oak"]).trim(), "600");
+        assert_eq!(full.1.cli_ok(&["scan", "--keyspace", "cache"]), "");
         assert_reports_no_space(&full.1, "");
         assert_reports_no_space(&full.1, "cache");
     }
     let (volume, node) = &mut full;
     volume.free();
     for keyspace in ["", "cache"] {
-        until("writes resume", || put_once(node, keyspace, "yew").is_ok());
+        wait_until("writes resume", || put_once(node, keyspace, "yew").is_ok());
     }
-    node.say(&["put", "oak", "601"]);
+    node.cli_ok(&["put", "oak", "601"]);
     node.kill();
-    node.begin();
-    assert_eq!(node.say(&["get", "oak"]).trim(), "601");
+    node.launch();
+    assert_eq!(node.cli_ok(&["get", "oak"]).trim(), "601");
 }
 
 #[test]
@@ -122,14 +122,14 @@ fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
     let seed = first.1.peer.clone();
     let Some(mut second) = start_on_volume(&["--join", &seed]) else { return };
     let third = Node::start(&["--join", &seed]);
-    third.status_at_rest();
+    third.wait_for_rebalancing();
     let keys: Vec<String> = (0..10).map(|number| format!("tree{number}")).collect();
-    keys.iter().for_each(|key| drop(third.say(&["put", key, "600", "--level", "all"])));
+    keys.iter().for_each(|key| drop(third.cli_ok(&["put", key, "600", "--level", "all"])));
 
     restart_full(&mut first);
     restart_full(&mut second);
     for node in [&third, &first.1] {
-        until("a quorum read succeeds", || node.ask(&["get", "tree0"]).status.success());
+        wait_until("a quorum read succeeds", || node.cli(&["get", "tree0"]).status.success());
     }
     for node in [&third, &first.1] {
         assert_reports_no_space(node, "");
@@ -137,17 +137,17 @@ fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
 
     second.0.free();
     for node in [&third, &first.1] {
-        until("writes resume with one full replica", || put_once(node, "", "yew").is_ok());
+        wait_until("writes resume with one full replica", || put_once(node, "", "yew").is_ok());
     }
     // A full leader stalls on the first change that it cannot log, and another node takes over.
-    let weigh = ["node", "weigh", "3", "101"];
-    until("the metadata group accepts changes", || third.ask(&weigh).status.success());
+    let set_weight = ["node", "weigh", "3", "101"];
+    wait_until("the metadata group accepts changes", || third.cli(&set_weight).status.success());
     let fourth = Node::start(&["--join", &third.peer]);
-    until("the drain is accepted", || third.ask(&["node", "drain", "1"]).status.success());
-    third.status_at_rest();
-    third.say(&["node", "remove", "1"]);
+    wait_until("the drain is accepted", || third.cli(&["node", "drain", "1"]).status.success());
+    third.wait_for_rebalancing();
+    third.cli_ok(&["node", "remove", "1"]);
     first.1.kill();
     for key in &keys {
-        assert_eq!(fourth.say(&["get", key, "--level", "all"]).trim(), "600");
+        assert_eq!(fourth.cli_ok(&["get", key, "--level", "all"]).trim(), "600");
     }
 }

@@ -30,7 +30,7 @@ fn get(address: &str, path: &str) -> (u16, String) {
 #[test]
 fn grpc_routes_reject_other_content_types() {
     let node = Node::start(&[]);
-    node.say(&["keyspace", "create", "forest", "--tablets", "4"]);
+    node.cli_ok(&["keyspace", "create", "forest", "--tablets", "4"]);
     let drop_forest = b"\0\0\0\0\x08\x0a\x06forest";
     let routes = [
         (&node.client, "POST /treering.v1.Admin/DropKeyspace"),
@@ -57,11 +57,11 @@ fn grpc_routes_reject_other_content_types() {
     let grpc = Some("application/grpc+proto");
     let as_get = request(&node.client, "GET /treering.v1.Admin/DropKeyspace", grpc, drop_forest);
     assert_eq!(as_get.0, 405);
-    assert!(node.say(&["keyspace", "list"]).contains("forest"));
+    assert!(node.cli_ok(&["keyspace", "list"]).contains("forest"));
 
     // The same bytes are a valid request with the right content type.
     assert_eq!(request(&node.client, routes[0].1, grpc, drop_forest).0, 200);
-    assert!(!node.say(&["keyspace", "list"]).contains("forest"));
+    assert!(!node.cli_ok(&["keyspace", "list"]).contains("forest"));
 }
 
 #[tokio::test]
@@ -109,8 +109,8 @@ fn metrics_are_valid_for_any_keyspace_name() {
     const DEPRECATED: &str = "treering_replication_oldest_tablet_not_verified_ms";
     let node = Node::start(&[]);
     let name = "a\"b\\c";
-    node.say(&["keyspace", "create", name, "--tablets", "4"]);
-    node.say(&["put", "oak", "600 years", "-k", name]);
+    node.cli_ok(&["keyspace", "create", name, "--tablets", "4"]);
+    node.cli_ok(&["put", "oak", "600 years", "-k", name]);
     let (_, page) = get(&node.client, "/metrics");
     let labels = r#"{keyspace="a\"b\\c"} "#;
     for metric in [DEPRECATED, &DEPRECATED.replace("_ms", "_seconds")] {

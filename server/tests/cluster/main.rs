@@ -3,23 +3,23 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "these tests control real processes")]
 
-mod anew;
+mod address_reuse;
 mod cli;
 mod configuration;
-mod divided;
-mod drain;
-mod foreign;
+mod network_partition;
+mod shutdown;
+mod python_client;
 mod full_disk;
-mod growing;
+mod scale_out;
 mod http;
-mod many;
+mod three_nodes;
 mod metadata;
-mod moved;
+mod rejoin;
 mod node;
-mod one;
+mod single_node;
 mod operations;
 mod overload;
 mod pipe;
 mod revocation;
-mod secure;
-mod wires;
+mod security;
+mod network;

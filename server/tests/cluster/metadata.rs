@@ -3,7 +3,7 @@
 
 mod delay;
 
-use super::node::{Node, until};
+use super::node::{Node, wait_until};
 use delay::Proxy;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -25,17 +25,17 @@ const TIMEOUT: Duration = Duration::from_secs(150);
 const ROUND_TRIP: Duration = Duration::from_millis(500);
 
 /// A connection to one node, without the retries and routing of the real client.
-struct Direct {
+struct DirectClient {
     channel: Channel,
     runtime: Runtime,
 }
 
-impl Direct {
-    fn to(node: &Node) -> Direct {
+impl DirectClient {
+    fn connect(node: &Node) -> DirectClient {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
         let channel = runtime.block_on(async { endpoint.connect_lazy() });
-        Direct { channel, runtime }
+        DirectClient { channel, runtime }
     }
 
     fn admin(&self) -> AdminClient<Channel> {
@@ -43,7 +43,7 @@ impl Direct {
     }
 
     fn create(&self, name: &str, tablets: u32) -> Result<(), Status> {
-        self.runtime.block_on(self.admin().create_keyspace(creation(name, tablets))).map(drop)
+        self.runtime.block_on(self.admin().create_keyspace(create_request(name, tablets))).map(drop)
     }
 
     fn drop_keyspace(&self, name: &str) {
@@ -76,15 +76,15 @@ impl Direct {
     }
 }
 
-fn creation(name: &str, tablets: u32) -> CreateKeyspaceRequest {
+fn create_request(name: &str, tablets: u32) -> CreateKeyspaceRequest {
     CreateKeyspaceRequest { name: name.to_owned(), tablets, ..CreateKeyspaceRequest::default() }
 }
 
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
-    until(what, || {
+    wait_until(what, || {
         assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
-        holds() || {
+        condition() || {
             std::thread::sleep(Duration::from_millis(10));
             false
         }
@@ -99,7 +99,7 @@ fn spawn(node: &mut Node) {
 /// Starts a cluster without keyspaces, so that no tablets move, and waits for its voters.
 fn empty_cluster<const COUNT: usize>() -> [Node; COUNT] {
     let first = Node::start(&[]);
-    let direct = Direct::to(&first);
+    let direct = DirectClient::connect(&first);
     direct.drop_keyspace("default");
     let (seed, mut first) = (first.peer.clone(), Some(first));
     let nodes =
@@ -130,44 +130,44 @@ fn log_indexes(node: &mut Node) -> Vec<u64> {
 #[test]
 fn removing_a_voter_while_two_are_dead_keeps_a_leader() {
     let [mut first, mut second, third, _fourth, fifth] = empty_cluster();
-    let direct = Direct::to(&third);
+    let direct = DirectClient::connect(&third);
     direct.create("small", 4).unwrap();
-    third.say(&["node", "drain", "5"]);
-    third.status_at_rest();
+    third.cli_ok(&["node", "drain", "5"]);
+    third.wait_for_rebalancing();
     first.kill();
     second.kill();
     eventually("a new leader is elected", || direct.status(true).leader > 2);
 
-    third.say(&["node", "remove", "5"]);
+    third.cli_ok(&["node", "remove", "5"]);
     drop(fifth);
     let voters = direct.voters();
     assert!(voters.len() == 3 && voters.ends_with(&[3, 4]), "{voters:?}");
-    eventually("a change commits", || third.ask(&["node", "weigh", "3", "50"]).status.success());
+    eventually("a change commits", || third.cli(&["node", "weigh", "3", "50"]).status.success());
 }
 
 #[test]
-fn invalid_names_are_refused_before_the_commit() {
+fn invalid_names_are_rejected_before_the_commit() {
     let mut misnamed = Node::new(&["--cluster", "a\nb"]);
-    assert!(misnamed.begin_in_vain().contains("control character"));
+    assert!(misnamed.launch_expecting_failure().contains("control character"));
     misnamed.set_flags(&[]);
-    misnamed.begin();
+    misnamed.launch();
     let node = misnamed;
 
-    let refused = Direct::to(&node).create("a\u{1b}[2J", 1).unwrap_err();
-    assert!(refused.message().contains("control character"), "{refused}");
+    let error = DirectClient::connect(&node).create("a\u{1b}[2J", 1).unwrap_err();
+    assert!(error.message().contains("control character"), "{error}");
     let long = "r".repeat(129);
-    assert!(node.refuse(&["node", "place", "1", "--rack", &long]).contains("the limit is 128"));
+    assert!(node.cli_err(&["node", "place", "1", "--rack", &long]).contains("the limit is 128"));
     let joining = Node::new(&["--join", &node.peer, "--datacenter", "a\tb"]);
-    assert!(joining.begin_in_vain().contains("control character"));
-    assert_eq!(Direct::to(&node).status(false).nodes.len(), 1);
+    assert!(joining.launch_expecting_failure().contains("control character"));
+    assert_eq!(DirectClient::connect(&node).status(false).nodes.len(), 1);
 }
 
 #[test]
 fn distant_node_installs_the_largest_state() {
     let mut near = Node::new(&["--advertise", delay::HOST, "--memory", "256MiB"]);
     let _near_link = Proxy::start(&near.peer, ROUND_TRIP);
-    near.begin();
-    let direct = Direct::to(&near);
+    near.launch();
+    let direct = DirectClient::connect(&near);
     direct.drop_keyspace("default");
     // Enough entries to purge the start of the log, so that the new node needs a snapshot.
     let no_op = |_| async { direct.admin().stop_moves(StopMovesRequest {}).await.unwrap() };
@@ -177,13 +177,13 @@ fn distant_node_installs_the_largest_state() {
     // Of these concurrent requests, only those that fit within the tablet limit succeed.
     let create = |name| {
         let mut admin = direct.admin();
-        async move { admin.create_keyspace(creation(name, 65536)).await }
+        async move { admin.create_keyspace(create_request(name, 65536)).await }
     };
     let names = ["a", "b", "c", "d"];
     let results = direct.runtime.block_on(futures_util::future::join_all(names.map(create)));
-    let refusals: Vec<&Status> = results.iter().filter_map(|it| it.as_ref().err()).collect();
-    assert_eq!(refusals.len(), 2, "{refusals:?}");
-    assert!(refusals.iter().all(|it| it.message().contains("the limit is 131072")), "{refusals:?}");
+    let errors: Vec<&Status> = results.iter().filter_map(|it| it.as_ref().err()).collect();
+    assert_eq!(errors.len(), 2, "{errors:?}");
+    assert!(errors.iter().all(|it| it.message().contains("the limit is 131072")), "{errors:?}");
     let name = names[results.iter().position(Result::is_ok).unwrap()];
 
     let seed = near.peer.replace("127.0.0.1", delay::HOST);
@@ -200,7 +200,7 @@ fn distant_node_installs_the_largest_state() {
     let _far_link = Proxy::start(&far.peer, ROUND_TRIP);
     let start = Instant::now();
     spawn(&mut far);
-    let far_direct = Direct::to(&far);
+    let far_direct = DirectClient::connect(&far);
     eventually("the distant node serves", || far_direct.contains(name, "key").is_ok());
     println!("joined in {:.1?}", start.elapsed());
     assert!(log_indexes(&mut near)[0] > 0, "the log was complete, so no snapshot was sent");
@@ -215,19 +215,19 @@ fn distant_nodes_replicate_the_log_and_elect_a_leader() {
         (node, link)
     };
     let (mut first, _link) = start(&[]);
-    let direct = Direct::to(&first);
+    let direct = DirectClient::connect(&first);
     eventually("the first node serves", || direct.contains("", "key").is_ok());
     direct.drop_keyspace("default");
     for _ in 0..100 {
         direct.runtime.block_on(direct.admin().stop_moves(StopMovesRequest {})).unwrap();
     }
-    let (seed, began) = (first.peer.replace("127.0.0.1", delay::HOST), Instant::now());
+    let (seed, join_start) = (first.peer.replace("127.0.0.1", delay::HOST), Instant::now());
     let others = [(); 2].map(|()| start(&["--join", &seed]));
     eventually("all nodes are voters", || direct.voters().len() == 3);
-    let second = Direct::to(&others[0].0);
+    let second = DirectClient::connect(&others[0].0);
     // A change that commits after the joint configuration also commits that configuration.
     second.create("before", 1).unwrap();
-    println!("3 voters after {:.1?}", began.elapsed());
+    println!("3 voters after {:.1?}", join_start.elapsed());
     assert!(second.status(false).nodes.iter().all(|node| !node.is_down));
 
     first.kill();
@@ -243,13 +243,13 @@ fn rebalancing_cost_is_proportional_to_the_moves() {
     // The fourth node takes 25% of the replicas.
     const MOVE_COUNT: u64 = KEYSPACE_COUNT * 32 * 3 / 4;
     let [mut first, _second, _third] = empty_cluster();
-    let direct = Direct::to(&first);
+    let direct = DirectClient::connect(&first);
     for number in 0..KEYSPACE_COUNT {
         direct.create(&format!("k{number}"), 32).unwrap();
     }
     let before = written_bytes(&first);
     let _fourth = Node::start(&["--join", &first.peer]);
-    let status = first.status_at_rest();
+    let status = first.wait_for_rebalancing();
     assert_eq!(status["nodes"].as_array().unwrap().len(), 4);
 
     // The state takes about 8 KB in binary and 20 KB as JSON.
@@ -263,17 +263,17 @@ fn rebalancing_cost_is_proportional_to_the_moves() {
 #[test]
 fn restarted_node_never_serves_a_dropped_keyspace() {
     let [mut first, mut second, mut third] = empty_cluster();
-    let direct = Direct::to(&first);
+    let direct = DirectClient::connect(&first);
     for _ in 0..3 {
         direct.create("reused", 1).unwrap();
-        first.say(&["put", "old", "value", "--keyspace", "reused", "--level", "all"]);
+        first.cli_ok(&["put", "old", "value", "--keyspace", "reused", "--level", "all"]);
         third.kill();
         direct.drop_keyspace("reused");
         direct.create("reused", 1).unwrap();
 
         let start = Instant::now();
         spawn(&mut third);
-        let restarted = Direct::to(&third);
+        let restarted = DirectClient::connect(&third);
         eventually("the node serves", || match restarted.contains("reused", "old") {
             Ok(is_found) => {
                 assert!(!is_found, "the node returned dropped data");
@@ -290,18 +290,18 @@ fn restarted_node_never_serves_a_dropped_keyspace() {
 
     // With no peer reachable, the node serves from its local metadata.
     direct.create("kept", 1).unwrap();
-    first.say(&["put", "key", "value", "--keyspace", "kept", "--level", "all"]);
+    first.cli_ok(&["put", "key", "value", "--keyspace", "kept", "--level", "all"]);
     for node in [&mut first, &mut second, &mut third] {
         node.kill();
     }
-    third.begin();
-    assert!(Direct::to(&third).contains("kept", "key").unwrap());
+    third.launch();
+    assert!(DirectClient::connect(&third).contains("kept", "key").unwrap());
 }
 
 #[test]
 fn keyspace_changes_are_visible_on_every_node_when_they_return() {
     let nodes: [Node; 3] = empty_cluster();
-    let directs = nodes.each_ref().map(Direct::to);
+    let directs = nodes.each_ref().map(DirectClient::connect);
     for round in 0..30 {
         let (creator, reader) = (&directs[round % 3], &directs[(round + 1 + round / 3) % 3]);
         creator.create("reused", 4).unwrap();

@@ -1,6 +1,6 @@
 //! The test harness: runs nodes as processes, each with a temporary data directory.
 
-use super::wires::Machine;
+use super::network::Machine;
 use std::io::{BufRead, BufReader, Read};
 use std::net::TcpListener;
 use std::path::Path;
@@ -8,7 +8,7 @@ use std::process::{Child, Command, Output, Stdio};
 use tempfile::TempDir;
 
 /// The number of polls after which [`wait_until`] fails. A poll typically takes 10 ms or more.
-const LOOK_COUNT_MAX: u32 = 20_000;
+const POLL_COUNT_MAX: u32 = 20_000;
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_treering");
 
 /// Returns a loopback port that is currently unused.
@@ -48,14 +48,14 @@ impl Node {
             process: None,
         };
         node.set_flags(flags);
-        node.change_place();
+        node.assign_new_addresses();
         node
     }
 
     /// Starts a node and waits until it serves.
     pub(crate) fn start(flags: &[&str]) -> Node {
         let mut node = Node::new(flags);
-        node.begin();
+        node.launch();
         node
     }
 
@@ -64,7 +64,7 @@ impl Node {
         let mut node = Node::new(&[flags, &["--insecure"]].concat());
         [node.client, node.peer] = [4200, 4201].map(|port| format!("{}:{port}", machine.address));
         node.namespace = Some(machine.namespace.clone());
-        node.begin();
+        node.launch();
         node
     }
 
@@ -79,10 +79,10 @@ impl Node {
     }
 
     /// Assigns new client and peer addresses, for the node's next start.
-    pub(crate) fn change_place(&mut self) {
+    pub(crate) fn assign_new_addresses(&mut self) {
         assert!(self.process.is_none());
-        let places = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
-        [self.client, self.peer] = places;
+        let addresses = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+        [self.client, self.peer] = addresses;
     }
 
     pub(crate) fn data(&self) -> &Path {
@@ -105,19 +105,19 @@ impl Node {
     }
 
     /// Starts the process, asserts that it exits with an error, and returns its stderr.
-    pub(crate) fn begin_in_vain(&self) -> String {
+    pub(crate) fn launch_expecting_failure(&self) -> String {
         let output = self.command().output().unwrap();
         assert!(!output.status.success(), "the node should have failed to start");
         String::from_utf8(output.stderr).unwrap()
     }
 
     /// Starts the process and waits until it serves.
-    pub(crate) fn begin(&mut self) {
-        self.begin_with(self.command());
+    pub(crate) fn launch(&mut self) {
+        self.launch_with(self.command());
     }
 
     /// Like [`Node::launch`], with a customised [`Node::command`].
-    pub(crate) fn begin_with(&mut self, mut command: Command) {
+    pub(crate) fn launch_with(&mut self, mut command: Command) {
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap());
         let mut first = String::new();
@@ -169,15 +169,15 @@ impl Node {
     }
 
     /// Runs a CLI command against this node, in the node's network namespace.
-    pub(crate) fn ask(&self, arguments: &[&str]) -> Output {
+    pub(crate) fn cli(&self, arguments: &[&str]) -> Output {
         let mut command = self.program();
         command.args(arguments).args(["--node", &self.client]).stdin(Stdio::null());
         command.output().unwrap()
     }
 
     /// Runs a CLI command, asserts that it succeeds, and returns its stdout.
-    pub(crate) fn say(&self, arguments: &[&str]) -> String {
-        let output = self.ask(arguments);
+    pub(crate) fn cli_ok(&self, arguments: &[&str]) -> String {
+        let output = self.cli(arguments);
         let [out, err] =
             [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
         assert!(output.status.success(), "{arguments:?}: {err}");
@@ -185,15 +185,15 @@ impl Node {
     }
 
     /// Runs a CLI command, asserts that it fails, and returns its stderr.
-    pub(crate) fn refuse(&self, arguments: &[&str]) -> String {
-        let output = self.ask(arguments);
+    pub(crate) fn cli_err(&self, arguments: &[&str]) -> String {
+        let output = self.cli(arguments);
         assert!(!output.status.success(), "{arguments:?} should have failed");
         String::from_utf8(output.stderr).unwrap()
     }
 
     /// Waits until rebalancing has finished, and returns the output of `status --json`.
-    pub(crate) fn status_at_rest(&self) -> serde_json::Value {
-        serde_json::from_str(&self.say(&["status", "--wait", "--json"])).unwrap()
+    pub(crate) fn wait_for_rebalancing(&self) -> serde_json::Value {
+        serde_json::from_str(&self.cli_ok(&["status", "--wait", "--json"])).unwrap()
     }
 }
 
@@ -205,6 +205,6 @@ impl Drop for Node {
 
 /// Polls `condition` until it returns true. It does not sleep, so `condition` should make a real
 /// call. Panics after [`POLL_COUNT_MAX`] polls.
-pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    assert!((0..LOOK_COUNT_MAX).any(|_| holds()), "gave up waiting until {what}");
+pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    assert!((0..POLL_COUNT_MAX).any(|_| condition()), "gave up waiting until {what}");
 }

@@ -44,11 +44,11 @@ fn wait_for_text(expected: &str, mut text: impl FnMut() -> String) -> String {
 
 #[track_caller]
 fn wait_for_status(node: &Node, expected: &str) -> String {
-    wait_for_text(expected, || node.say(&["status"]))
+    wait_for_text(expected, || node.cli_ok(&["status"]))
 }
 
 fn status_json(node: &Node) -> Value {
-    serde_json::from_str(&node.say(&["status", "--json"])).unwrap()
+    serde_json::from_str(&node.cli_ok(&["status", "--json"])).unwrap()
 }
 
 fn metric(node: &Node, name: &str) -> f64 {
@@ -74,7 +74,7 @@ impl Log {
         }
         let (file, mut command) = (NamedTempFile::new().unwrap(), node.command());
         command.stderr(file.reopen().unwrap());
-        node.begin_with(command);
+        node.launch_with(command);
         Log { file, position: 0 }
     }
 
@@ -99,18 +99,18 @@ impl Log {
 }
 
 /// Starts a node without the default keyspace, whose 256 tablets would make rebalancing slow.
-fn start_founder() -> (Node, Log) {
+fn start_first_node() -> (Node, Log) {
     let mut node = Node::new(&[]);
     let log = Log::start(&mut node);
-    node.say(&["keyspace", "drop", "default"]);
+    node.cli_ok(&["keyspace", "drop", "default"]);
     (node, log)
 }
 
 #[test]
 fn log_has_one_line_for_each_change_of_the_cluster() {
-    let (first, mut log) = start_founder();
+    let (first, mut log) = start_first_node();
     log.expect(&["this is node 1 of cluster", "node 1 is the metadata leader"]);
-    first.say(&["keyspace", "create", "forest", "--factor", "1", "--tablets", "8"]);
+    first.cli_ok(&["keyspace", "create", "forest", "--factor", "1", "--tablets", "8"]);
     log.expect(&["keyspace \"forest\" was created (replication factor: 1, tablets: 8)"]);
     let join = ["--join", &first.peer];
 
@@ -119,24 +119,24 @@ fn log_has_one_line_for_each_change_of_the_cluster() {
     assert_eq!(log.count("rebalancing"), 2, "{}", log.text());
     let mut third = Node::start(&join);
     log.expect(&["node 3 joined at", "metadata voters: 1, 2, 3"]);
-    first.status_at_rest();
+    first.wait_for_rebalancing();
     let status = wait_for_status(&first, "3 nodes, all up");
     assert!(status.contains("; voters: 1, 2, 3\n") && status.contains(r"/a\\b"), "{status}");
 
     third.kill();
     log.expect(&["node 3 is down"]);
-    third.begin();
+    third.launch();
     log.expect(&["node 3 is up"]);
     third.kill();
     let _fourth = Node::start(&[&join[..], &["--replace", "3"]].concat());
     log.expect(&["node 4 replaced node 3 at", "metadata voters: 1, 2, 4"]);
-    first.status_at_rest();
+    first.wait_for_rebalancing();
 
-    first.say(&["node", "drain", "4"]);
+    first.cli_ok(&["node", "drain", "4"]);
     log.expect(&["node 4 is draining", "node 4 is drained and can be removed"]);
-    first.say(&["node", "remove", "4"]);
+    first.cli_ok(&["node", "remove", "4"]);
     log.expect(&["node 4 was removed"]);
-    first.say(&["keyspace", "drop", "forest"]);
+    first.cli_ok(&["keyspace", "drop", "forest"]);
     log.expect(&["keyspace \"forest\" was dropped"]);
     let counts = ["joined", "replaced", "was removed", "draining"].map(|part| log.count(part));
     assert_eq!(counts, [2, 1, 1, 1], "{}", log.text());
@@ -144,7 +144,7 @@ fn log_has_one_line_for_each_change_of_the_cluster() {
 
 #[test]
 fn change_and_loss_of_the_leader_are_logged_and_shown() {
-    let (mut first, _) = start_founder();
+    let (mut first, _) = start_first_node();
     let mut second = Node::new(&["--join", &first.peer]);
     let mut log = Log::start(&mut second);
     let mut third = Node::start(&["--join", &first.peer]);
@@ -198,8 +198,8 @@ fn full_disk_and_recovery_are_logged_and_shown() {
     let status = wait_for_text("1 node, 1 DEGRADED", || {
         // Repeated, because the engine frees its reserve when it first runs out of space.
         while file.write_all(&[0; 1 << 16]).is_ok() {}
-        node.ask(&["put", "oak", &value]);
-        node.say(&["status"])
+        node.cli(&["put", "oak", &value]);
+        node.cli_ok(&["status"])
     });
     assert!(status.contains("disk full") && !status.contains("all up"), "{status}");
     log.expect(&["disk full: writes are rejected"]);
@@ -261,9 +261,9 @@ fn skewed_clock_is_reported_and_does_not_affect_ttls() {
     let Some(libfaketime) = libfaketime() else {
         return println!("skipped: requires the package libfaketime");
     };
-    let (first, mut log) = start_founder();
+    let (first, mut log) = start_first_node();
     let [_second, mut third] = [(); 2].map(|()| Node::start(&["--join", &first.peer]));
-    first.say(&["keyspace", "create", "ttl", "--factor", "3", "--tablets", "1"]);
+    first.cli_ok(&["keyspace", "create", "ttl", "--factor", "3", "--tablets", "1"]);
     put_with_ttl(&first, "live", TTL_MS);
     put_with_ttl(&first, "expired", 1);
 
@@ -332,7 +332,7 @@ impl TokenFile {
         let mut kill = Command::new("kill");
         assert!(kill.args(["-HUP", &node.process_id().to_string()]).status().unwrap().success());
         wait_for_text("cluster", || {
-            String::from_utf8(node.ask(&["status", "--token", "marker"]).stdout).unwrap()
+            String::from_utf8(node.cli(&["status", "--token", "marker"]).stdout).unwrap()
         });
     }
 }
@@ -344,7 +344,7 @@ fn with_token<T>(token: &str, message: T) -> Request<T> {
 }
 
 #[test]
-fn backup_stream_ends_when_its_token_loses_the_right() {
+fn backup_stream_ends_when_its_token_loses_permission() {
     let tokens = TokenFile::new(&[("backup", "admin")]);
     let node = tokens.start_node();
     block_on(async {
@@ -364,8 +364,8 @@ fn backup_stream_ends_when_its_token_loses_the_right() {
         let mut received_bytes = first.bytes.len() as u64;
         let error = loop {
             match stream.message().await {
-                Ok(piece) => {
-                    received_bytes += piece.expect("the backup must not complete").bytes.len() as u64
+                Ok(chunk) => {
+                    received_bytes += chunk.expect("the backup must not complete").bytes.len() as u64
                 }
                 Err(error) => break error,
             }
@@ -379,7 +379,7 @@ fn backup_stream_ends_when_its_token_loses_the_right() {
 fn waiting_status_call_ends_when_its_token_is_revoked() {
     let tokens = TokenFile::new(&[("root", "admin"), ("watcher", "read")]);
     let first = tokens.start_node();
-    let root = |arguments: &[&str]| first.say(&[arguments, &["--token", "root"]].concat());
+    let root = |arguments: &[&str]| first.cli_ok(&[arguments, &["--token", "root"]].concat());
     root(&["keyspace", "drop", "default"]);
     root(&["keyspace", "create", "forest", "--factor", "1", "--tablets", "1"]);
     // A tablet migration to a node that is down never finishes, so the status call keeps waiting.

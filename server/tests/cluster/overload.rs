@@ -32,7 +32,7 @@ fn start_cluster() -> Vec<Node> {
     for _ in 0..2 {
         nodes.push(Node::start(&[&MEMORY[..], &["--join", &nodes[0].peer]].concat()));
     }
-    nodes[0].status_at_rest();
+    nodes[0].wait_for_rebalancing();
     nodes
 }
 

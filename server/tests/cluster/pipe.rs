@@ -21,9 +21,9 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 }
 
 #[test]
-fn an_unknown_keyspace_holds_up_nothing_behind_it() {
+fn unknown_keyspace_does_not_block_later_requests() {
     let node = Node::start(&[]);
-    node.say(&["put", "oak", "600 years"]);
+    node.cli_ok(&["put", "oak", "600 years"]);
     block_on(async {
         let mut client = KvClient::connect(format!("http://{}", node.client)).await.unwrap();
         let get = |id, keyspace: &str| {
@@ -32,11 +32,11 @@ fn an_unknown_keyspace_holds_up_nothing_behind_it() {
             PipeRequest { id, operation: Some(Operation::Get(get)) }
         };
         let requests = [get(1, "forest"), get(2, "forest"), get(3, "default")];
-        let mut answers = client.pipe(tokio_stream::iter(requests)).await.unwrap().into_inner();
+        let mut responses = client.pipe(tokio_stream::iter(requests)).await.unwrap().into_inner();
         let mut order = Vec::new();
-        while let Some(answer) = answers.message().await.unwrap() {
-            order.push(answer.id);
-            match answer.outcome.unwrap() {
+        while let Some(response) = responses.message().await.unwrap() {
+            order.push(response.id);
+            match response.outcome.unwrap() {
                 pipe_response::Outcome::Found(found) => assert_eq!(found.values.len(), 1),
                 pipe_response::Outcome::Error(error) => {
                     assert_eq!(error.reason(), ErrorReason::NoSuchKeyspace);
@@ -50,7 +50,7 @@ fn an_unknown_keyspace_holds_up_nothing_behind_it() {
 }
 
 #[test]
-fn what_is_too_large_is_not_sent() {
+fn client_rejects_an_oversized_request_locally() {
     let node = Node::start(&[]);
     block_on(async {
         let options = Options { streams: 1, ..Options::default() };
@@ -69,7 +69,7 @@ fn what_is_too_large_is_not_sent() {
 }
 
 #[test]
-fn many_large_values_are_as_much_as_a_message_holds_and_the_rest_is_named() {
+fn multi_get_fails_only_the_keys_beyond_the_response_limit() {
     let node = Node::start(&[]);
     block_on(async {
         let client = KvClient::connect(format!("http://{}", node.client)).await.unwrap();
@@ -81,15 +81,15 @@ fn many_large_values_are_as_much_as_a_message_holds_and_the_rest_is_named() {
         }
         let keys =
             (0..count).map(|number| KeyRef { key: vec![number].into(), ..KeyRef::default() });
-        let mut left: Vec<KeyRef> = keys.collect();
+        let mut remaining: Vec<KeyRef> = keys.collect();
         let (mut found_count, mut call_count) = (0, 0);
-        while !left.is_empty() {
+        while !remaining.is_empty() {
             call_count += 1;
-            let request = MultiGetRequest { keys: left.clone(), ..MultiGetRequest::default() };
+            let request = MultiGetRequest { keys: remaining.clone(), ..MultiGetRequest::default() };
             let outcomes = client.multi_get(request).await.unwrap().into_inner().outcomes;
-            assert_eq!(outcomes.len(), left.len());
-            let asked = std::mem::take(&mut left);
-            for (key, outcome) in asked.into_iter().zip(outcomes) {
+            assert_eq!(outcomes.len(), remaining.len());
+            let requested = std::mem::take(&mut remaining);
+            for (key, outcome) in requested.into_iter().zip(outcomes) {
                 match outcome.outcome.unwrap() {
                     Outcome::Found(found) => {
                         assert_eq!(found.values[0].value.len(), 1 << 20);
@@ -97,7 +97,7 @@ fn many_large_values_are_as_much_as_a_message_holds_and_the_rest_is_named() {
                     }
                     Outcome::Error(error) => {
                         assert_eq!(error.reason(), ErrorReason::Overloaded, "{error:?}");
-                        left.push(key);
+                        remaining.push(key);
                     }
                 }
             }
@@ -107,7 +107,7 @@ fn many_large_values_are_as_much_as_a_message_holds_and_the_rest_is_named() {
 }
 
 #[test]
-fn whoever_is_far_ahead_of_the_node_is_held_up_and_not_cut_off() {
+fn fast_sender_is_throttled_instead_of_disconnected() {
     // Regression test: the HTTP/2 library closes a connection that has thousands of unread small
     // frames, so flow control must block the client first.
     let node = Node::start(&[]);
@@ -137,20 +137,20 @@ fn whoever_is_far_ahead_of_the_node_is_held_up_and_not_cut_off() {
             let get = GetRequest { key: "oak".into(), ..GetRequest::default() };
             Poll::Ready(Some(PipeRequest { id: next, operation: Some(Operation::Get(get)) }))
         });
-        let mut answers = client.pipe(requests).await.unwrap().into_inner();
+        let mut responses = client.pipe(requests).await.unwrap().into_inner();
         // Read no response until all requests have been sent or the connection has closed. In both
         // cases the sender is dropped without a message.
         assert!(sent.await.is_err());
-        let mut answer_count = 0;
-        while answers.message().await.unwrap().is_some() {
-            answer_count += 1;
+        let mut response_count = 0;
+        while responses.message().await.unwrap().is_some() {
+            response_count += 1;
         }
-        assert_eq!(answer_count, count);
+        assert_eq!(response_count, count);
     });
 }
 
 #[test]
-fn thousands_may_begin_at_once() {
+fn thousands_of_concurrent_first_reads_succeed() {
     // Regression test: concurrent operations must share one route lookup, instead of each making
     // its own call on the same connection.
     let node = Node::start(&[]);
@@ -163,10 +163,10 @@ fn thousands_may_begin_at_once() {
 }
 
 #[test]
-fn a_malformed_message_ends_the_stream_with_an_error_behind_the_answers_before_it() {
+fn malformed_message_fails_the_stream_after_earlier_responses() {
     /// A `PipeRequest` whose `put` field can hold arbitrary bytes.
     #[derive(prost::Message)]
-    struct Loose {
+    struct RawPipeRequest {
         #[prost(bytes = "vec", tag = "3")]
         put: Vec<u8>,
     }
@@ -176,34 +176,34 @@ fn a_malformed_message_ends_the_stream_with_an_error_behind_the_answers_before_i
         let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
         let mut client = tonic::client::Grpc::new(endpoint.connect().await.unwrap());
         let put = PutRequest { key: "oak".into(), ..PutRequest::default() };
-        let requests = [prost::Message::encode_to_vec(&put), vec![0xff]].map(|put| Loose { put });
+        let requests = [prost::Message::encode_to_vec(&put), vec![0xff]].map(|put| RawPipeRequest { put });
         let requests = tonic::Request::new(tokio_stream::iter(requests));
-        let codec = tonic_prost::ProstCodec::<Loose, PipeResponse>::default();
+        let codec = tonic_prost::ProstCodec::<RawPipeRequest, PipeResponse>::default();
         client.ready().await.unwrap();
-        let answers = client.streaming(requests, "/treering.v1.Kv/Pipe".parse().unwrap(), codec);
-        let mut answers = answers.await.unwrap().into_inner();
-        let first = answers.message().await.unwrap().unwrap();
+        let responses = client.streaming(requests, "/treering.v1.Kv/Pipe".parse().unwrap(), codec);
+        let mut responses = responses.await.unwrap().into_inner();
+        let first = responses.message().await.unwrap().unwrap();
         assert!(matches!(first.outcome, Some(pipe_response::Outcome::Written(_))));
-        assert!(answers.message().await.unwrap_err().message().contains("failed to decode"));
+        assert!(responses.message().await.unwrap_err().message().contains("failed to decode"));
     });
 }
 
 #[test]
-fn reads_that_come_together_each_get_their_own_answer() {
+fn batched_reads_each_get_their_own_response() {
     let node = Node::start(&[]);
-    node.say(&["keyspace", "create", "forest"]);
+    node.cli_ok(&["keyspace", "create", "forest"]);
     block_on(async {
         let client = Client::connect([node.client.clone()]).await.unwrap();
         let keyspaces = ["default", "forest"].map(|name| client.keyspace(name));
         // Alternate between two keyspaces. Some keys are missing, and some values are too large for
         // the server's fast path for reads from memory.
-        let place = |number: usize| (&keyspaces[number / 3 % 2], format!("{number}"));
+        let locate = |number: usize| (&keyspaces[number / 3 % 2], format!("{number}"));
         let value = |number: usize| {
             (!number.is_multiple_of(7)).then(|| vec![number as u8; number % 100 * 100])
         };
-        let puts = (0..600).filter_map(|it| Some(place(it).0.put(place(it).1, value(it)?)));
+        let puts = (0..600).filter_map(|it| Some(locate(it).0.put(locate(it).1, value(it)?)));
         assert!(join_all(puts).await.iter().all(Result::is_ok));
-        let found = join_all((0..600).map(place).map(|(keyspace, key)| keyspace.get(key))).await;
+        let found = join_all((0..600).map(locate).map(|(keyspace, key)| keyspace.get(key))).await;
         for (number, found) in found.iter().enumerate() {
             assert!(found.as_ref().unwrap().value() == value(number).as_deref(), "{number}");
         }

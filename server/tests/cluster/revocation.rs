@@ -23,7 +23,7 @@ fn with_token<T>(secret: &str, message: T) -> Request<T> {
 }
 
 #[tokio::test]
-async fn scans_and_pipes_end_with_their_permission() {
+async fn scans_and_pipes_end_when_their_permission_is_revoked() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let all = ["kept", "removed", "narrowed"].map(|secret| entry(secret, "default"));
     std::fs::write(&file, all.concat()).unwrap();

@@ -20,24 +20,24 @@
 //! have been deleted. It looks like a newer table above the compaction's output. Repair keeps it,
 //! to avoid losing data, and the plan warns that deleted or overwritten entries may reappear.
 
-mod arrange;
-pub(crate) mod carry_out;
-mod evidence;
-mod log;
+mod placement;
+pub(crate) mod execute;
+mod inventory;
+mod wal_plan;
 
 use crate::arguments::Repair;
 use crate::check;
 use crate::database::Database;
 use crate::failure::{Failure, Verdict};
 use crate::report::{self, count};
-use arrange::{Arrangement, arrange};
-use evidence::Evidence;
-use log::{LogFate, LogPlan};
+use placement::{Placement, place_tables};
+use inventory::Inventory;
+use wal_plan::{WalAction, WalPlan};
 use serde_json::json;
 use std::io::Write;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::options::KeyspaceOptions;
-use treering_lsm::format::edit::{KeyspaceRecord, LogMark, VersionEdit};
+use treering_lsm::format::edit::{KeyspaceRecord, WalPosition, VersionEdit};
 
 /// The changes that a repair will make.
 #[derive(Debug)]
@@ -45,8 +45,8 @@ struct Plan {
     /// The first edit of the new manifest. Merged tables are added to it after they are written.
     edit: VersionEdit,
     manifest: FileNumber,
-    arrangement: Arrangement,
-    log: LogPlan,
+    placement: Placement,
+    wal: WalPlan,
     /// The files to move to `lost-<n>`, each with the reason.
     lost: Vec<(String, String)>,
     /// Warnings for the operator.
@@ -55,29 +55,29 @@ struct Plan {
 
 /// Runs the `repair` command.
 pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
-    let mut database = Database::at(&arguments.directory)?;
-    database.must_hold_something()?;
+    let mut database = Database::from_directory(&arguments.directory)?;
+    database.require_database_files()?;
     database.lock()?;
-    if let Some((lost, made)) = carry_out::cut_off(&database)? {
+    if let Some((lost, staging)) = execute::find_interrupted_repair(&database)? {
         if arguments.dry_run {
-            return Failure::refused(format!(
+            return Failure::usage(format!(
                 "an earlier repair was interrupted; run without --dry-run to restore the WAL from {} and start over",
                 lost.display()
             ));
         }
-        carry_out::undo(&database, &lost, &made)?;
+        execute::restore_old_wal(&database, &lost, &staging)?;
     }
-    if check::check(&database)?.damage.is_empty() {
+    if check::check(&database)?.errors.is_empty() {
         match json {
             true => writeln!(out, "{}", json!({ "needed": false }))?,
             false => writeln!(out, "OK: {}: nothing to repair", database.path.display())?,
         }
-        return Ok(Verdict::Sound);
+        return Ok(Verdict::Intact);
     }
-    let evidence = Evidence::gather(&database)?;
-    let plan = make_plan(&database, &evidence)?;
+    let inventory = Inventory::collect(&database)?;
+    let plan = create_plan(&database, &inventory)?;
     if json {
-        writeln!(out, "{}", document(&plan, arguments.dry_run))?;
+        writeln!(out, "{}", json_document(&plan, arguments.dry_run))?;
     } else {
         print(&plan, out)?;
     }
@@ -85,9 +85,9 @@ pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result
         if !json {
             writeln!(out, "nothing was changed (--dry-run)")?;
         }
-        return Ok(Verdict::Sound);
+        return Ok(Verdict::Intact);
     }
-    let lost = carry_out::carry_out(&database, plan)?;
+    let lost = execute::execute_plan(&database, plan)?;
     if !json {
         writeln!(out, "repaired; the removed files are in {}", lost.display())?;
         writeln!(
@@ -95,30 +95,30 @@ pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result
             "the next open replays the WAL; run `treering-tool check` to verify the result"
         )?;
     }
-    Ok(Verdict::Sound)
+    Ok(Verdict::Intact)
 }
 
-fn make_plan(database: &Database, evidence: &Evidence) -> Result<Plan, Failure> {
-    let mut notes = evidence.notes.clone();
-    let arrangement = arrange(database, evidence, &mut notes)?;
-    let log = LogPlan::make(database, evidence, &mut notes)?;
+fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, Failure> {
+    let mut notes = inventory.notes.clone();
+    let placement = place_tables(database, inventory, &mut notes)?;
+    let wal = WalPlan::new(database, inventory, &mut notes)?;
     let mut edit = VersionEdit {
-        last_sequence: Some(evidence.last_sequence()),
-        log: Some(log.mark),
-        keyspaces: keyspaces(evidence, &log, &mut notes),
+        last_sequence: Some(inventory.last_sequence()),
+        wal_start: Some(wal.start),
+        keyspaces: keyspaces(inventory, &wal, &mut notes),
         ..VersionEdit::default()
     };
     // A kept WAL retains its durable LSN. A rewritten WAL records its own.
-    if let (LogFate::Kept, Some(base)) = (&log.fate, &evidence.base)
-        && base.state.log.epoch == log.mark.epoch
+    if let (WalAction::Keep, Some(base)) = (&wal.action, &inventory.base)
+        && base.state.wal_start.epoch == wal.start.epoch
     {
-        edit.promised = Some(base.state.promised);
+        edit.durable_lsn = Some(base.state.durable_lsn);
     }
-    if let Some(base) = &evidence.base {
+    if let Some(base) = &inventory.base {
         // Without a complete manifest, it is unknown which change files are live. Treat none as
         // live, so that the change feed reports the earlier changes as unavailable.
-        let counted = Some(base.state.changes).filter(|&changes| changes > 0);
-        edit.changes = counted.filter(|_| evidence.base_is_whole);
+        let live_up_to = Some(base.state.change_log_sequence).filter(|&changes| changes > 0);
+        edit.changes = live_up_to.filter(|_| inventory.base_is_complete);
         // Time marks, which drive TTL expiry, stay valid even if the manifest is incomplete.
         edit.time_marks = base.state.time_marks.clone();
         for keyspace in &base.state.keyspaces {
@@ -135,29 +135,29 @@ fn make_plan(database: &Database, evidence: &Evidence) -> Result<Plan, Failure> 
             }
         }
     }
-    if !evidence.base_is_whole {
+    if !inventory.base_is_complete {
         // A lost edit may have removed a range delete, and restoring it could hide newer entries.
         edit.range_deletes.clear();
         notes.push(
             "range deletes are stored in the manifest, which is incomplete or missing; those not yet applied to the tables are lost, and the entries they deleted may reappear".to_owned(),
         );
     }
-    edit.added = arrangement.placed.clone();
+    edit.added = placement.placed.clone();
     // A table may have applied a range delete that is newer than every entry.
     let applied = edit.added.iter().map(|(_, _, info)| info.applied).max();
     edit.last_sequence = edit.last_sequence.max(applied);
-    let manifest = FileNumber(evidence.next_file());
-    let lost = evidence.lost(&arrangement);
-    Ok(Plan { edit, manifest, arrangement, log, lost, notes })
+    let manifest = FileNumber(inventory.next_file());
+    let lost = inventory.lost_files(&placement);
+    Ok(Plan { edit, manifest, placement, wal, lost, notes })
 }
 
 /// Returns the keyspace records. Names and options come from the base manifest where possible.
 /// Otherwise the name is generated and the options are inferred from the tables.
-fn keyspaces(evidence: &Evidence, log: &LogPlan, notes: &mut Vec<String>) -> Vec<KeyspaceRecord> {
-    let base = evidence.base.as_ref().map(|base| &base.state.keyspaces);
+fn keyspaces(inventory: &Inventory, wal: &WalPlan, notes: &mut Vec<String>) -> Vec<KeyspaceRecord> {
+    let base = inventory.base.as_ref().map(|base| &base.state.keyspaces);
     let known = base.map_or(0, Vec::len) as u32;
-    let of_tables = evidence.tables.iter().map(|table| table.keyspace + 1).max().unwrap_or(0);
-    let total = known.max(of_tables).max(log.keyspace_count).max(1);
+    let count_from_tables = inventory.tables.iter().map(|table| table.keyspace + 1).max().unwrap_or(0);
+    let total = known.max(count_from_tables).max(wal.keyspace_count).max(1);
     let record = |id: u32| {
         if let Some(state) = base.and_then(|keyspaces| keyspaces.get(id as usize)) {
             return state.record.clone();
@@ -169,7 +169,7 @@ fn keyspaces(evidence: &Evidence, log: &LogPlan, notes: &mut Vec<String>) -> Vec
         KeyspaceRecord {
             id: KeyspaceId(id),
             name,
-            options: guess_options(evidence, id),
+            options: infer_options(inventory, id),
             expires_from: 0,
         }
     };
@@ -178,9 +178,9 @@ fn keyspaces(evidence: &Evidence, log: &LogPlan, notes: &mut Vec<String>) -> Vec
 
 /// Infers a keyspace's options. The block size, filter and prefix length come from its newest
 /// table, and each level's compression from the newest table written for that level.
-fn guess_options(evidence: &Evidence, id: u32) -> KeyspaceOptions {
+fn infer_options(inventory: &Inventory, id: u32) -> KeyspaceOptions {
     let mut options = KeyspaceOptions::default();
-    let mut tables: Vec<_> = evidence.tables.iter().filter(|table| table.keyspace == id).collect();
+    let mut tables: Vec<_> = inventory.tables.iter().filter(|table| table.keyspace == id).collect();
     tables.sort_by_key(|table| table.info.table_id);
     for table in tables {
         let found = &table.properties;
@@ -198,26 +198,26 @@ fn print(plan: &Plan, out: &mut dyn Write) -> std::io::Result<()> {
     for note in &plan.notes {
         writeln!(out, "note: {note}")?;
     }
-    for (name, why) in &plan.lost {
-        writeln!(out, "set aside {name}: {why}")?;
+    for (name, reason) in &plan.lost {
+        writeln!(out, "set aside {name}: {reason}")?;
     }
     for record in &edit.keyspaces {
         writeln!(out, "keyspace {} \"{}\"", record.id.0, record.name.escape_debug())?;
-        for (_, level, info) in edit.added.iter().filter(|(of, _, _)| *of == record.id) {
+        for (_, level, info) in edit.added.iter().filter(|(keyspace, _, _)| *keyspace == record.id) {
             writeln!(out, "  L{level} {}", report::table_line(info))?;
         }
-        for merge in plan.arrangement.merges.iter().filter(|merge| merge.keyspace == record.id) {
+        for merge in plan.placement.merges.iter().filter(|merge| merge.keyspace == record.id) {
             let from = count(merge.inputs.len() as u64, "table");
             writeln!(out, "  L6 merge of {from} that cannot be ordered by level")?;
         }
     }
-    writeln!(out, "WAL: {}", plan.log.line())?;
+    writeln!(out, "WAL: {}", plan.wal.describe())?;
     writeln!(out, "new manifest: MANIFEST-{:06}", plan.manifest.0)
 }
 
-fn document(plan: &Plan, dry_run: bool) -> serde_json::Value {
-    let LogMark { epoch, lsn } = plan.log.mark;
-    let merges = plan.arrangement.merges.iter().map(|merge| {
+fn json_document(plan: &Plan, dry_run: bool) -> serde_json::Value {
+    let WalPosition { epoch, lsn } = plan.wal.start;
+    let merges = plan.placement.merges.iter().map(|merge| {
         json!({
             "keyspace": merge.keyspace.0,
             "inputs": merge.inputs.iter().map(|info| info.table_id).collect::<Vec<_>>(),
@@ -227,7 +227,7 @@ fn document(plan: &Plan, dry_run: bool) -> serde_json::Value {
         "needed": true,
         "dry_run": dry_run,
         "manifest": plan.manifest.0,
-        "log": { "epoch": epoch, "lsn": lsn, "records": plan.log.records, "fate": plan.log.line() },
+        "log": { "epoch": epoch, "lsn": lsn, "records": plan.wal.records, "fate": plan.wal.describe() },
         "keyspaces": plan.edit.keyspaces.iter()
             .map(|record| json!({ "id": record.id.0, "name": record.name }))
             .collect::<Vec<_>>(),
@@ -238,7 +238,7 @@ fn document(plan: &Plan, dry_run: bool) -> serde_json::Value {
             .collect::<Vec<_>>(),
         "merges": merges.collect::<Vec<_>>(),
         "lost": plan.lost.iter()
-            .map(|(name, why)| json!({ "file": name, "why": why }))
+            .map(|(name, reason)| json!({ "file": name, "why": reason }))
             .collect::<Vec<_>>(),
         "notes": plan.notes,
     })

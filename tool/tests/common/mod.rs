@@ -41,17 +41,17 @@ pub fn options() -> Options {
 }
 
 /// A database in a temporary directory, and a model of its contents.
-pub struct World {
+pub struct Fixture {
     pub directory: tempfile::TempDir,
     pub model: Model,
     pub random: Random,
 }
 
-impl World {
-    pub fn new(seed: u64) -> World {
+impl Fixture {
+    pub fn new(seed: u64) -> Fixture {
         println!("seed {seed}");
         let model = Model::from([("default".to_owned(), BTreeMap::new())]);
-        World { directory: tempfile::tempdir().unwrap(), model, random: Random::new(seed) }
+        Fixture { directory: tempfile::tempdir().unwrap(), model, random: Random::new(seed) }
     }
 
     pub fn path(&self) -> PathBuf {
@@ -87,15 +87,15 @@ impl World {
 
     /// Creates a closed database with several levels, overwrites, deletes and unflushed WAL
     /// records.
-    pub fn filled(seed: u64) -> World {
-        let mut world = World::new(seed);
-        world.model.insert("other".to_owned(), BTreeMap::new());
-        let db = world.open();
-        world.write(&db, 16_000, KEYS);
+    pub fn filled(seed: u64) -> Fixture {
+        let mut fixture = Fixture::new(seed);
+        fixture.model.insert("other".to_owned(), BTreeMap::new());
+        let db = fixture.open();
+        fixture.write(&db, 16_000, KEYS);
         db.wait_for_compactions().unwrap();
-        world.write(&db, 300, KEYS);
+        fixture.write(&db, 300, KEYS);
         db.close().unwrap();
-        world
+        fixture
     }
 
     /// Returns the contents of the database, after checking that scans and point lookups agree.
@@ -124,22 +124,22 @@ impl World {
     }
 
     /// Returns the sorted paths of the database files whose names match `predicate`.
-    pub fn files(&self, wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
-        files(&self.path(), wanted)
+    pub fn files(&self, predicate: impl Fn(&str) -> bool) -> Vec<PathBuf> {
+        files(&self.path(), predicate)
     }
 }
 
-pub fn files(directory: &Path, wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
+pub fn files(directory: &Path, predicate: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap());
     let mut found: Vec<PathBuf> = entries
-        .filter(|entry| wanted(&entry.file_name().to_string_lossy()))
+        .filter(|entry| predicate(&entry.file_name().to_string_lossy()))
         .map(|entry| entry.path())
         .collect();
     found.sort();
     found
 }
 
-pub fn flip(path: &Path, at: u64) {
+pub fn flip_bit(path: &Path, at: u64) {
     let mut bytes = fs::read(path).unwrap();
     let at = at as usize % bytes.len();
     bytes[at] ^= 0x10;
@@ -160,7 +160,7 @@ pub fn run(code: i32, arguments: &[&str]) -> String {
 }
 
 /// Runs the tool, asserts that it exits with code 2, and returns its stderr.
-pub fn refusal(arguments: &[&str]) -> String {
+pub fn run_failing(arguments: &[&str]) -> String {
     let output = tool(arguments);
     assert_eq!(output.status.code(), Some(2), "{arguments:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()

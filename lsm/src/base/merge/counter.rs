@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_do_not_depend_on_their_grouping() {
+    fn sum_is_independent_of_operand_grouping() {
         let numbers = [i64::MAX, 5, -7, i64::MIN, 1].map(Counter::add);
         let slices: Vec<&[u8]> = numbers.iter().map(<[u8; 8]>::as_slice).collect();
         let all = Counter.merge(b"k", Some(slices[0]), &slices[1..]).unwrap();

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unions_are_sets_and_cut_ones_are_refused() {
+    fn union_deduplicates_and_rejects_truncated_sets() {
         let set = |names: &[&str]| SetUnion::encode(names.iter().map(|name| name.as_bytes()));
         let union =
             SetUnion.merge(b"k", Some(&set(&["b"])), &[&set(&["c", "a"]), &set(&["b", ""])]);

@@ -1,9 +1,9 @@
 //! Adapters that give the `loom` and `shuttle` primitives the APIs of `parking_lot` and `arc_swap`.
 
 #[cfg(loom)]
-use loom::sync as body;
+use loom::sync as inner;
 #[cfg(shuttle)]
-use shuttle::sync as body;
+use shuttle::sync as inner;
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -13,33 +13,33 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Number of times that a timed wait yields to other threads before it times out.
-const LOOKS: usize = 6;
+const TIMED_WAIT_YIELDS: usize = 6;
 /// A timeout of at least this length is only a safety net against lost wakeups (the background
 /// scheduler uses one). It never fires under a model checker, so a lost wakeup shows up as a
 /// deadlock.
-const PRECAUTION: Duration = Duration::from_secs(3);
+const SAFETY_NET_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A mutex without poisoning.
 #[derive(Default)]
 pub struct Mutex<T> {
-    body: body::Mutex<T>,
+    inner: inner::Mutex<T>,
 }
 
 /// A reader-writer lock, modelled as an exclusive lock.
 #[derive(Debug, Default)]
 pub struct RwLock<T> {
-    alone: Mutex<T>,
+    exclusive: Mutex<T>,
 }
 
 impl<T> RwLock<T> {
     /// Acquires the lock for reading.
     pub fn read(&self) -> MutexGuard<'_, T> {
-        self.alone.lock()
+        self.exclusive.lock()
     }
 
     /// Acquires the lock for writing.
     pub fn write(&self) -> MutexGuard<'_, T> {
-        self.alone.lock()
+        self.exclusive.lock()
     }
 }
 
@@ -47,25 +47,25 @@ impl<T> RwLock<T> {
 pub struct MutexGuard<'a, T> {
     mutex: &'a Mutex<T>,
     /// `None` only while the mutex is temporarily unlocked.
-    body: Option<body::MutexGuard<'a, T>>,
+    inner: Option<inner::MutexGuard<'a, T>>,
 }
 
 impl<T> Mutex<T> {
     /// Creates an unlocked mutex.
     pub fn new(value: T) -> Mutex<T> {
-        Mutex { body: body::Mutex::new(value) }
+        Mutex { inner: inner::Mutex::new(value) }
     }
 
     /// Blocks until the mutex is acquired.
     pub fn lock(&self) -> MutexGuard<'_, T> {
-        let body = self.body.lock().unwrap_or_else(PoisonError::into_inner);
-        MutexGuard { mutex: self, body: Some(body) }
+        let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        MutexGuard { mutex: self, inner: Some(inner) }
     }
 
     /// Acquires the mutex if it is unlocked.
     pub fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
-        let body = self.body.try_lock().ok()?;
-        Some(MutexGuard { mutex: self, body: Some(body) })
+        let inner = self.inner.try_lock().ok()?;
+        Some(MutexGuard { mutex: self, inner: Some(inner) })
     }
 }
 
@@ -78,9 +78,9 @@ impl<T> fmt::Debug for Mutex<T> {
 impl<T> MutexGuard<'_, T> {
     /// Unlocks the mutex while `work` runs.
     pub fn unlocked<R>(guard: &mut Self, work: impl FnOnce() -> R) -> R {
-        guard.body = None;
+        guard.inner = None;
         let result = work();
-        guard.body = guard.mutex.lock().body;
+        guard.inner = guard.mutex.lock().inner;
         result
     }
 
@@ -95,13 +95,13 @@ impl<T> Deref for MutexGuard<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.body.as_ref().expect("a live guard holds its mutex")
+        self.inner.as_ref().expect("a live guard holds its mutex")
     }
 }
 
 impl<T> DerefMut for MutexGuard<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
-        self.body.as_mut().expect("a live guard holds its mutex")
+        self.inner.as_mut().expect("a live guard holds its mutex")
     }
 }
 
@@ -114,28 +114,28 @@ impl<T: fmt::Debug> fmt::Debug for MutexGuard<'_, T> {
 /// A condition variable.
 #[derive(Default)]
 pub struct Condvar {
-    body: body::Condvar,
+    inner: inner::Condvar,
     /// Number of `notify_one` and `notify_all` calls. Timed waits poll it.
-    calls: AtomicU64,
+    notifications: AtomicU64,
 }
 
 impl Condvar {
     /// Blocks until notified.
     pub fn wait<T>(&self, guard: &mut MutexGuard<'_, T>) {
-        let body = guard.body.take().expect("a live guard holds its mutex");
-        guard.body = Some(self.body.wait(body).unwrap_or_else(PoisonError::into_inner));
+        let inner = guard.inner.take().expect("a live guard holds its mutex");
+        guard.inner = Some(self.inner.wait(inner).unwrap_or_else(PoisonError::into_inner));
     }
 
     /// Blocks until notified or timed out. Time does not pass under a model checker, so the timeout
     /// is emulated by yielding a fixed number of times.
     pub fn wait_for<T>(&self, guard: &mut MutexGuard<'_, T>, time: Duration) {
-        if time >= PRECAUTION {
+        if time >= SAFETY_NET_TIMEOUT {
             return self.wait(guard);
         }
-        let seen = self.calls.load(Ordering::Relaxed);
-        for _ in 0..LOOKS {
+        let seen = self.notifications.load(Ordering::Relaxed);
+        for _ in 0..TIMED_WAIT_YIELDS {
             MutexGuard::unlocked(guard, super::thread::yield_now);
-            if self.calls.load(Ordering::Relaxed) != seen {
+            if self.notifications.load(Ordering::Relaxed) != seen {
                 return;
             }
         }
@@ -143,14 +143,14 @@ impl Condvar {
 
     /// Wakes one waiter.
     pub fn notify_one(&self) {
-        self.calls.fetch_add(1, Ordering::Relaxed);
-        self.body.notify_one();
+        self.notifications.fetch_add(1, Ordering::Relaxed);
+        self.inner.notify_one();
     }
 
     /// Wakes all waiters.
     pub fn notify_all(&self) {
-        self.calls.fetch_add(1, Ordering::Relaxed);
-        self.body.notify_all();
+        self.notifications.fetch_add(1, Ordering::Relaxed);
+        self.inner.notify_all();
     }
 }
 
@@ -169,12 +169,12 @@ pub struct ArcSwap<T> {
 
 /// The guard returned by [`ArcSwap::load`].
 #[derive(Debug)]
-pub struct ViewOf<T> {
+pub struct LoadGuard<T> {
     value: Arc<T>,
     releases: Arc<super::atomic::AtomicU64>,
 }
 
-impl<T> Deref for ViewOf<T> {
+impl<T> Deref for LoadGuard<T> {
     type Target = Arc<T>;
 
     fn deref(&self) -> &Arc<T> {
@@ -185,7 +185,7 @@ impl<T> Deref for ViewOf<T> {
 /// The thread that drops the last `Arc` sees everything that other threads did before dropping
 /// theirs. The checkers cannot observe `std`'s reference counts, so an instrumented counter
 /// reproduces that ordering.
-impl<T> Drop for ViewOf<T> {
+impl<T> Drop for LoadGuard<T> {
     fn drop(&mut self) {
         release(&self.releases);
     }
@@ -205,8 +205,8 @@ impl<T> ArcSwap<T> {
     }
 
     /// Returns a guard for the current value.
-    pub fn load(&self) -> ViewOf<T> {
-        ViewOf { value: self.load_full(), releases: Arc::clone(&self.releases) }
+    pub fn load(&self) -> LoadGuard<T> {
+        LoadGuard { value: self.load_full(), releases: Arc::clone(&self.releases) }
     }
 
     /// Returns a new reference to the current value.
@@ -248,9 +248,9 @@ pub(crate) fn check(name: &str, preemptions: usize, model: impl Fn() + Send + Sy
     // Write directly to stdout to bypass the test harness's capture. The stress test runner parses
     // these lines.
     let mut out = std::io::stdout();
-    let mut say = |line: String| out.write_all(line.as_bytes()).expect("failed to write to stdout");
-    say(format!("\nloom_model={name} executions={}\n", runs.load(Ordering::Relaxed)));
+    let mut print = |line: String| out.write_all(line.as_bytes()).expect("failed to write to stdout");
+    print(format!("\nloom_model={name} executions={}\n", runs.load(Ordering::Relaxed)));
     if COMPLETE.fetch_add(1, Ordering::Relaxed) + 1 == MODELS {
-        say(format!("\nloom_models={MODELS} complete={MODELS}\n"));
+        print(format!("\nloom_models={MODELS} complete={MODELS}\n"));
     }
 }

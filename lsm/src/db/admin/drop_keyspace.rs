@@ -14,11 +14,11 @@
 use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
 use crate::db::observability::span;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::format::edit::VersionEdit;
-use crate::version::view::View;
+use crate::version::read_state::ReadState;
 
-impl Engine {
+impl DbInner {
     /// Implements [`Db::drop_keyspace`](crate::Db::drop_keyspace).
     pub(crate) fn drop_keyspace(&self, name: &str) -> Result<()> {
         let _span = span!("drop keyspace", name = name);
@@ -34,12 +34,12 @@ impl Engine {
                 return Err(Error::invalid_option("name", detail));
             }
             let edit = VersionEdit { dropped: vec![id], ..VersionEdit::default() };
-            let change = |view: &View, shapes| View { shapes, ..view.clone() };
-            let installed = self.install_under(&mut versions, &edit, change);
+            let change = |view: &ReadState, shapes| ReadState { versions: shapes, ..view.clone() };
+            let installed = self.install_locked(&mut versions, &edit, change);
             // Check before returning an error: the edit may have been applied even though a later
             // step failed.
-            if versions.live(id).is_none() && !planted(Bug::DropTakesWrites) {
-                commit.dropped.insert(id);
+            if versions.live(id).is_none() && !planted(Bug::DroppedKeyspaceWritable) {
+                commit.dropped_keyspaces.insert(id);
             }
             installed?;
         }

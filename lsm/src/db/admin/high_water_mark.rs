@@ -6,16 +6,16 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::limits::NUMBER_MAX;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::file::name::{self, FileKind};
 use crate::io::OpenMode;
 use crate::job::output::remove_all;
 
-impl Engine {
+impl DbInner {
     /// Implements [`Db::high_water_mark`](crate::Db::high_water_mark).
     pub(crate) fn high_water_mark(&self) -> Result<u64> {
         self.health.check_open()?;
-        Ok(self.marks()?.into_iter().max().unwrap_or(0))
+        Ok(self.list_high_water_marks()?.into_iter().max().unwrap_or(0))
     }
 
     /// Implements [`Db::raise_high_water_mark`](crate::Db::raise_high_water_mark).
@@ -28,9 +28,9 @@ impl Engine {
             let detail = format!("the high-water mark {value} exceeds the maximum of {NUMBER_MAX}");
             return Err(Error::invalid_option("value", detail));
         }
-        let _caller = self.begin_call()?;
+        let _caller = self.begin_file_operation()?;
         let (disk, directory) = (&self.environment.disk, &self.directory);
-        let marks = self.marks()?;
+        let marks = self.list_high_water_marks()?;
         if marks.iter().all(|mark| *mark < value) {
             let path = name::mark(directory, value);
             let created = disk.open(&path, OpenMode { exclusive: false, ..OpenMode::CREATE });
@@ -45,7 +45,7 @@ impl Engine {
         Ok(())
     }
 
-    fn marks(&self) -> Result<Vec<u64>> {
+    fn list_high_water_marks(&self) -> Result<Vec<u64>> {
         let names = self.environment.disk.list(&self.directory);
         let names = names.map_err(|error| Error::io("list", &self.directory, error))?;
         let mark = |entry: &String| match name::parse(entry) {

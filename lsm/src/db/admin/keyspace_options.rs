@@ -20,17 +20,17 @@ use crate::base::error::{Error, Result};
 use crate::base::guard_keys::GuardKeys;
 use crate::base::key::KeyspaceId;
 use crate::base::options::KeyspaceOptions;
-use crate::db::state::Engine;
-use crate::db::write::FromOutside;
+use crate::db::state::DbInner;
+use crate::db::write::ExternalTables;
 use crate::format::edit::{KeyspaceRecord, TimeMark, VersionEdit};
-use crate::version::view::View;
+use crate::version::read_state::ReadState;
 
-impl Engine {
+impl DbInner {
     /// Implements [`Keyspace::options`](crate::Keyspace::options).
     pub(crate) fn keyspace_options(&self, id: KeyspaceId) -> Result<KeyspaceOptions> {
         self.check_process()?;
         let found = self.versions.lock().live(id).map(|keyspace| keyspace.record.options.clone());
-        found.ok_or_else(|| self.dropped(id))
+        found.ok_or_else(|| self.keyspace_dropped_error(id))
     }
 
     /// Implements [`Keyspace::set_options`](crate::Keyspace::set_options).
@@ -44,16 +44,16 @@ impl Engine {
         // Guarantee 2: an expiry computed from the old TTL is applied before this change or not at
         // all.
         let _paused = self.pause_expiry();
-        let is_first = options.ttl.is_some() && self.keyspace_options(id)?.ttl.is_none();
-        let commit = match is_first && self.changes.is_some() {
-            true => self.flush_before(&FromOutside::default())?,
+        let adds_ttl = options.ttl.is_some() && self.keyspace_options(id)?.ttl.is_none();
+        let commit = match adds_ttl && self.change_log.is_some() {
+            true => self.flush_overlapping(&ExternalTables::default())?,
             false => self.commit.lock(),
         };
         self.check_writable()?;
         let mut versions = self.versions.lock();
         let Some(old) = versions.live(id).map(|keyspace| keyspace.record.clone()) else {
             drop(versions);
-            return Err(self.dropped(id));
+            return Err(self.keyspace_dropped_error(id));
         };
         if options.merge_operator != old.options.merge_operator {
             let operator = old.options.merge_operator.as_deref().unwrap_or("none");
@@ -77,12 +77,12 @@ impl Engine {
             _ => old.expires_from,
         };
         edit.keyspaces.push(KeyspaceRecord { options, expires_from, ..old });
-        if is_first {
-            edit.time_marks.push(TimeMark { millis: self.time(&versions), sequence: expires_from });
-            self.install_taking(expires_from, commit, versions, edit)?;
+        if adds_ttl {
+            edit.time_marks.push(TimeMark { millis: self.expiry_time_millis(&versions), sequence: expires_from });
+            self.install_with_sequence(expires_from, commit, versions, edit)?;
         } else {
-            let show = |view: &View, shapes| View { shapes, ..view.clone() };
-            self.install_under(&mut versions, &edit, show)?;
+            let change = |view: &ReadState, shapes| ReadState { versions: shapes, ..view.clone() };
+            self.install_locked(&mut versions, &edit, change)?;
             drop(versions);
             drop(commit);
         }
@@ -94,12 +94,12 @@ impl Engine {
     /// Replaces the guard keys, at which the keyspace's tables are split.
     pub(crate) fn set_guards(&self, keyspace: KeyspaceId, guards: GuardKeys) -> Result<()> {
         self.check_writable()?;
-        if self.current.view().shape(keyspace).is_none() {
-            return Err(self.dropped(keyspace));
+        if self.current.state().version(keyspace).is_none() {
+            return Err(self.keyspace_dropped_error(keyspace));
         }
         let edit = VersionEdit { guards: vec![(keyspace, guards)], ..VersionEdit::default() };
-        self.install(&edit, |view, shapes| View { shapes, ..view.clone() })?;
-        let is_dropped = self.current.view().shape(keyspace).is_none();
-        if is_dropped { Err(self.dropped(keyspace)) } else { Ok(()) }
+        self.install(&edit, |view, versions| ReadState { versions, ..view.clone() })?;
+        let is_dropped = self.current.state().version(keyspace).is_none();
+        if is_dropped { Err(self.keyspace_dropped_error(keyspace)) } else { Ok(()) }
     }
 }

@@ -11,10 +11,10 @@ use crate::db::api::write_batch::WriteBatch;
 use crate::db::async_read::GetFuture;
 use crate::db::change_feed::ChangeFeed;
 use crate::db::observability::Timed;
-use crate::db::open::{self, Handle, Purpose};
+use crate::db::open::{self, DbHandle, AccessMode};
 use crate::db::read::ReadOptions;
 use crate::db::snapshot::Snapshot;
-use crate::db::state::{Engine, Environment};
+use crate::db::state::{DbInner, Environment};
 use crate::db::write::WriteOptions;
 use std::fmt;
 use std::path::Path;
@@ -87,17 +87,17 @@ impl Db {
         path: impl AsRef<Path>,
         options: Options,
     ) -> Result<Db> {
-        Db::open_for(Purpose::Write, environment, path.as_ref(), options)
+        Db::open_for(AccessMode::ReadWrite, environment, path.as_ref(), options)
     }
 
     fn open_for(
-        purpose: Purpose,
+        purpose: AccessMode,
         environment: Environment,
         path: &Path,
         options: Options,
     ) -> Result<Db> {
-        let engine = open::open(environment, path, options, purpose)?;
-        Ok(Db { default: Keyspace { handle: Arc::new(Handle { engine }), id: KeyspaceId(0) } })
+        let inner = open::open(environment, path, options, purpose)?;
+        Ok(Db { default: Keyspace { handle: Arc::new(DbHandle { inner }), id: KeyspaceId(0) } })
     }
 
     /// Opens an existing database for reading only.
@@ -147,7 +147,7 @@ impl Db {
         path: impl AsRef<Path>,
         options: Options,
     ) -> Result<Db> {
-        Db::open_for(Purpose::Read, environment, path.as_ref(), options)
+        Db::open_for(AccessMode::ReadOnly, environment, path.as_ref(), options)
     }
 
     /// Deletes all files of the database in `path`. The directory itself is kept.
@@ -161,8 +161,8 @@ impl Db {
         open::destroy(path.as_ref())
     }
 
-    pub(super) fn engine(&self) -> &Arc<Engine> {
-        &self.default.handle.engine
+    pub(super) fn engine(&self) -> &Arc<DbInner> {
+        &self.default.handle.inner
     }
 
     /// Returns the keyspace named "default", which every database has. [`Db::put`], [`Db::get`] and
@@ -338,7 +338,7 @@ impl Db {
             // Commits in the WAL reach the change log only when recovery completes.
             engine.check_writable()?;
         }
-        let log = engine.changes.as_ref().ok_or_else(|| {
+        let log = engine.change_log.as_ref().ok_or_else(|| {
             let detail =
                 "the change log is disabled; set this option above 0 and open the database for writing";
             Error::invalid_option("change_log_bytes", detail)
@@ -402,8 +402,8 @@ impl Db {
     /// [`Error::Corruption`] for the first corruption found, or [`Error::Io`] if a read fails.
     pub fn verify(&self) -> Result<()> {
         self.engine().check_process()?;
-        let view = self.engine().current.view_full();
-        for shape in view.shapes.iter().flatten() {
+        let view = self.engine().current.state_full();
+        for shape in view.versions.iter().flatten() {
             for table in shape.levels().iter().flat_map(|level| level.tables()) {
                 table.verify()?;
             }

@@ -110,9 +110,9 @@ impl Db {
         let id = KeyspaceId(versions.keyspaces().len() as u32);
         let record = KeyspaceRecord { id, name: name.to_owned(), options, expires_from: 0 };
         let edit = VersionEdit { keyspaces: vec![record], ..VersionEdit::default() };
-        versions.apply(&edit).map_err(|error| engine.fail(error))?;
-        let shapes = versions.shapes();
-        engine.current.change(|view| crate::version::view::View { shapes, ..view.clone() });
+        versions.apply(&edit).map_err(|error| engine.record_failure(error))?;
+        let shapes = versions.versions();
+        engine.current.update(|view| crate::version::read_state::ReadState { versions: shapes, ..view.clone() });
         drop(versions);
         // The keyspace may have a TTL, for which a background thread must schedule expiry.
         engine.schedule.wake();

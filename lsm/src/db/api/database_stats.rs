@@ -52,7 +52,7 @@ impl Db {
     /// ```
     #[inline]
     pub fn is_slowing_writes(&self) -> bool {
-        self.engine().pacer.is_slowing()
+        self.engine().write_controller.is_throttling()
     }
 
     /// Runs `work` and returns its result together with a [`PerfContext`] that profiles the

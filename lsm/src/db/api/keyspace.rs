@@ -6,11 +6,11 @@ use crate::base::guard_keys::GuardKeys;
 use crate::base::key::{KeyspaceId, Kind};
 use crate::base::key_range::{KeyRange, bounds_of, range_to_delete};
 use crate::base::options::{Durability, KeyspaceOptions};
-use crate::db::bulk::{IngestOptions, SortedFile};
+use crate::db::bulk::{IngestOptions, SstFile};
 use crate::db::observability::Timed;
-use crate::db::open::Handle;
+use crate::db::open::DbHandle;
 use crate::db::read::{Estimate, ReadOptions};
-use crate::db::stats::LevelShape;
+use crate::db::stats::LevelSummary;
 use crate::db::write::WriteOptions;
 use std::fmt;
 use std::path::Path;
@@ -28,7 +28,7 @@ use std::sync::Arc;
 /// [`Db::default_keyspace`](crate::Db::default_keyspace).
 #[derive(Clone)]
 pub struct Keyspace {
-    pub(crate) handle: Arc<Handle>,
+    pub(crate) handle: Arc<DbHandle>,
     pub(crate) id: KeyspaceId,
 }
 
@@ -40,11 +40,11 @@ impl Keyspace {
 
     /// Returns the keyspace's name.
     pub fn name(&self) -> String {
-        self.handle.engine.keyspace_name(self.id)
+        self.handle.inner.keyspace_name(self.id)
     }
 
     fn durability(&self, options: &WriteOptions) -> Durability {
-        options.durability.unwrap_or(self.handle.engine.options.durability)
+        options.durability.unwrap_or(self.handle.inner.options.durability)
     }
 
     /// Sets `key` to `value`, using the database's default durability mode. See
@@ -93,7 +93,7 @@ impl Keyspace {
     /// [`Error::Poisoned`]: crate::Error::Poisoned
     #[inline]
     pub fn put_with(&self, key: &[u8], value: &[u8], options: &WriteOptions) -> Result<()> {
-        let (engine, durability) = (&self.handle.engine, self.durability(options));
+        let (engine, durability) = (&self.handle.inner, self.durability(options));
         engine.timed(Timed::Write, || engine.write_one(Kind::Put, self.id, key, value, durability))
     }
 
@@ -108,7 +108,7 @@ impl Keyspace {
     /// Same as [`Keyspace::put_with`].
     #[inline]
     pub fn delete_with(&self, key: &[u8], options: &WriteOptions) -> Result<()> {
-        let (engine, durability) = (&self.handle.engine, self.durability(options));
+        let (engine, durability) = (&self.handle.inner, self.durability(options));
         engine.timed(Timed::Write, || engine.write_one(Kind::Delete, self.id, key, &[], durability))
     }
 
@@ -140,7 +140,7 @@ impl Keyspace {
     /// ```
     pub fn estimate(&self, range: impl KeyRange) -> Result<Estimate> {
         let (lower, upper) = bounds_of(&range);
-        self.handle.engine.estimate(self.id, lower.as_deref(), upper.as_deref())
+        self.handle.inner.estimate(self.id, lower.as_deref(), upper.as_deref())
     }
 
     /// Returns the current table count, size and compaction score of each level. The summary comes
@@ -160,8 +160,8 @@ impl Keyspace {
     /// println!("{summary}");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn shape(&self) -> LevelShape {
-        self.handle.engine.level_shape(self.id)
+    pub fn level_summary(&self) -> LevelSummary {
+        self.handle.inner.level_summary(self.id)
     }
 
     /// Merges `operand` into the value of `key`, using the database's default durability mode. See
@@ -186,7 +186,7 @@ impl Keyspace {
     /// flush or compaction collapses them.
     #[inline]
     pub fn merge_with(&self, key: &[u8], operand: &[u8], options: &WriteOptions) -> Result<()> {
-        let (engine, durability) = (&self.handle.engine, self.durability(options));
+        let (engine, durability) = (&self.handle.inner, self.durability(options));
         engine.timed(Timed::Write, || {
             engine.write_one(Kind::Merge, self.id, key, operand, durability)
         })
@@ -227,7 +227,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn delete_range_with(&self, range: impl KeyRange, options: &WriteOptions) -> Result<()> {
-        let engine = &self.handle.engine;
+        let engine = &self.handle.inner;
         match range_to_delete(&range)? {
             Some((start, end)) => {
                 let durability = self.durability(options);
@@ -244,7 +244,7 @@ impl Keyspace {
     /// # Errors
     /// [`Error::KeyspaceDropped`](crate::Error::KeyspaceDropped) if the keyspace has been dropped.
     pub fn options(&self) -> Result<KeyspaceOptions> {
-        self.handle.engine.keyspace_options(self.id)
+        self.handle.inner.keyspace_options(self.id)
     }
 
     /// Replaces the keyspace's options. Every option except
@@ -286,7 +286,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn set_options(&self, options: KeyspaceOptions) -> Result<()> {
-        self.handle.engine.set_keyspace_options(self.id, options)
+        self.handle.inner.set_keyspace_options(self.id, options)
     }
 
     /// Replaces the keyspace's guard keys. The change is durable on return.
@@ -325,13 +325,13 @@ impl Keyspace {
     pub fn set_guard_keys(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<()> {
         let keys: Vec<_> = keys.into_iter().collect();
         let guards = GuardKeys::new(keys.iter().map(AsRef::as_ref))?;
-        self.handle.engine.set_guards(self.id, guards)
+        self.handle.inner.set_guards(self.id, guards)
     }
 
     /// Returns the guard keys in ascending order. See [`Keyspace::set_guard_keys`].
     pub fn guard_keys(&self) -> Vec<Vec<u8>> {
-        let view = self.handle.engine.current.view();
-        view.shape(self.id).map_or_else(Vec::new, |shape| shape.guards().keys().to_vec())
+        let view = self.handle.inner.current.state();
+        view.version(self.id).map_or_else(Vec::new, |shape| shape.guards().keys().to_vec())
     }
 
     /// Exports `range` to SST files in `directory`, for use with [`ingest`](Keyspace::ingest).
@@ -376,8 +376,8 @@ impl Keyspace {
         range: impl KeyRange,
         directory: impl AsRef<Path>,
         options: &ReadOptions,
-    ) -> Result<Vec<SortedFile>> {
-        let engine = &self.handle.engine;
+    ) -> Result<Vec<SstFile>> {
+        let engine = &self.handle.inner;
         let directory = engine.absolute(directory.as_ref())?;
         engine.export(self.id, &directory, &options.clone().within(bounds_of(&range)))
     }
@@ -416,7 +416,7 @@ impl Keyspace {
     /// Reads continue meanwhile. Writes are blocked for a few milliseconds at the end, or for a
     /// flush if concurrent writes overlap the files' key ranges.
     pub fn ingest(&self, files: &[impl AsRef<Path>], options: &IngestOptions) -> Result<u64> {
-        let engine = &self.handle.engine;
+        let engine = &self.handle.inner;
         let files = files.iter().map(|file| engine.absolute(file.as_ref()));
         engine.ingest(self.id, &files.collect::<Result<Vec<_>>>()?, options)
     }
@@ -428,7 +428,7 @@ impl Keyspace {
     /// Returns the error of a failed flush, which the database keeps retrying in the background.
     /// Also fails if the database does not accept writes, as for [`Keyspace::put_with`].
     pub fn flush(&self) -> Result<()> {
-        self.handle.engine.flush_all()
+        self.handle.inner.flush_all()
     }
 
     /// Compacts all tables that overlap the inclusive key range `(smallest, largest)` into the last
@@ -445,7 +445,7 @@ impl Keyspace {
     /// Flushes the memtables, then compacts on the calling thread. Reads and writes continue
     /// meanwhile. The disk needs free space for a copy of the input tables.
     pub fn compact_range(&self, range: Option<(&[u8], &[u8])>) -> Result<()> {
-        self.handle.engine.compact_range(self.id, range)
+        self.handle.inner.compact_range(self.id, range)
     }
 }
 

@@ -6,22 +6,22 @@ use crate::base::slice::PinnedSlice;
 use crate::db::api::keyspace::Keyspace;
 use crate::db::async_read::{GetFuture, MultiGetFuture};
 use crate::db::observability::Timed;
-use crate::db::read::{Cached, Cursor, Place, ReadOptions};
+use crate::db::read::{Cached, Cursor, KeyLocation, ReadOptions};
 
 impl Keyspace {
     /// Returns the sequence number of the snapshot in `options`, if there is one. Fails if the
     /// snapshot belongs to another database.
     #[inline]
-    fn sequence(&self, options: &ReadOptions) -> Result<Option<SequenceNumber>> {
+    fn snapshot_sequence(&self, options: &ReadOptions) -> Result<Option<SequenceNumber>> {
         let snapshot = options.snapshot.as_ref();
-        snapshot.map(|snapshot| snapshot.sequence_in(&self.handle.engine.snapshots)).transpose()
+        snapshot.map(|snapshot| snapshot.sequence_in(&self.handle.inner.snapshots)).transpose()
     }
 
     /// Returns the latest value of `key`, or `None` if the key does not exist. See
     /// [`Keyspace::get_with`].
     #[inline]
     pub fn get(&self, key: &[u8]) -> Result<Option<PinnedSlice>> {
-        let engine = &self.handle.engine;
+        let engine = &self.handle.inner;
         engine.timed(Timed::Get, || engine.get(self.id, key, None, true))
     }
 
@@ -46,8 +46,8 @@ impl Keyspace {
     /// not contain the key.
     #[inline]
     pub fn get_with(&self, key: &[u8], options: &ReadOptions) -> Result<Option<PinnedSlice>> {
-        let sequence = self.sequence(options)?;
-        let engine = &self.handle.engine;
+        let sequence = self.snapshot_sequence(options)?;
+        let engine = &self.handle.inner;
         engine.timed(Timed::Get, || engine.get(self.id, key, sequence, options.fill_cache))
     }
 
@@ -96,9 +96,9 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn get_async(&self, key: &[u8], options: &ReadOptions) -> GetFuture {
-        match self.sequence(options) {
-            Ok(sequence) => self.handle.engine.get_async(self.id, key, sequence, options),
-            Err(error) => GetFuture::known(Err(error)),
+        match self.snapshot_sequence(options) {
+            Ok(sequence) => self.handle.inner.get_async(self.id, key, sequence, options),
+            Err(error) => GetFuture::ready(Err(error)),
         }
     }
 
@@ -132,7 +132,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn get_cached(&self, key: &[u8], options: &ReadOptions) -> Result<Cached> {
-        self.handle.engine.get_cached(self.id, key, self.sequence(options)?)
+        self.handle.inner.get_cached(self.id, key, self.snapshot_sequence(options)?)
     }
 
     /// Like [`get_cached`](Keyspace::get_cached) for several keys. Returns one result per key, in
@@ -162,8 +162,8 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn multi_get_cached(&self, keys: &[&[u8]], options: &ReadOptions) -> Vec<Result<Cached>> {
-        let search = |sequence| self.handle.engine.multi_get_cached(self.id, keys, sequence);
-        self.sequence(options).and_then(search).unwrap_or_else(|error| vec![Err(error); keys.len()])
+        let search = |sequence| self.handle.inner.multi_get_cached(self.id, keys, sequence);
+        self.snapshot_sequence(options).and_then(search).unwrap_or_else(|error| vec![Err(error); keys.len()])
     }
 
     /// Like [`multi_get_cached`](Keyspace::multi_get_cached), but lends each value to a callback
@@ -206,7 +206,7 @@ impl Keyspace {
         options: &ReadOptions,
         mut visit: impl FnMut(usize, Option<&[u8]>),
     ) -> Result<()> {
-        self.handle.engine.visit_cached(self.id, keys, self.sequence(options)?, &mut visit)
+        self.handle.inner.visit_cached(self.id, keys, self.snapshot_sequence(options)?, &mut visit)
     }
 
     /// Returns the location of the newest entry for `key`: a memtable or a level. The entry can be
@@ -216,8 +216,8 @@ impl Keyspace {
     ///
     /// # Errors
     /// Same as [`Keyspace::get_with`].
-    pub fn locate(&self, key: &[u8], options: &ReadOptions) -> Result<Option<Place>> {
-        self.handle.engine.locate(self.id, key, self.sequence(options)?)
+    pub fn locate(&self, key: &[u8], options: &ReadOptions) -> Result<Option<KeyLocation>> {
+        self.handle.inner.locate(self.id, key, self.snapshot_sequence(options)?)
     }
 
     /// Returns the values of several keys, in the order of `keys`. All results come from the same
@@ -234,11 +234,11 @@ impl Keyspace {
         keys: &[&[u8]],
         options: &ReadOptions,
     ) -> Vec<Result<Option<PinnedSlice>>> {
-        let (engine, fill_cache) = (&self.handle.engine, options.fill_cache);
+        let (engine, fill_cache) = (&self.handle.inner, options.fill_cache);
         let search = |sequence| {
             engine.timed(Timed::MultiGet, || engine.multi_get(self.id, keys, sequence, fill_cache))
         };
-        self.sequence(options).and_then(search).unwrap_or_else(|error| vec![Err(error); keys.len()])
+        self.snapshot_sequence(options).and_then(search).unwrap_or_else(|error| vec![Err(error); keys.len()])
     }
 
     /// Like [`multi_get`](Keyspace::multi_get), but returns a future. This call submits all the
@@ -272,7 +272,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn multi_get_async(&self, keys: &[&[u8]], options: &ReadOptions) -> MultiGetFuture {
-        let engine = &self.handle.engine;
+        let engine = &self.handle.inner;
         let mut options = options.clone();
         // The reads start at different times, so they need a snapshot to see the same state.
         options.snapshot.get_or_insert_with(|| engine.snapshots.take(&engine.current));
@@ -294,6 +294,6 @@ impl Keyspace {
     ///   [`Error::Closed`](crate::Error::Closed).
     /// - The error from opening a table.
     pub fn cursor(&self, options: &ReadOptions) -> Result<Cursor> {
-        self.handle.engine.cursor(self.id, options)
+        self.handle.inner.cursor(self.id, options)
     }
 }

@@ -14,4 +14,4 @@ pub use keyspace::Keyspace;
 pub use range::Range;
 pub use write_batch::WriteBatch;
 
-pub(crate) use write_batch::another_database;
+pub(crate) use write_batch::wrong_database_error;

@@ -27,7 +27,7 @@ impl Range {
     pub(crate) fn new(keyspace: &Keyspace, mut options: ReadOptions) -> Result<Range> {
         // The two cursors are created at different times, so they need a snapshot to see the same
         // state.
-        let engine = &keyspace.handle.engine;
+        let engine = &keyspace.handle.inner;
         let owns_snapshot = options.snapshot.is_none();
         options.snapshot.get_or_insert_with(|| engine.snapshots.take(&engine.current));
         let mut front = keyspace.cursor(&options)?;
@@ -46,8 +46,8 @@ impl Range {
         let found =
             if self.front_started { self.front.next()? } else { self.front.seek_to_first()? };
         self.front_started = true;
-        let met = |back: &Cursor| !back.valid() || back.key() <= self.front.key();
-        if !found || self.back.as_ref().is_some_and(met) {
+        let reached_back = |back: &Cursor| !back.valid() || back.key() <= self.front.key();
+        if !found || self.back.as_ref().is_some_and(reached_back) {
             self.done = true;
             return Ok(None);
         }
@@ -66,9 +66,9 @@ impl Range {
                 (back, found)
             }
         };
-        let met = self.front_started
+        let reached_front = self.front_started
             && (!self.front.valid() || (found && back.key() <= self.front.key()));
-        if !found || met {
+        if !found || reached_front {
             self.done = true;
             return Ok(None);
         }
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_of_high_bytes_has_no_end() {
+    fn prefix_end_handles_trailing_0xff_bytes() {
         assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
         assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
         assert_eq!(prefix_end(b"\xff"), None);

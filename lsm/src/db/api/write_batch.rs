@@ -3,7 +3,7 @@
 use crate::base::error::{Error, Result};
 use crate::base::key_range::{KeyRange, range_to_delete};
 use crate::db::api::keyspace::Keyspace;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::format::batch::BatchBuilder;
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ impl WriteBatch {
     ///
     /// On error, the operation is not added.
     pub fn put(&mut self, keyspace: &Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
-        self.adopt(keyspace)?;
+        self.bind_owner(keyspace)?;
         self.operations.push_put(keyspace.id(), key, value)
     }
 
@@ -44,7 +44,7 @@ impl WriteBatch {
     /// # Errors
     /// Same as [`WriteBatch::put`].
     pub fn delete(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<()> {
-        self.adopt(keyspace)?;
+        self.bind_owner(keyspace)?;
         self.operations.push_delete(keyspace.id(), key)
     }
 
@@ -55,8 +55,8 @@ impl WriteBatch {
     /// [`Error::InvalidOption`] if the keyspace has no merge operator. Otherwise the same as
     /// [`WriteBatch::put`].
     pub fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
-        self.adopt(keyspace)?;
-        keyspace.handle.engine.check_mergeable(keyspace.id())?;
+        self.bind_owner(keyspace)?;
+        keyspace.handle.inner.check_mergeable(keyspace.id())?;
         self.operations.push_merge(keyspace.id(), key, operand)
     }
 
@@ -67,7 +67,7 @@ impl WriteBatch {
     /// [`Error::InvalidOption`] if the start of the range is greater than its end. Otherwise the
     /// same as [`WriteBatch::put`].
     pub fn delete_range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<()> {
-        self.adopt(keyspace)?;
+        self.bind_owner(keyspace)?;
         match range_to_delete(&range)? {
             Some((start, end)) => self.operations.push_delete_range(keyspace.id(), &start, &end),
             None => Ok(()),
@@ -98,11 +98,11 @@ impl WriteBatch {
 
     /// Binds the batch to the database of `keyspace`, or fails if it is bound to another. Keyspace
     /// ids are only meaningful within one database.
-    fn adopt(&mut self, keyspace: &Keyspace) -> Result<()> {
-        let identity = &keyspace.handle.engine.identity;
+    fn bind_owner(&mut self, keyspace: &Keyspace) -> Result<()> {
+        let identity = &keyspace.handle.inner.identity;
         match &self.owner {
             Some(owner) if Arc::ptr_eq(owner, identity) => Ok(()),
-            Some(_) => Err(another_database("batch")),
+            Some(_) => Err(wrong_database_error("batch")),
             None => {
                 self.owner = Some(Arc::clone(identity));
                 Ok(())
@@ -110,18 +110,18 @@ impl WriteBatch {
         }
     }
 
-    pub(crate) fn check_owner(&self, engine: &Engine) -> Result<()> {
+    pub(crate) fn check_owner(&self, engine: &DbInner) -> Result<()> {
         match &self.owner {
-            Some(owner) if !Arc::ptr_eq(owner, &engine.identity) => Err(another_database("batch")),
+            Some(owner) if !Arc::ptr_eq(owner, &engine.identity) => Err(wrong_database_error("batch")),
             _ => Ok(()),
         }
     }
 }
 
 #[cold]
-pub(crate) fn another_database(of: &'static str) -> Error {
+pub(crate) fn wrong_database_error(kind: &'static str) -> Error {
     let detail = format!(
-        "the keyspace belongs to another database or to an earlier open of this one; create a new {of} with keyspace handles from this database"
+        "the keyspace belongs to another database or to an earlier open of this one; create a new {kind} with keyspace handles from this database"
     );
-    Error::invalid_option(of, detail)
+    Error::invalid_option(kind, detail)
 }

@@ -25,29 +25,29 @@ impl Allowance {
     /// allowance. Only the reactor thread calls this, so the check cannot race with another
     /// increase.
     #[inline]
-    pub(super) fn cover(self: &Arc<Self>, share: &mut Option<Share>, bytes: usize) -> bool {
+    pub(super) fn try_reserve(self: &Arc<Self>, reservation: &mut Option<Reservation>, bytes: usize) -> bool {
         if bytes <= UNCOUNTED_BYTES_MAX {
             return true;
         }
-        let share = share.get_or_insert_with(|| Share { allowance: Arc::clone(self), bytes: 0 });
-        let more = bytes.saturating_sub(share.bytes);
-        if self.used_bytes.load(Ordering::Relaxed) + more > self.bytes_max {
+        let reservation = reservation.get_or_insert_with(|| Reservation { allowance: Arc::clone(self), bytes: 0 });
+        let additional_bytes = bytes.saturating_sub(reservation.bytes);
+        if self.used_bytes.load(Ordering::Relaxed) + additional_bytes > self.bytes_max {
             return false;
         }
-        self.used_bytes.fetch_add(more, Ordering::Relaxed);
-        share.bytes += more;
+        self.used_bytes.fetch_add(additional_bytes, Ordering::Relaxed);
+        reservation.bytes += additional_bytes;
         true
     }
 }
 
 /// Bytes reserved from the allowance. The reservation is held until the future returns its result.
 #[derive(Debug)]
-pub(crate) struct Share {
+pub(crate) struct Reservation {
     allowance: Arc<Allowance>,
     bytes: usize,
 }
 
-impl Drop for Share {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.allowance.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }

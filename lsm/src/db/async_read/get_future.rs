@@ -4,9 +4,9 @@ use crate::base::error::{Error, Result};
 use crate::base::process::Process;
 use crate::base::slice::PinnedSlice;
 use crate::base::sync::Mutex;
-use crate::db::async_read::allowance::Share;
+use crate::db::async_read::allowance::Reservation;
 use crate::db::async_read::large_reads::{DeferredGet, Ticket};
-use crate::db::lookup::Found;
+use crate::db::lookup::GetResult;
 use crate::db::snapshot::Snapshot;
 use std::fmt;
 use std::future::Future;
@@ -17,41 +17,41 @@ use std::task::{Context, Poll, Waker, ready};
 /// The reactor's response to a get.
 enum Outcome {
     /// The get has finished. The reservation accounts for the block that the result pins.
-    Found(Found, Option<Share>),
+    Finished(GetResult, Option<Reservation>),
     Deferred(Box<DeferredGet>),
 }
 
 /// The state that a promise and its future share.
 #[derive(Default)]
-struct Meeting {
-    answer: Option<Outcome>,
+struct Slot {
+    outcome: Option<Outcome>,
     waker: Option<Waker>,
 }
 
 /// The sending half of a [`GetFuture`]. Dropping an unfulfilled promise completes the future with
 /// [`Error::Closed`], so a future never waits forever.
 pub(crate) struct Promise {
-    meeting: Arc<Mutex<Meeting>>,
-    kept: bool,
+    slot: Arc<Mutex<Slot>>,
+    is_fulfilled: bool,
 }
 
 impl Promise {
     /// Stores the result and wakes the future.
-    pub(crate) fn keep(mut self, found: Found, share: Option<Share>) {
-        self.answer(Outcome::Found(found, share));
+    pub(crate) fn fulfill(mut self, result: GetResult, reservation: Option<Reservation>) {
+        self.complete(Outcome::Finished(result, reservation));
     }
 
     /// Hands the unfinished get back to its future and wakes the future.
     pub(crate) fn defer(mut self, get: DeferredGet) {
-        self.answer(Outcome::Deferred(Box::new(get)));
+        self.complete(Outcome::Deferred(Box::new(get)));
     }
 
-    fn answer(&mut self, outcome: Outcome) {
-        self.kept = true;
+    fn complete(&mut self, outcome: Outcome) {
+        self.is_fulfilled = true;
         let waker = {
-            let mut meeting = self.meeting.lock();
-            meeting.answer = Some(outcome);
-            meeting.waker.take()
+            let mut slot = self.slot.lock();
+            slot.outcome = Some(outcome);
+            slot.waker.take()
         };
         // Wake outside the lock, because a waker can run arbitrary code.
         if let Some(waker) = waker {
@@ -62,8 +62,8 @@ impl Promise {
 
 impl Drop for Promise {
     fn drop(&mut self) {
-        if !self.kept {
-            self.answer(Outcome::Found(Err(Error::Closed), None));
+        if !self.is_fulfilled {
+            self.complete(Outcome::Finished(Err(Error::Closed), None));
         }
     }
 }
@@ -84,54 +84,54 @@ pub struct GetFuture {
 }
 
 enum State {
-    Known(Found),
-    Promised(Arc<Mutex<Meeting>>, Process),
+    Ready(GetResult),
+    Pending(Arc<Mutex<Slot>>, Process),
     Deferred(Ticket),
-    Taken,
+    Completed,
 }
 
 impl GetFuture {
     /// Creates a future that is immediately ready.
-    pub(crate) fn known(found: Found) -> GetFuture {
-        GetFuture { state: State::Known(found) }
+    pub(crate) fn ready(result: GetResult) -> GetFuture {
+        GetFuture { state: State::Ready(result) }
     }
 
     /// Creates a pending future and the promise that completes it.
-    pub(crate) fn promised() -> (GetFuture, Promise) {
-        let meeting: Arc<Mutex<Meeting>> = Arc::default();
-        let promise = Promise { meeting: Arc::clone(&meeting), kept: false };
-        (GetFuture { state: State::Promised(meeting, Process::current()) }, promise)
+    pub(crate) fn pending() -> (GetFuture, Promise) {
+        let slot: Arc<Mutex<Slot>> = Arc::default();
+        let promise = Promise { slot: Arc::clone(&slot), is_fulfilled: false };
+        (GetFuture { state: State::Pending(slot, Process::current()) }, promise)
     }
 
     /// Polls for the reactor's response.
     #[inline]
     fn poll_outcome(&mut self, context: &mut Context<'_>) -> Poll<Outcome> {
-        match std::mem::replace(&mut self.state, State::Taken) {
-            State::Known(found) => Poll::Ready(Outcome::Found(found, None)),
-            State::Promised(meeting, process) => {
+        match std::mem::replace(&mut self.state, State::Completed) {
+            State::Ready(result) => Poll::Ready(Outcome::Finished(result, None)),
+            State::Pending(slot, process) => {
                 if let Err(error) = process.check() {
-                    return Poll::Ready(Outcome::Found(Err(error), None));
+                    return Poll::Ready(Outcome::Finished(Err(error), None));
                 }
-                let answer = {
-                    let mut meeting = meeting.lock();
-                    let answer = meeting.answer.take();
-                    if answer.is_none() {
-                        match &mut meeting.waker {
+                let response = {
+                    let mut slot = slot.lock();
+                    let response = slot.outcome.take();
+                    if response.is_none() {
+                        match &mut slot.waker {
                             Some(waker) => waker.clone_from(context.waker()),
                             none => *none = Some(context.waker().clone()),
                         }
                     }
-                    answer
+                    response
                 };
-                match answer {
+                match response {
                     Some(outcome) => Poll::Ready(outcome),
                     None => {
-                        self.state = State::Promised(meeting, process);
+                        self.state = State::Pending(slot, process);
                         Poll::Pending
                     }
                 }
             }
-            State::Deferred(_) | State::Taken => {
+            State::Deferred(_) | State::Completed => {
                 panic!("GetFuture polled after completion")
             }
         }
@@ -147,11 +147,11 @@ impl Future for GetFuture {
         loop {
             if let State::Deferred(ticket) = &mut self.state {
                 let mut results = ready!(ticket.poll(context.waker()));
-                self.state = State::Taken;
+                self.state = State::Completed;
                 return Poll::Ready(results.swap_remove(0));
             }
             match ready!(self.poll_outcome(context)) {
-                Outcome::Found(found, _share) => return Poll::Ready(found),
+                Outcome::Finished(result, _reservation) => return Poll::Ready(result),
                 Outcome::Deferred(get) => self.state = State::Deferred(Ticket::new(vec![*get])),
             }
         }
@@ -161,17 +161,17 @@ impl Future for GetFuture {
 impl fmt::Debug for GetFuture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.state {
-            State::Known(_) => "GetFuture(ready)",
-            State::Promised(..) => "GetFuture(pending)",
+            State::Ready(_) => "GetFuture(ready)",
+            State::Pending(..) => "GetFuture(pending)",
             State::Deferred(_) => "GetFuture(deferred)",
-            State::Taken => "GetFuture(completed)",
+            State::Completed => "GetFuture(completed)",
         })
     }
 }
 
 impl fmt::Debug for Promise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Promise(fulfilled: {})", self.kept)
+        write!(f, "Promise(fulfilled: {})", self.is_fulfilled)
     }
 }
 
@@ -184,8 +184,8 @@ impl fmt::Debug for Promise {
 #[must_use = "the results of the gets are lost unless the future is awaited"]
 pub struct MultiGetFuture {
     parts: Vec<GetFuture>,
-    answers: Vec<Found>,
-    shares: Vec<Share>,
+    results: Vec<GetResult>,
+    reservations: Vec<Reservation>,
     /// Gets that the reactor has deferred. They are collected here until all parts have responded.
     deferred: Vec<DeferredGet>,
     /// For each deferred get, its index in `results`.
@@ -199,9 +199,9 @@ impl MultiGetFuture {
     pub(crate) fn new(parts: Vec<GetFuture>, snapshot: Option<Snapshot>) -> MultiGetFuture {
         drop(snapshot);
         MultiGetFuture {
-            answers: Vec::with_capacity(parts.len()),
+            results: Vec::with_capacity(parts.len()),
             parts,
-            shares: Vec::new(),
+            reservations: Vec::new(),
             deferred: Vec::new(),
             deferred_indexes: Vec::new(),
             ticket: None,
@@ -218,16 +218,16 @@ impl Future for MultiGetFuture {
         let this = &mut *self;
         // All reads were started when this future was created, so polling the parts in order loses
         // no concurrency and registers only one waker at a time.
-        while let Some(part) = this.parts.get_mut(this.answers.len()) {
+        while let Some(part) = this.parts.get_mut(this.results.len()) {
             match ready!(part.poll_outcome(context)) {
-                Outcome::Found(found, share) => {
-                    this.answers.push(found);
-                    this.shares.extend(share);
+                Outcome::Finished(result, reservation) => {
+                    this.results.push(result);
+                    this.reservations.extend(reservation);
                 }
                 Outcome::Deferred(get) => {
                     this.deferred.push(*get);
-                    this.deferred_indexes.push(this.answers.len());
-                    this.answers.push(Ok(None));
+                    this.deferred_indexes.push(this.results.len());
+                    this.results.push(Ok(None));
                 }
             }
         }
@@ -239,17 +239,17 @@ impl Future for MultiGetFuture {
         if let Some(ticket) = &mut this.ticket {
             let results = ready!(ticket.poll(context.waker()));
             this.ticket = None;
-            for (&index, found) in this.deferred_indexes.iter().zip(results) {
-                this.answers[index] = found;
+            for (&index, result) in this.deferred_indexes.iter().zip(results) {
+                this.results[index] = result;
             }
         }
-        this.shares.clear();
-        Poll::Ready(std::mem::take(&mut this.answers))
+        this.reservations.clear();
+        Poll::Ready(std::mem::take(&mut this.results))
     }
 }
 
 impl fmt::Debug for MultiGetFuture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "MultiGetFuture({} of {} keys)", self.answers.len(), self.parts.len())
+        write!(f, "MultiGetFuture({} of {} keys)", self.results.len(), self.parts.len())
     }
 }

@@ -21,16 +21,16 @@ use crate::base::error::Error;
 use crate::base::process::Process;
 use crate::base::slice::PinnedSlice;
 use crate::base::sync::{Condvar, Mutex, MutexGuard};
-use crate::db::lookup::{Found, Looked, Progress};
+use crate::db::lookup::{GetResult, SearchOutcome, KeySearch};
 use crate::file::table_reader::{BlockHandle, TableReader};
-use crate::version::view::View;
+use crate::version::read_state::ReadState;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 /// How long a woken future has to claim its result before the queue is considered blocked.
-const GRACE: Duration = Duration::from_millis(25);
+const GRACE_PERIOD: Duration = Duration::from_millis(25);
 
 /// Maximum number of times that the grace period doubles.
 const DOUBLINGS_MAX: u32 = 16;
@@ -42,26 +42,26 @@ pub(crate) struct DeferredGet {
     pub(super) fill_cache: bool,
     /// Contains only tables. The memtables have already been searched, and this get must not keep
     /// them alive after their flush.
-    pub(super) view: Arc<View>,
-    pub(super) progress: Progress,
+    pub(super) read_state: Arc<ReadState>,
+    pub(super) search: KeySearch,
     pub(super) reader: Arc<TableReader>,
     pub(super) handle: BlockHandle,
     pub(super) reads: Arc<LargeReads>,
 }
 
 impl DeferredGet {
-    fn read(&self) -> Found {
-        let mut progress = self.progress.clone();
+    fn read(&self) -> GetResult {
+        let mut search = self.search.clone();
         let (mut reader, mut handle) = (Arc::clone(&self.reader), self.handle);
         loop {
             let block = reader.block(handle, self.fill_cache)?;
-            match progress.take(&block, &self.view, &self.key)? {
-                Looked::Wants(next, at) => (reader, handle) = (next, at),
+            match search.resume(&block, &self.read_state, &self.key)? {
+                SearchOutcome::NeedsBlock(next, next_handle) => (reader, handle) = (next, next_handle),
                 // Copy a small value, so that it does not pin a large value in the same block.
-                Looked::Known(Some(value)) if value.len() < block.byte_length() / 4 => {
+                SearchOutcome::Done(Some(value)) if value.len() < block.byte_length() / 4 => {
                     return Ok(Some(PinnedSlice::from(value.to_vec())));
                 }
-                Looked::Known(found) => return Ok(found),
+                SearchOutcome::Done(found) => return Ok(found),
             }
         }
     }
@@ -73,7 +73,7 @@ enum Stage {
     Idle,
     Queued,
     Reading,
-    Ready(Vec<Found>),
+    Ready(Vec<GetResult>),
 }
 
 /// The deferred gets of one future.
@@ -110,7 +110,7 @@ pub(crate) struct LargeReads {
     process: Process,
 }
 
-fn bytes_of(results: &[Found]) -> usize {
+fn total_bytes(results: &[GetResult]) -> usize {
     results.iter().flatten().flatten().map(|value| value.len()).sum()
 }
 
@@ -143,14 +143,14 @@ impl LargeReads {
                 self.0.close();
             }
         }
-        let _even_after_a_panic = CloseOnExit(self);
+        let _close_on_exit = CloseOnExit(self);
         while let Some((id, gets)) = self.next_request() {
-            let is_wanted = || {
+            let is_needed = || {
                 let state = self.state.lock();
                 !state.is_closed && state.requests.contains_key(&id)
             };
             let read =
-                |get: &DeferredGet| if is_wanted() { get.read() } else { Err(Error::Closed) };
+                |get: &DeferredGet| if is_needed() { get.read() } else { Err(Error::Closed) };
             self.deliver(id, gets.iter().map(read).collect());
         }
     }
@@ -172,7 +172,7 @@ impl LargeReads {
                 request.stage = Stage::Reading;
                 return Some((id, Arc::clone(&request.gets)));
             }
-            let grace = GRACE * (1 << state.doublings);
+            let grace = GRACE_PERIOD * (1 << state.doublings);
             self.changed.wait_for(&mut state, grace);
             if state.unclaimed_bytes == unclaimed_bytes {
                 if has_probed {
@@ -186,13 +186,13 @@ impl LargeReads {
         None
     }
 
-    fn deliver(&self, id: u64, results: Vec<Found>) {
+    fn deliver(&self, id: u64, results: Vec<GetResult>) {
         let waker = {
             let state = &mut *self.state.lock();
             let Some(request) = state.requests.get_mut(&id) else { return };
-            let others = if state.unclaimed_bytes == 0 { 0 } else { state.doublings };
-            state.doublings = others.max(request.discard_count.min(DOUBLINGS_MAX));
-            state.unclaimed_bytes += bytes_of(&results);
+            let existing_doublings = if state.unclaimed_bytes == 0 { 0 } else { state.doublings };
+            state.doublings = existing_doublings.max(request.discard_count.min(DOUBLINGS_MAX));
+            state.unclaimed_bytes += total_bytes(&results);
             request.stage = Stage::Ready(results);
             request.waker.take()
         };
@@ -204,9 +204,9 @@ impl LargeReads {
     fn remove(&self, state: &mut State, id: u64) -> Option<Request> {
         let request = state.requests.remove(&id)?;
         if let Stage::Ready(results) = &request.stage
-            && bytes_of(results) > 0
+            && total_bytes(results) > 0
         {
-            state.unclaimed_bytes -= bytes_of(results);
+            state.unclaimed_bytes -= total_bytes(results);
             self.changed.notify_one();
         }
         Some(request)
@@ -264,7 +264,7 @@ impl Ticket {
 
     /// Returns one result for each get, in order. Must not be called again after it returns
     /// `Ready`.
-    pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<Vec<Found>> {
+    pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<Vec<GetResult>> {
         if let Err(error) = self.reads.process.check() {
             return Poll::Ready(vec![Err(error); self.get_count]);
         }

@@ -8,4 +8,4 @@ mod reactor;
 
 pub use get_future::{GetFuture, MultiGetFuture};
 
-pub(crate) use reactor::{ColdGet, Reactor};
+pub(crate) use reactor::{PendingGet, Reactor};

@@ -31,47 +31,47 @@
 
 use crate::base::error::Result;
 use crate::base::sync::{Condvar, Mutex};
-use crate::db::async_read::allowance::{Allowance, Share, UNCOUNTED_BYTES_MAX};
+use crate::db::async_read::allowance::{Allowance, Reservation, UNCOUNTED_BYTES_MAX};
 use crate::db::async_read::get_future::Promise;
 use crate::db::async_read::large_reads::{DeferredGet, LargeReads};
-use crate::db::lookup::{Looked, Progress};
+use crate::db::lookup::{SearchOutcome, KeySearch};
 use crate::db::snapshot::Snapshot;
 use crate::file::table_reader::{BlockHandle, TableReader};
 use crate::format::block::frame;
 use crate::io::doorbell::{DOORBELL_BYTES, Doorbell};
 use crate::io::{AlignedBuffer, Completion, Disk, Operation, Queue, Request};
-use crate::job::pool::{Pool, Urgency};
+use crate::job::pool::{Pool, Priority};
 use crate::mem::arena::ArenaPool;
 use crate::mem::generation::Generation;
-use crate::version::view::View;
+use crate::version::read_state::ReadState;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
 /// Maximum number of block reads in flight.
-const DEPTH: usize = 127;
+const QUEUE_DEPTH: usize = 127;
 
 /// The token of the doorbell read. Block reads use tokens below [`QUEUE_DEPTH`].
-const BELL: u64 = u64::MAX;
+const DOORBELL_TOKEN: u64 = u64::MAX;
 
 /// Medium-sized blocks that futures have not returned yet may use the memory limit divided by this.
 /// Large blocks have a separate budget of the same size.
-const RESULT_SHARE: u64 = 32;
+const RESULT_BUDGET_DIVISOR: u64 = 32;
 
 /// A get that is waiting for a block to be read from disk.
 #[derive(Debug)]
-pub(crate) struct ColdGet {
+pub(crate) struct PendingGet {
     pub(crate) key: Box<[u8]>,
     pub(crate) fill_cache: bool,
-    pub(crate) view: Arc<View>,
-    pub(crate) progress: Progress,
+    pub(crate) read_state: Arc<ReadState>,
+    pub(crate) search: KeySearch,
     pub(crate) reader: Arc<TableReader>,
     pub(crate) handle: BlockHandle,
     pub(crate) promise: Promise,
-    pub(crate) share: Option<Share>,
+    pub(crate) reservation: Option<Reservation>,
     pub(crate) _snapshot: Option<Snapshot>,
 }
 
-impl ColdGet {
+impl PendingGet {
     /// Returns the uncompressed size that the block in `completion` declares, or 0 if the table has
     /// no block large enough to count against the allowance. Errors are left for `resume` to
     /// report.
@@ -87,13 +87,13 @@ impl ColdGet {
 
     /// Continues the search with the block that was read. Returns the get if it needs another
     /// block, and otherwise fulfills its promise.
-    fn go_on(mut self, completion: Completion) -> Option<ColdGet> {
-        let block = self.reader.admit(self.handle, completion, self.fill_cache);
-        let looked = block.and_then(|block| self.progress.take(&block, &self.view, &self.key));
-        match looked {
-            Ok(Looked::Known(found)) => self.promise.keep(Ok(found), self.share),
-            Err(error) => self.promise.keep(Err(error), None),
-            Ok(Looked::Wants(reader, handle)) => {
+    fn resume(mut self, completion: Completion) -> Option<PendingGet> {
+        let block = self.reader.complete_read(self.handle, completion, self.fill_cache);
+        let outcome = block.and_then(|block| self.search.resume(&block, &self.read_state, &self.key));
+        match outcome {
+            Ok(SearchOutcome::Done(found)) => self.promise.fulfill(Ok(found), self.reservation),
+            Err(error) => self.promise.fulfill(Err(error), None),
+            Ok(SearchOutcome::NeedsBlock(reader, handle)) => {
                 (self.reader, self.handle) = (reader, handle);
                 return Some(self);
             }
@@ -107,17 +107,17 @@ struct Admission {
     allowance: Arc<Allowance>,
     large_reads: Arc<LargeReads>,
     /// An empty generation that replaces the memtables in the read states of deferred gets.
-    empty: Arc<Generation>,
+    empty_generation: Arc<Generation>,
     /// The last read state that was copied without its memtables, and that copy.
-    last_view: (Weak<View>, Weak<View>),
+    last_read_state: (Weak<ReadState>, Weak<ReadState>),
 }
 
 impl Admission {
     /// Returns the get if the reactor may hold a block of `bytes` for it, and otherwise defers it.
     #[inline]
-    fn admit(&mut self, mut get: ColdGet, bytes: usize) -> Option<ColdGet> {
+    fn admit(&mut self, mut get: PendingGet, bytes: usize) -> Option<PendingGet> {
         let is_large = get.reader.properties().is_large_block(bytes);
-        if !is_large && self.allowance.cover(&mut get.share, bytes) {
+        if !is_large && self.allowance.try_reserve(&mut get.reservation, bytes) {
             return Some(get);
         }
         self.defer(get);
@@ -125,22 +125,22 @@ impl Admission {
     }
 
     #[cold]
-    fn defer(&mut self, get: ColdGet) {
-        let ColdGet { key, fill_cache, view, progress, reader, handle, promise, .. } = get;
-        let is_last = self.last_view.0.as_ptr() == Arc::as_ptr(&view);
-        let tables = self.last_view.1.upgrade().filter(|_| is_last).unwrap_or_else(|| {
-            let (active, shapes) = (Arc::clone(&self.empty), view.shapes.clone());
-            Arc::new(View { active, frozen: Vec::new(), shapes })
+    fn defer(&mut self, get: PendingGet) {
+        let PendingGet { key, fill_cache, read_state, search, reader, handle, promise, .. } = get;
+        let is_last = self.last_read_state.0.as_ptr() == Arc::as_ptr(&read_state);
+        let tables = self.last_read_state.1.upgrade().filter(|_| is_last).unwrap_or_else(|| {
+            let (active, keyspace_versions) = (Arc::clone(&self.empty_generation), read_state.versions.clone());
+            Arc::new(ReadState { active, frozen: Vec::new(), versions: keyspace_versions })
         });
-        self.last_view = (Arc::downgrade(&view), Arc::downgrade(&tables));
-        let (view, reads) = (tables, Arc::clone(&self.large_reads));
-        promise.defer(DeferredGet { key, fill_cache, view, progress, reader, handle, reads });
+        self.last_read_state = (Arc::downgrade(&read_state), Arc::downgrade(&tables));
+        let (read_state, reads) = (tables, Arc::clone(&self.large_reads));
+        promise.defer(DeferredGet { key, fill_cache, read_state, search, reader, handle, reads });
     }
 }
 
 #[derive(Debug, Default)]
 struct Inbox {
-    arrivals: VecDeque<ColdGet>,
+    arrivals: VecDeque<PendingGet>,
     running: bool,
     /// Set once the thread for large reads is running.
     large_reads: Option<Arc<LargeReads>>,
@@ -155,15 +155,15 @@ struct Shared {
     inbox: Mutex<Inbox>,
     arrived: Condvar,
     /// Signalled when a get arrives. Created with the thread, and unset if no eventfd is available.
-    bell: OnceLock<Arc<Doorbell>>,
+    doorbell: OnceLock<Arc<Doorbell>>,
 }
 
 impl Shared {
     fn wake(&self, was_waiting: bool) {
         if was_waiting {
             self.arrived.notify_one();
-            if let Some(bell) = self.bell.get() {
-                bell.ring();
+            if let Some(doorbell) = self.doorbell.get() {
+                doorbell.ring();
             }
         }
     }
@@ -188,7 +188,7 @@ impl Reactor {
         disk: &Arc<dyn Disk>,
         pool: &Pool,
         memory_limit: u64,
-        get: ColdGet,
+        get: PendingGet,
     ) {
         let was_waiting = {
             let mut inbox = self.shared.inbox.lock();
@@ -199,7 +199,7 @@ impl Reactor {
                 && let Err(error) = self.start(&mut inbox, disk, pool, memory_limit)
             {
                 drop(inbox);
-                return get.promise.keep(Err(error), None);
+                return get.promise.fulfill(Err(error), None);
             }
             inbox.arrivals.push_back(get);
             std::mem::take(&mut inbox.waiting)
@@ -216,27 +216,27 @@ impl Reactor {
         pool: &Pool,
         memory_limit: u64,
     ) -> Result<()> {
-        let result_bytes = (memory_limit / RESULT_SHARE) as usize;
+        let result_bytes = (memory_limit / RESULT_BUDGET_DIVISOR) as usize;
         let large_reads = match &inbox.large_reads {
             Some(reads) => Arc::clone(reads),
             None => {
                 let reads = LargeReads::new(result_bytes);
-                let own = Arc::clone(&reads);
-                pool.start("treering-large", Urgency::Now, move || own.run())?;
+                let thread_reads = Arc::clone(&reads);
+                pool.start("treering-large", Priority::Normal, move || thread_reads.run())?;
                 Arc::clone(inbox.large_reads.insert(reads))
             }
         };
         let admission = Admission {
             allowance: Allowance::new(result_bytes),
             large_reads,
-            empty: Arc::new(Generation::new(0, ArenaPool::new(0, 0).take(0)?, &[])),
-            last_view: Default::default(),
+            empty_generation: Arc::new(Generation::new(0, ArenaPool::new(0, 0).take(0)?, &[])),
+            last_read_state: Default::default(),
         };
-        if let Ok(bell) = Doorbell::new() {
-            self.shared.bell.get_or_init(|| Arc::new(bell));
+        if let Ok(doorbell) = Doorbell::new() {
+            self.shared.doorbell.get_or_init(|| Arc::new(doorbell));
         }
         let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(disk));
-        pool.start("treering-read", Urgency::Now, move || run(&shared, &*disk, admission))?;
+        pool.start("treering-read", Priority::Normal, move || run(&shared, &*disk, admission))?;
         inbox.running = true;
         Ok(())
     }
@@ -254,11 +254,11 @@ impl Reactor {
 }
 
 /// Closes the inbox and fails the gets in it when the thread exits, including by panic.
-struct EndGuard<'a> {
+struct CloseInboxOnExit<'a> {
     shared: &'a Shared,
 }
 
-impl Drop for EndGuard<'_> {
+impl Drop for CloseInboxOnExit<'_> {
     fn drop(&mut self) {
         let arrivals = {
             let mut inbox = self.shared.inbox.lock();
@@ -272,61 +272,61 @@ impl Drop for EndGuard<'_> {
 
 /// Runs the reactor's main loop until it is closed.
 fn run(shared: &Shared, disk: &dyn Disk, admission: Admission) {
-    let _end = EndGuard { shared };
-    let ring = shared.bell.get().and_then(|_| disk.ring(DEPTH + 1));
-    let bell = if ring.is_some() { shared.bell.get().cloned() } else { None };
-    let queue = ring.unwrap_or_else(|| disk.queue(DEPTH));
-    let slots = (0..DEPTH).map(|_| None).collect();
-    let free = (0..DEPTH).collect();
-    let mut work = Work { queue, bell, bell_pushed: false, slots, free, admission };
-    let mut ready: VecDeque<ColdGet> = VecDeque::new();
-    while work.take_arrivals(shared, &mut ready) {
-        work.push_bell();
-        while let Some(slot) = work.free.pop() {
+    let _close_on_exit = CloseInboxOnExit { shared };
+    let ring = shared.doorbell.get().and_then(|_| disk.ring(QUEUE_DEPTH + 1));
+    let doorbell = if ring.is_some() { shared.doorbell.get().cloned() } else { None };
+    let queue = ring.unwrap_or_else(|| disk.queue(QUEUE_DEPTH));
+    let slots = (0..QUEUE_DEPTH).map(|_| None).collect();
+    let free_slots = (0..QUEUE_DEPTH).collect();
+    let mut in_flight = InFlightReads { queue, doorbell, doorbell_armed: false, slots, free_slots, admission };
+    let mut ready: VecDeque<PendingGet> = VecDeque::new();
+    while in_flight.take_arrivals(shared, &mut ready) {
+        in_flight.arm_doorbell();
+        while let Some(slot) = in_flight.free_slots.pop() {
             let Some(get) = ready.pop_front() else {
-                work.free.push(slot);
+                in_flight.free_slots.push(slot);
                 break;
             };
             let bytes = get.handle.bytes as usize;
-            match work.admission.admit(get, bytes) {
-                Some(get) => work.push(slot, get),
-                None => work.free.push(slot),
+            match in_flight.admission.admit(get, bytes) {
+                Some(get) => in_flight.push(slot, get),
+                None => in_flight.free_slots.push(slot),
             }
         }
-        work.take_completions(&mut ready);
+        in_flight.process_completions(&mut ready);
     }
 }
 
 /// The reactor thread's I/O queue and the gets that are in flight on it.
-struct Work {
+struct InFlightReads {
     queue: Box<dyn Queue>,
     /// `None` without io_uring, or after the doorbell read has failed. The read is in the queue
     /// while `doorbell_armed` is true.
-    bell: Option<Arc<Doorbell>>,
-    bell_pushed: bool,
-    slots: Vec<Option<ColdGet>>,
-    free: Vec<usize>,
+    doorbell: Option<Arc<Doorbell>>,
+    doorbell_armed: bool,
+    slots: Vec<Option<PendingGet>>,
+    free_slots: Vec<usize>,
     admission: Admission,
 }
 
-impl Work {
+impl InFlightReads {
     fn reads_in_flight(&self) -> usize {
-        DEPTH - self.free.len()
+        QUEUE_DEPTH - self.free_slots.len()
     }
 
     /// Moves the gets in the inbox to `ready`. If the reactor is idle and has no doorbell, first
     /// blocks until a get arrives. Returns false when the thread should exit.
-    fn take_arrivals(&self, shared: &Shared, ready: &mut VecDeque<ColdGet>) -> bool {
+    fn take_arrivals(&self, shared: &Shared, ready: &mut VecDeque<PendingGet>) -> bool {
         let mut inbox = shared.inbox.lock();
         let is_idle = ready.is_empty() && self.reads_in_flight() == 0;
-        while is_idle && self.bell.is_none() && inbox.arrivals.is_empty() && !inbox.closed {
+        while is_idle && self.doorbell.is_none() && inbox.arrivals.is_empty() && !inbox.closed {
             inbox.waiting = true;
             shared.arrived.wait(&mut inbox);
         }
         if inbox.closed {
-            let refused = std::mem::take(&mut inbox.arrivals);
+            let rejected = std::mem::take(&mut inbox.arrivals);
             drop(inbox);
-            drop(refused);
+            drop(rejected);
             ready.clear();
             return self.reads_in_flight() > 0;
         }
@@ -335,40 +335,40 @@ impl Work {
         true
     }
 
-    fn push_bell(&mut self) {
-        let Some(bell) = self.bell.as_ref().filter(|_| !self.bell_pushed) else { return };
-        self.bell_pushed = true;
+    fn arm_doorbell(&mut self) {
+        let Some(doorbell) = self.doorbell.as_ref().filter(|_| !self.doorbell_armed) else { return };
+        self.doorbell_armed = true;
         self.queue.push(Request {
-            token: BELL,
-            file: Arc::clone(bell) as Arc<_>,
+            token: DOORBELL_TOKEN,
+            file: Arc::clone(doorbell) as Arc<_>,
             operation: Operation::Read,
             offset: 0,
             buffer: AlignedBuffer::zeroed(DOORBELL_BYTES),
         });
     }
 
-    fn push(&mut self, slot: usize, get: ColdGet) {
-        self.queue.push(get.reader.request(get.handle, slot as u64));
+    fn push(&mut self, slot: usize, get: PendingGet) {
+        self.queue.push(get.reader.read_request(get.handle, slot as u64));
         self.slots[slot] = Some(get);
     }
 
     /// Waits for one completion, then processes all that are available. Gets that need another
     /// block are appended to `ready`.
-    fn take_completions(&mut self, ready: &mut VecDeque<ColdGet>) {
+    fn process_completions(&mut self, ready: &mut VecDeque<PendingGet>) {
         loop {
             let Some(completion) = self.queue.wait() else { return };
-            if completion.token == BELL {
-                self.bell_pushed = false;
+            if completion.token == DOORBELL_TOKEN {
+                self.doorbell_armed = false;
                 if completion.result.is_err() {
-                    self.bell = None;
+                    self.doorbell = None;
                 }
             } else {
                 let slot = completion.token as usize;
-                self.free.push(slot);
+                self.free_slots.push(slot);
                 let get = self.slots[slot].take().expect("completion for a slot with no get in flight");
                 let bytes = get.declared_bytes(&completion);
                 let get = self.admission.admit(get, bytes);
-                ready.extend(get.and_then(|get| get.go_on(completion)));
+                ready.extend(get.and_then(|get| get.resume(completion)));
             }
             if self.queue.ready() == 0 {
                 return;
@@ -377,12 +377,12 @@ impl Work {
     }
 }
 
-impl Drop for Work {
+impl Drop for InFlightReads {
     fn drop(&mut self) {
         // Dropping the queue waits for all reads in flight, including the doorbell read, so
         // complete that read first.
-        if let Some(bell) = self.bell.as_ref().filter(|_| self.bell_pushed) {
-            bell.ring();
+        if let Some(doorbell) = self.doorbell.as_ref().filter(|_| self.doorbell_armed) {
+            doorbell.ring();
         }
     }
 }

@@ -35,15 +35,15 @@ use crate::base::options::MEMTABLE_COUNT_MAX;
 use crate::base::planted::{Bug, planted};
 use crate::base::range_deletes::RangeDelete;
 use crate::base::sync::MutexGuard;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::format::edit::{TimeMark, VersionEdit};
 use crate::format::table_info::TableInfo;
 use crate::version::set::VersionSet;
-use crate::version::view::View;
+use crate::version::read_state::ReadState;
 use std::time::Duration;
 
 /// The expiry interval is the shortest TTL divided by this.
-const INTERVALS: u32 = 32;
+const INTERVALS_PER_TTL: u32 = 32;
 
 /// Lower bound of the expiry interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(500);
@@ -52,21 +52,21 @@ const INTERVAL_MIN: Duration = Duration::from_millis(500);
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
 /// The work for one run of expiry.
-struct Due {
+struct ExpiryPlan {
     edit: VersionEdit,
     /// The earliest expiry cutoff of any keyspace, in milliseconds since the Unix epoch. Of the
     /// marks before this time, only the newest is still needed.
-    oldest_needed: u64,
+    oldest_needed_millis: u64,
     /// The highest sequence number that has expired in any keyspace.
     expired: SequenceNumber,
 }
 
 fn interval(versions: &VersionSet) -> Option<Duration> {
     let shortest = versions.keyspaces().iter().filter_map(|k| k.record.options.ttl).min()?;
-    Some((shortest / INTERVALS).clamp(INTERVAL_MIN, INTERVAL_MAX))
+    Some((shortest / INTERVALS_PER_TTL).clamp(INTERVAL_MIN, INTERVAL_MAX))
 }
 
-impl Engine {
+impl DbInner {
     /// Returns how often expiry runs, or `None` if no keyspace has a TTL.
     pub(crate) fn expiry_interval(&self) -> Option<Duration> {
         interval(&self.versions.lock())
@@ -76,71 +76,71 @@ impl Engine {
     /// froze a memtable. Does nothing if the interval has not elapsed or another thread is running
     /// expiry.
     pub(crate) fn expire(&self) -> Result<bool> {
-        let Some(mut last) = self.expiry.last.try_lock() else { return Ok(false) };
+        let Some(mut last_run) = self.expiry.last_run.try_lock() else { return Ok(false) };
         if self.check_writable().is_err() {
             return Ok(false);
         }
         let Some(interval) = self.expiry_interval() else { return Ok(false) };
         let now = self.environment.clock.now();
-        if last.is_some_and(|last| now < last + interval) {
+        if last_run.is_some_and(|last_run| now < last_run + interval) {
             return Ok(false);
         }
-        *last = Some(now);
+        *last_run = Some(now);
         // This takes the commit lock, so it must be called before `versions` is locked.
-        let flushed = self.flushed();
-        let due = self.due(&self.versions.lock(), flushed);
-        let expires = !due.edit.range_deletes.is_empty();
-        let frozen = self.freeze_expired(due.expired)?;
-        if due.edit.time_marks.is_empty() && due.edit.range_deletes.is_empty() {
+        let flushed = self.flushed_sequence();
+        let plan = self.plan_expiry(&self.versions.lock(), flushed);
+        let expires = !plan.edit.range_deletes.is_empty();
+        let frozen = self.freeze_expired(plan.expired)?;
+        if plan.edit.time_marks.is_empty() && plan.edit.range_deletes.is_empty() {
             return Ok(frozen);
         }
-        self.install_due(due.edit)?;
-        self.versions.lock().forget_time_marks_before(due.oldest_needed);
+        self.install_expiry(plan.edit)?;
+        self.versions.lock().discard_time_marks_before(plan.oldest_needed_millis);
         Ok(frozen || expires)
     }
 
     /// Installs an expiry edit. If a range tombstone has a sequence number above the last commit's,
     /// consumes that number, so that all readers see the tombstone and no commit is assigned the
     /// same number.
-    fn install_due(&self, edit: VersionEdit) -> Result<()> {
-        let show = |view: &View, shapes| View { shapes, ..view.clone() };
+    fn install_expiry(&self, edit: VersionEdit) -> Result<()> {
+        let publish = |read_state: &ReadState, keyspace_versions| ReadState { versions: keyspace_versions, ..read_state.clone() };
         let last = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
         let commit = self.commit.lock();
-        let Some(taken) = last.filter(|&last| last > commit.sequence) else {
+        let Some(sequence) = last.filter(|&last| last > commit.sequence) else {
             drop(commit);
-            return self.install(&edit, show);
+            return self.install(&edit, publish);
         };
         // The tombstone only reaches this sequence number if all earlier entries are in tables.
-        self.install_taking(taken, commit, self.versions.lock(), edit)
+        self.install_with_sequence(sequence, commit, self.versions.lock(), edit)
     }
 
     /// Suspends expiry until the returned guard is dropped. Must be called before taking any other
     /// lock.
     pub(crate) fn pause_expiry(&self) -> MutexGuard<'_, Option<Duration>> {
-        self.expiry.last.lock()
+        self.expiry.last_run.lock()
     }
 
     /// Returns the time in milliseconds since the Unix epoch. Unlike the wall clock, this clock
     /// never goes backwards or stops.
-    pub(crate) fn time(&self, versions: &VersionSet) -> u64 {
+    pub(crate) fn expiry_time_millis(&self, versions: &VersionSet) -> u64 {
         let (wall, now) =
             (self.environment.clock.wall().as_millis() as u64, self.environment.clock.now());
-        let mut time = self.expiry.time.lock();
-        let before = match *time {
-            Some((millis, at)) => millis + now.saturating_sub(at).as_millis() as u64,
+        let mut time = self.expiry.clock_reference.lock();
+        let lower_bound = match *time {
+            Some((millis, sampled_at)) => millis + now.saturating_sub(sampled_at).as_millis() as u64,
             None => versions.last_time_mark().map_or(0, |mark| mark.millis),
         };
-        let millis = wall.max(before);
+        let millis = wall.max(lower_bound);
         // While the wall clock is behind, keep the old reference point. Resetting it would lose a
         // fraction of a millisecond on every call.
-        if time.is_none() || wall >= before {
+        if time.is_none() || wall >= lower_bound {
             *time = Some((millis, now));
         }
         millis
     }
 
     /// Returns the sequence number up to which all entries have been flushed to tables.
-    fn flushed(&self) -> SequenceNumber {
+    fn flushed_sequence(&self) -> SequenceNumber {
         let commit = self.commit.lock();
         let active = if commit.active.is_empty() { commit.sequence } else { commit.active_since };
         let state = self.schedule.state.lock();
@@ -152,17 +152,17 @@ impl Engine {
     fn freeze_expired(&self, expired: SequenceNumber) -> Result<bool> {
         let mut commit = self.commit.lock();
         let holds_expired = !commit.active.is_empty() && commit.active_since < expired;
-        let has_place = (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1;
-        if holds_expired && has_place {
+        let can_freeze = (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1;
+        if holds_expired && can_freeze {
             self.freeze(&mut commit, 0, 0)?;
         }
-        Ok(holds_expired && has_place)
+        Ok(holds_expired && can_freeze)
     }
 
     /// Returns an edit with a time mark for all writes so far. The edit is empty if no keyspace has
     /// a TTL or there are no new writes. Closing the database also writes a mark, because the time
     /// of those writes cannot be determined later.
-    pub(crate) fn time_note(&self, versions: &VersionSet) -> VersionEdit {
+    pub(crate) fn time_mark_edit(&self, versions: &VersionSet) -> VersionEdit {
         let mut edit = VersionEdit::default();
         if interval(versions).is_none() {
             return edit;
@@ -170,7 +170,7 @@ impl Engine {
         // Read the sequence number first, so that every write that the mark covers precedes its
         // time.
         let visible = self.current.visible();
-        let (millis, last) = (self.time(versions), versions.last_time_mark());
+        let (millis, last) = (self.expiry_time_millis(versions), versions.last_time_mark());
         // Move a second mark within the same millisecond to the next millisecond. Omitting it could
         // leave the latest writes without a mark until the next open.
         let millis = last.map_or(millis, |mark| millis.max(mark.millis + 1));
@@ -183,33 +183,33 @@ impl Engine {
 
     /// Computes the time mark and the range tombstones to write now. Entries above the sequence
     /// number `flushed` may still be in memtables, so the tombstones do not cover them.
-    fn due(&self, versions: &VersionSet, flushed: SequenceNumber) -> Due {
-        let mut edit = self.time_note(versions);
-        let time = self.time(versions);
-        let (mut oldest_needed, mut expired) = (time, 0);
+    fn plan_expiry(&self, versions: &VersionSet, flushed: SequenceNumber) -> ExpiryPlan {
+        let mut edit = self.time_mark_edit(versions);
+        let time = self.expiry_time_millis(versions);
+        let (mut oldest_needed_millis, mut expired) = (time, 0);
         for keyspace in versions.keyspaces() {
             let Some(ttl) = keyspace.record.options.ttl else { continue };
             let millis = time.saturating_sub(ttl.as_millis() as u64);
-            oldest_needed = oldest_needed.min(millis);
-            let far = planted(Bug::ExpiryTooFar);
+            oldest_needed_millis = oldest_needed_millis.min(millis);
+            let far = planted(Bug::TtlExpiresEarly);
             let sequence = versions.written_before(if far { time } else { millis });
             expired = expired.max(sequence);
             let sequence = sequence.min(flushed);
-            let (shape, ranges) = (&keyspace.shape, keyspace.shape.ranges());
+            let (version, ranges) = (&keyspace.version, keyspace.version.ranges());
             let is_hidden = |info: &TableInfo| {
-                let newer = || ranges.all_newer(&info.smallest, &info.largest, sequence);
+                let newer = || ranges.fully_covered_since(&info.smallest, &info.largest, sequence);
                 !ranges.is_empty() && newer().is_some()
             };
             // Do not rely on `TableInfo::applied` here. It does not account for a tombstone that is
             // added now with an older sequence number.
-            let mut tables = shape.levels().iter().flat_map(|level| level.tables());
+            let mut tables = version.levels().iter().flat_map(|level| level.tables());
             let is_needed = tables
                 .any(|table| table.info().sequence_min <= sequence && !is_hidden(table.info()));
             if sequence > 0 && is_needed {
                 // A range tombstone hides only entries below its own sequence number. Add 1 to
                 // include the entry at the mark.
-                let after = sequence + 1;
-                let range = RangeDelete { start: vec![0], end: Vec::new(), sequence: after };
+                let tombstone_sequence = sequence + 1;
+                let range = RangeDelete { start: vec![0], end: Vec::new(), sequence: tombstone_sequence };
                 edit.range_deletes.push((keyspace.record.id, range));
             }
         }
@@ -221,6 +221,6 @@ impl Engine {
             range.sequence > expires_from
         });
         edit.expired = edit.range_deletes.iter().map(|(id, range)| (*id, range.sequence)).collect();
-        Due { edit, oldest_needed, expired }
+        ExpiryPlan { edit, oldest_needed_millis, expired }
     }
 }

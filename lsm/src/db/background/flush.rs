@@ -9,18 +9,18 @@ use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::observability::{FlushBegun, Timed, span};
-use crate::db::state::{Commit, Engine, Frozen, LOOK_AGAIN, State};
-use crate::format::edit::{LogMark, VersionEdit};
-use crate::job::counters::LevelWork;
-use crate::job::flush::{Flushed, flush};
-use crate::version::view::View;
+use crate::db::state::{CommitState, DbInner, FrozenGeneration, RECHECK_INTERVAL, ScheduleState};
+use crate::format::edit::{WalPosition, VersionEdit};
+use crate::job::counters::JobStats;
+use crate::job::flush::{FlushResult, flush};
+use crate::version::read_state::ReadState;
 use std::sync::Arc;
 
 /// After this many consecutive flush failures, a stalled writer gets the error instead of
 /// continuing to wait.
 pub(super) const FLUSH_FAILURES_MAX: u32 = 6;
 
-impl Engine {
+impl DbInner {
     /// Waits until another generation can be frozen, or until the database stops accepting writes.
     /// Releases the commit lock while it waits.
     ///
@@ -29,8 +29,8 @@ impl Engine {
     /// broken device.
     pub(crate) fn wait_for_flush<'a>(
         &'a self,
-        mut commit: MutexGuard<'a, Commit>,
-    ) -> Result<MutexGuard<'a, Commit>> {
+        mut commit: MutexGuard<'a, CommitState>,
+    ) -> Result<MutexGuard<'a, CommitState>> {
         if self.is_manual() {
             drop(commit);
             self.flush_step()?;
@@ -39,7 +39,7 @@ impl Engine {
         let mut state = self.schedule.state.lock();
         // The closure drops the state lock before the commit lock is reacquired, as the lock order
         // requires.
-        let gave_up = MutexGuard::unlocked(&mut commit, move || {
+        let flush_error = MutexGuard::unlocked(&mut commit, move || {
             // Test the condition itself instead of waiting for the count to change. Its last change
             // may have happened since the caller checked it.
             while state.frozen_count() as u64 >= MEMTABLE_COUNT_MAX - 1
@@ -49,11 +49,11 @@ impl Engine {
                 if state.flush_failures >= FLUSH_FAILURES_MAX {
                     return state.flush_error.clone();
                 }
-                self.schedule.done.wait_for(&mut state, LOOK_AGAIN);
+                self.schedule.done.wait_for(&mut state, RECHECK_INTERVAL);
             }
             None
         });
-        gave_up.map_or(Ok(commit), Err)
+        flush_error.map_or(Ok(commit), Err)
     }
 
     /// Flushes the oldest frozen generation. Returns false if no generation is frozen or another
@@ -78,11 +78,11 @@ impl Engine {
         let _span = span!("flush", generation = generation, bytes = bytes);
         self.events.raise(|| FlushBegun { generation, bytes }.into());
         let result = self.flush_generation(&frozen);
-        let took = self.environment.clock.now() - started;
+        let elapsed = self.environment.clock.now() - started;
         // Record the error before taking the lock. Waiters check the health under that lock, and
         // would otherwise miss a full disk and keep sleeping.
         if let Err(error) = &result {
-            self.note_job_error(error);
+            self.record_job_error(error);
         }
         {
             let mut state = self.schedule.state.lock();
@@ -91,9 +91,9 @@ impl Engine {
             match &result {
                 Ok(_) => {
                     state.frozen.pop_front();
-                    self.pacer.flushed(
+                    self.write_controller.record_flush(
                         frozen.generation.data_bytes(),
-                        took,
+                        elapsed,
                         state.frozen.len() as u64,
                     );
                     state.flush_error = None;
@@ -107,22 +107,22 @@ impl Engine {
                 }
             }
         }
-        self.note_time(Timed::Flush, took);
-        self.tell_flush(&frozen, &result, took);
+        self.record_duration(Timed::Flush, elapsed);
+        self.notify_flush_ended(&frozen, &result, elapsed);
         self.schedule.done.notify_all();
         self.schedule.work.notify_all();
-        self.events.tell();
+        self.events.dispatch_pending();
         result.map(|_| true)
     }
 
     /// Writes a generation to L0 tables, installs them, and releases its part of the WAL.
-    fn flush_generation(&self, frozen: &Frozen) -> Result<VersionEdit> {
+    fn flush_generation(&self, frozen: &FrozenGeneration) -> Result<VersionEdit> {
         let keyspaces: Vec<_> = {
             let versions = self.versions.lock();
             versions.keyspaces().to_vec()
         };
         let mut edit = VersionEdit::default();
-        let mut done: Vec<(KeyspaceId, LevelWork)> = Vec::new();
+        let mut work_done: Vec<(KeyspaceId, JobStats)> = Vec::new();
         for (id, memtable) in
             frozen.generation.memtables().filter(|(_, memtable)| !memtable.is_empty())
         {
@@ -132,42 +132,42 @@ impl Engine {
             if keyspace.is_dropped {
                 continue;
             }
-            let (options, shape) = (&keyspace.record.options, &keyspace.shape);
+            let (options, version) = (&keyspace.record.options, &keyspace.version);
             let snapshots = self.snapshots.list();
-            let flushed = flush(&self.jobs, id, options, shape, memtable, snapshots);
-            let Flushed { tables, range_deletes, mut work } =
-                flushed.inspect_err(|_| self.remove_tables(&edit))?;
+            let flushed = flush(&self.jobs, id, options, version, memtable, snapshots);
+            let FlushResult { tables, range_deletes, mut work } =
+                flushed.inspect_err(|_| self.remove_new_tables(&edit))?;
             work.time = clock.now() - started;
             work.cpu = clock.thread_cpu().saturating_sub(cpu_before);
             edit.added.extend(tables.into_iter().map(|info| (id, 0, info)));
             edit.range_deletes.extend(range_deletes.into_iter().map(|range| (id, range)));
-            done.push((id, work));
+            work_done.push((id, work));
         }
         edit.last_sequence = Some(self.current.visible());
-        let changes = match &self.changes {
+        let changes = match &self.change_log {
             Some(changes) => {
                 let written = changes.write(frozen.generation.number());
-                written.inspect_err(|_| self.remove_tables(&edit))?
+                written.inspect_err(|_| self.remove_new_tables(&edit))?
             }
             None => None,
         };
-        let kept = changes.map(|(_, kept)| kept.last);
-        edit.changes = kept.or_else(|| self.unfollowed(&self.versions.lock()));
-        let late = planted(Bug::LogStartsTooLate);
+        let logged = changes.map(|(_, logged)| logged.last);
+        edit.changes = logged.or_else(|| self.disabled_change_log_sequence(&self.versions.lock()));
+        let late = planted(Bug::WalStartsTooLate);
         let lsn = if late { self.wal.appended_lsn() } else { frozen.lsn };
-        edit.log = Some(LogMark { epoch: self.epoch, lsn });
-        edit.promised = Some(self.wal.durable_lsn());
+        edit.wal_start = Some(WalPosition { epoch: self.epoch, lsn });
+        edit.durable_lsn = Some(self.wal.durable_lsn());
         edit.next_file = Some(self.jobs.next_file.load(Ordering::Relaxed));
-        self.install(&edit, |view, shapes| {
-            let gone = frozen.generation.number();
-            let frozen = view.frozen.iter().filter(|generation| generation.number() != gone);
-            View { active: Arc::clone(&view.active), frozen: frozen.cloned().collect(), shapes }
+        self.install(&edit, |read_state, keyspace_versions| {
+            let flushed_number = frozen.generation.number();
+            let frozen = read_state.frozen.iter().filter(|generation| generation.number() != flushed_number);
+            ReadState { active: Arc::clone(&read_state.active), frozen: frozen.cloned().collect(), versions: keyspace_versions }
         })?;
-        for (id, work) in &done {
+        for (id, work) in &work_done {
             self.counters.add(*id, 0, work);
         }
-        if let Some(log) = &self.changes {
-            log.written(frozen.generation.number(), changes);
+        if let Some(log) = &self.change_log {
+            log.finish_flush(frozen.generation.number(), changes);
         }
         self.wal.release(frozen.lsn);
         Ok(edit)
@@ -199,7 +199,7 @@ impl Engine {
     /// Waits until every frozen generation with a number below `target` has been flushed.
     pub(crate) fn wait_until_flushed(&self, target: u64) -> Result<()> {
         let flushed =
-            |state: &State| state.frozen.iter().all(|frozen| frozen.generation.number() >= target);
+            |state: &ScheduleState| state.frozen.iter().all(|frozen| frozen.generation.number() >= target);
         if self.is_manual() {
             while !flushed(&self.schedule.state.lock()) {
                 if !self.flush_step()? {
@@ -208,7 +208,7 @@ impl Engine {
             }
             return Ok(());
         }
-        let _hurry = self.jobs.headroom.hurry();
+        let _bypass = self.jobs.cpu_throttle.bypass();
         let mut state = self.schedule.state.lock();
         while !flushed(&state) {
             if state.closing {
@@ -218,7 +218,7 @@ impl Engine {
             if let Some(error) = &state.flush_error {
                 return Err(error.clone());
             }
-            self.schedule.done.wait_for(&mut state, LOOK_AGAIN);
+            self.schedule.done.wait_for(&mut state, RECHECK_INTERVAL);
         }
         Ok(())
     }

@@ -2,12 +2,12 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::key::KeyspaceId;
-use crate::db::background::threads::RETRY_PAUSE;
+use crate::db::background::threads::RETRY_DELAY;
 use crate::db::observability::CompactionReason;
-use crate::db::state::{Engine, Exclusive, State};
+use crate::db::state::{DbInner, ExclusiveCompactionGuard, ScheduleState};
 use crate::job::pick;
 
-impl Engine {
+impl DbInner {
     /// Waits until no compaction is pending or running, including those that normally run only when
     /// the database is idle.
     pub(crate) fn wait_for_compactions(&self) -> Result<()> {
@@ -23,9 +23,9 @@ impl Engine {
         loop {
             let due = {
                 let versions = self.versions.lock();
-                let now = self.circumstances(&versions, &mut self.schedule.state.lock());
+                let context_for = self.pick_context(&versions, &mut self.schedule.state.lock());
                 versions.keyspaces().iter().any(|keyspace| {
-                    pick::is_due(&keyspace.shape, &keyspace.record.options, now(keyspace))
+                    pick::needs_compaction(&keyspace.version, &keyspace.record.options, context_for(keyspace))
                 })
             };
             self.check_writable()?;
@@ -48,7 +48,7 @@ impl Engine {
                 state.events += 1;
                 self.schedule.work.notify_all();
             }
-            self.schedule.done.wait_for(&mut state, RETRY_PAUSE);
+            self.schedule.done.wait_for(&mut state, RETRY_DELAY);
         }
     }
 
@@ -61,27 +61,27 @@ impl Engine {
         self.flush_all()?;
         let exclusive = self.begin_exclusive()?;
         let result = self.compact_exclusively(keyspace, range);
-        self.bury_tables();
+        self.delete_obsolete_tables();
         drop(exclusive);
-        self.events.tell();
+        self.events.dispatch_pending();
         result
     }
 
-    fn begin_exclusive(&self) -> Result<Exclusive<'_>> {
+    fn begin_exclusive(&self) -> Result<ExclusiveCompactionGuard<'_>> {
         let mut state = self.schedule.state.lock();
         // Stop waiting on close or poisoning: the jobs of a poisoned database may never finish.
-        let hopeless = |state: &State| state.closing || self.health.is_poisoned();
+        let should_abort = |state: &ScheduleState| state.closing || self.health.is_poisoned();
         // Wait for any other manual compaction, then for the running automatic compactions.
-        while state.exclusive > 0 && !hopeless(&state) {
+        while state.exclusive > 0 && !should_abort(&state) {
             self.schedule.done.wait(&mut state);
         }
         state.exclusive += 1;
-        while state.compacting > 0 && !hopeless(&state) {
+        while state.compacting > 0 && !should_abort(&state) {
             self.schedule.done.wait(&mut state);
         }
         let closing = state.closing;
         drop(state);
-        let exclusive = Exclusive { schedule: &self.schedule };
+        let exclusive = ExclusiveCompactionGuard { schedule: &self.schedule };
         if closing { Err(Error::Closed) } else { self.check_writable().map(|()| exclusive) }
     }
 
@@ -94,9 +94,9 @@ impl Engine {
             let versions = self.versions.lock();
             let Some(state) = versions.live(keyspace) else {
                 drop(versions);
-                return Err(self.dropped(keyspace));
+                return Err(self.keyspace_dropped_error(keyspace));
             };
-            let plan = pick::whole_range(keyspace, &state.shape, &state.record.options, range);
+            let plan = pick::pick_range(keyspace, &state.version, &state.record.options, range);
             let Some(plan) = plan else { return Ok(()) };
             // Reserve under the `versions` lock, because code that adds tables checks the
             // reservations under that lock.
@@ -104,6 +104,6 @@ impl Engine {
             plan
         };
         self.run_plan(&plan, CompactionReason::Manual)
-            .inspect_err(|error| self.note_job_error(error))
+            .inspect_err(|error| self.record_job_error(error))
     }
 }

@@ -12,20 +12,20 @@
 use crate::base::error::{Error, Result};
 use crate::base::options::Options;
 use crate::base::sync::atomic::Ordering;
-use crate::db::state::Engine;
-use crate::job::pool::Urgency;
-use crate::job::readers;
+use crate::db::state::DbInner;
+use crate::job::pool::Priority;
+use crate::job::read_activity;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Initial delay before retrying a failed job. It doubles up to [`RETRY_DELAY_MAX`].
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Maximum delay between retries of a failed job, and between free space checks on a full disk.
-pub(crate) const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
+pub(crate) const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// How often an idle database checks for obsolete tables to delete.
-const BURIAL_INTERVAL: Duration = Duration::from_secs(10);
+const OBSOLETE_TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns the number of cores available to the process, considering CPU affinity and cgroup quota.
 pub(crate) fn core_count() -> usize {
@@ -41,43 +41,43 @@ pub(crate) fn job_count(options: &Options) -> usize {
 /// Poisons the database if its thread panics. The thread's job will never finish, so callers must
 /// not keep waiting for it.
 struct PanicGuard<'a> {
-    engine: &'a Engine,
+    db: &'a DbInner,
 }
 
 impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let source = Arc::new(std::io::Error::other("a background thread panicked"));
-            let path = self.engine.directory.clone();
-            let _told_by_health =
-                self.engine.fail(Error::Io { operation: "background work", path, source });
+            let path = self.db.directory.clone();
+            let _recorded_in_health =
+                self.db.record_failure(Error::Io { operation: "background work", path, source });
         }
     }
 }
 
-impl Engine {
+impl DbInner {
     /// Starts the event, flush, compaction and WAL threads.
     pub(crate) fn start_threads(self: &Arc<Self>) -> Result<()> {
         self.events.start()?;
         let jobs = job_count(&self.options);
-        let engine = Arc::clone(self);
-        self.pool.start("treering-flush", Urgency::Soon, move || engine.run(Engine::flush_step))?;
+        let db = Arc::clone(self);
+        self.pool.start("treering-flush", Priority::Low, move || db.run_worker(DbInner::flush_step))?;
         for index in 1..jobs.max(2) {
-            let engine = Arc::clone(self);
-            self.pool.start(&format!("treering-compact-{index}"), Urgency::Later, move || {
-                engine.run(Engine::compaction_step)
+            let db = Arc::clone(self);
+            self.pool.start(&format!("treering-compact-{index}"), Priority::Lowest, move || {
+                db.run_worker(DbInner::compaction_step)
             })?;
         }
-        let engine = Arc::clone(self);
-        self.pool.start("treering-wal", Urgency::Now, move || engine.run_drain())
+        let db = Arc::clone(self);
+        self.pool.start("treering-wal", Priority::Normal, move || db.run_drain())
     }
 
     /// Runs the main loop of a flush or compaction thread.
-    fn run(self: Arc<Self>, step: fn(&Engine) -> Result<bool>) {
-        let _guard = PanicGuard { engine: &self };
-        let mut pause = RETRY_PAUSE;
+    fn run_worker(self: Arc<Self>, step: fn(&DbInner) -> Result<bool>) {
+        let _guard = PanicGuard { db: &self };
+        let mut retry_delay = RETRY_DELAY;
         loop {
-            let seen = {
+            let events_seen = {
                 let state = self.schedule.state.lock();
                 if state.closing {
                     return;
@@ -88,24 +88,24 @@ impl Engine {
             let worked = step(&self);
             let mut state = self.schedule.state.lock();
             match worked {
-                Ok(true) => pause = RETRY_PAUSE,
+                Ok(true) => retry_delay = RETRY_DELAY,
                 Ok(false) => {
-                    pause = RETRY_PAUSE;
-                    if self.health.is_full() {
-                        self.schedule.work.wait_for(&mut state, RETRY_PAUSE_MAX / 4);
+                    retry_delay = RETRY_DELAY;
+                    if self.health.is_disk_full() {
+                        self.schedule.work.wait_for(&mut state, RETRY_DELAY_MAX / 4);
                         drop(state);
-                        if self.health.is_full() && self.try_resume() {
+                        if self.health.is_disk_full() && self.try_resume() {
                             self.schedule.wake();
                         }
                         continue;
                     }
-                    if state.events == seen && !state.closing && !self.health.is_full() {
+                    if state.events == events_seen && !state.closing && !self.health.is_disk_full() {
                         // Use a timeout, because two things send no notification: the last reader
                         // releasing an obsolete table, and new reads that make a postponed L0
                         // compaction urgent.
-                        let interval = expiry.map_or(BURIAL_INTERVAL, |it| it.min(BURIAL_INTERVAL));
-                        let interval = match state.is_level0_left {
-                            true => interval.min(readers::INTERVAL),
+                        let interval = expiry.map_or(OBSOLETE_TABLE_CHECK_INTERVAL, |expiry_interval| expiry_interval.min(OBSOLETE_TABLE_CHECK_INTERVAL));
+                        let interval = match state.is_level0_postponed {
+                            true => interval.min(read_activity::INTERVAL),
                             false => interval,
                         };
                         self.schedule.work.wait_for(&mut state, interval);
@@ -115,11 +115,11 @@ impl Engine {
                     // The step has already recorded the error. Back off before retrying. A
                     // notification on `work`, such as the one from closing, ends the wait early.
                     if !state.closing {
-                        self.schedule.work.wait_for(&mut state, pause);
+                        self.schedule.work.wait_for(&mut state, retry_delay);
                     }
-                    pause = (pause * 2).min(RETRY_PAUSE_MAX);
+                    retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
                     drop(state);
-                    if self.health.is_full() && self.try_resume() {
+                    if self.health.is_disk_full() && self.try_resume() {
                         self.schedule.wake();
                     }
                 }
@@ -129,23 +129,23 @@ impl Engine {
 
     /// Runs the main loop of the thread that drains the WAL ring buffer to the segment files.
     fn run_drain(self: Arc<Self>) {
-        let _guard = PanicGuard { engine: &self };
+        let _guard = PanicGuard { db: &self };
         loop {
             {
                 let mut closing = self.schedule.drain.lock();
-                while !*closing && !self.schedule.drain_asked.load(Ordering::Acquire) {
+                while !*closing && !self.schedule.drain_requested.load(Ordering::Acquire) {
                     self.schedule.drain_work.wait(&mut closing);
                 }
                 if *closing {
                     return;
                 }
             }
-            self.schedule.drain_asked.store(false, Ordering::Release);
+            self.schedule.drain_requested.store(false, Ordering::Release);
             if let Err(error) = self.wal.drain() {
                 // Writers get the error from the health state. If the database is closing, this
                 // thread exits on its next iteration.
-                self.fail(error);
-                self.environment.clock.sleep(RETRY_PAUSE);
+                self.record_failure(error);
+                self.environment.clock.sleep(RETRY_DELAY);
             }
         }
     }
@@ -155,10 +155,10 @@ impl Engine {
     #[cold]
     pub(crate) fn request_drain(&self) -> Result<()> {
         if self.is_manual() {
-            return self.wal.drain().map_err(|error| self.fail(error));
+            return self.wal.drain().map_err(|error| self.record_failure(error));
         }
-        if !self.schedule.drain_asked.swap(true, Ordering::AcqRel) {
-            let _ordered = self.schedule.drain.lock();
+        if !self.schedule.drain_requested.swap(true, Ordering::AcqRel) {
+            let _guard = self.schedule.drain.lock();
             self.schedule.drain_work.notify_one();
         }
         Ok(())
@@ -168,13 +168,13 @@ impl Engine {
     /// that order of priority. Returns false if there was nothing to do.
     pub(crate) fn step(&self) -> Result<bool> {
         self.check_process()?;
-        if self.health.is_full() {
+        if self.health.is_disk_full() {
             self.try_resume();
         }
         if self.flush_step()? {
             return Ok(true);
         }
-        if self.wal.wants_drain() {
+        if self.wal.needs_drain() {
             self.request_drain()?;
             return Ok(true);
         }

@@ -17,18 +17,18 @@ use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
 use crate::base::planted::{Bug, planted};
 use crate::db::observability::span;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::file::manifest::ManifestWriter;
 use crate::file::name;
 use crate::format::edit::VersionEdit;
 use crate::io::{Disk, OpenMode};
 use crate::job::output::remove_all;
-use crate::version::view::Shapes;
+use crate::version::read_state::Versions;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-impl Engine {
+impl DbInner {
     /// Implements [`Db::checkpoint`](crate::Db::checkpoint).
     pub(crate) fn checkpoint(&self, directory: &Path) -> Result<SequenceNumber> {
         let _span = span!("checkpoint", directory = %directory.display());
@@ -41,30 +41,30 @@ impl Engine {
         if !planted(Bug::CheckpointUnflushed) {
             self.flush_all()?;
         }
-        let (snapshot, shapes) = self.whole_commits()?;
+        let (snapshot, shapes) = self.capture_commit_prefix()?;
         disk.create_directory(directory).map_err(|e| Error::io("create", directory, e))?;
         let tables = shapes
             .iter()
             .flatten()
             .flat_map(|shape| shape.levels())
             .flat_map(|level| level.tables());
-        let mut made: Vec<PathBuf> = Vec::new();
+        let mut created: Vec<PathBuf> = Vec::new();
         let linked = tables.map(|table| table.number()).try_for_each(|number| {
             let from = name::table(&self.directory, number);
             let to = name::table(directory, number);
-            disk.hard_link(&from, &to).map_err(|e| cannot_link(&to, e))?;
-            made.push(to);
+            disk.hard_link(&from, &to).map_err(|e| link_error(&to, e))?;
+            created.push(to);
             self.jobs.check_open()
         });
         let number = self.jobs.new_file();
-        made.push(name::manifest(directory, number));
-        made.push(name::half_made_current(directory));
+        created.push(name::manifest(directory, number));
+        created.push(name::temp_current(directory));
         // Create the lock file now. A read-only open cannot create it, but needs it to exclude
         // writers.
         let lock = directory.join(name::LOCK);
         let locked = linked.and_then(|()| {
             let file = disk.open(&lock, OpenMode::CREATE);
-            made.push(lock.clone());
+            created.push(lock.clone());
             file.map(drop).map_err(|error| Error::io("create", &lock, error))
         });
         // `ManifestWriter::create` syncs the directory before it writes `CURRENT`.
@@ -77,8 +77,8 @@ impl Engine {
                 // `CURRENT` without its tables would look like a corrupt database.
                 let current = [directory.join(name::CURRENT)];
                 remove_all(&**disk, &current);
-                let _as_well_as_may_be = disk.sync_directory(directory);
-                remove_all(&**disk, &made);
+                let _best_effort = disk.sync_directory(directory);
+                remove_all(&**disk, &created);
                 Err(error)
             }
         }
@@ -89,23 +89,23 @@ impl Engine {
     ///
     /// A table from an ingest or a large batch can be newer than an unflushed generation. In that
     /// case this function waits for the generation to be flushed.
-    fn whole_commits(&self) -> Result<(VersionEdit, Shapes)> {
-        let look = || {
+    fn capture_commit_prefix(&self) -> Result<(VersionEdit, Versions)> {
+        let try_capture = || {
             let versions = self.versions.lock();
-            let (before, state) = (versions.outside(), self.schedule.state.lock());
-            let waits = state.frozen.iter().any(|held| held.generation.number() < before);
+            let (before, state) = (versions.ingest_generation(), self.schedule.state.lock());
+            let has_older_unflushed = state.frozen.iter().any(|frozen| frozen.generation.number() < before);
             drop(state);
-            let found = (!waits).then(|| (versions.checkpoint(), versions.shapes()));
+            let found = (!has_older_unflushed).then(|| (versions.checkpoint(), versions.versions()));
             (before, found)
         };
-        if let (_, Some(found)) = look() {
+        if let (_, Some(found)) = try_capture() {
             return Ok(found);
         }
         // Holding the commit lock blocks further ingests and large batches. Flushes do not need the
         // lock, so they can still finish.
         let _commit = self.commit.lock();
         loop {
-            match look() {
+            match try_capture() {
                 (_, Some(found)) => return Ok(found),
                 (before, None) => self.wait_until_flushed(before)?,
             }
@@ -134,7 +134,7 @@ fn check_target(disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
     }
 }
 
-fn cannot_link(to: &Path, error: std::io::Error) -> Error {
+fn link_error(to: &Path, error: std::io::Error) -> Error {
     match error.raw_os_error() {
         Some(libc::EXDEV) => {
             let detail = format!(

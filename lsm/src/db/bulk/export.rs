@@ -11,16 +11,16 @@ use crate::base::error::{Error, Result};
 use crate::base::guard_keys::GuardKeys;
 use crate::base::key::KeyspaceId;
 use crate::base::options::KeyspaceOptions;
-use crate::db::bulk::sst_file::{SortedFile, SortedFileWriter};
+use crate::db::bulk::sst_file::{SstFile, SstFileWriter};
 use crate::db::observability::span;
 use crate::db::read::ReadOptions;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::job::output::remove_all;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-impl Engine {
+impl DbInner {
     /// Writes the entries that a cursor with `options` would return to files in `directory`,
     /// creating the directory if necessary.
     pub(crate) fn export(
@@ -28,69 +28,69 @@ impl Engine {
         keyspace: KeyspaceId,
         directory: &Path,
         options: &ReadOptions,
-    ) -> Result<Vec<SortedFile>> {
+    ) -> Result<Vec<SstFile>> {
         let _span = span!("export", directory = %directory.display());
         let (settings, shape) = {
             let versions = self.versions.lock();
             let state = versions.live(keyspace);
-            let state = state.map(|state| (state.record.options.clone(), Arc::clone(&state.shape)));
+            let state = state.map(|state| (state.record.options.clone(), Arc::clone(&state.version)));
             state.unwrap_or_default()
         };
         let disk = &self.environment.disk;
         disk.create_directory(directory).map_err(|e| Error::io("create", directory, e))?;
-        let mut files = Files { engine: self, directory, settings: &settings, done: Vec::new() };
+        let mut files = ExportWriter { engine: self, directory, settings: &settings, finished: Vec::new() };
         let written = files.write(keyspace, shape.guards(), options);
         if written.is_err() {
-            let paths: Vec<&PathBuf> = files.done.iter().map(|file| &file.path).collect();
+            let paths: Vec<&PathBuf> = files.finished.iter().map(|file| &file.path).collect();
             remove_all(&**disk, &paths);
         }
-        written.map(|()| files.done)
+        written.map(|()| files.finished)
     }
 }
 
 /// Writes the files of one export. Starts a new file at each guard key, and when the current file
 /// reaches the keyspace's table size.
-struct Files<'a> {
-    engine: &'a Arc<Engine>,
+struct ExportWriter<'a> {
+    engine: &'a Arc<DbInner>,
     directory: &'a Path,
     settings: &'a KeyspaceOptions,
-    done: Vec<SortedFile>,
+    finished: Vec<SstFile>,
 }
 
-impl Files<'_> {
+impl ExportWriter<'_> {
     fn write(
         &mut self,
         keyspace: KeyspaceId,
         guards: &GuardKeys,
         options: &ReadOptions,
     ) -> Result<()> {
-        let mut guards = guards.walk();
+        let mut guards = guards.tracker();
         let options = ReadOptions { fill_cache: false, ..options.clone() };
         let mut cursor = self.engine.cursor(keyspace, &options)?;
-        let mut is_entry = cursor.seek_to_first()?;
-        while is_entry {
-            let mut writer = self.next()?;
-            guards.passes(cursor.key());
+        let mut has_entry = cursor.seek_to_first()?;
+        while has_entry {
+            let mut writer = self.create_next_file()?;
+            guards.crosses_guard(cursor.key());
             loop {
                 writer.put(cursor.key(), cursor.value())?;
-                is_entry = cursor.next()?;
+                has_entry = cursor.next()?;
                 let is_full = writer.file_bytes() >= self.settings.table_bytes;
-                if !is_entry || is_full || guards.passes(cursor.key()) {
+                if !has_entry || is_full || guards.crosses_guard(cursor.key()) {
                     break;
                 }
             }
-            self.done.push(writer.finish()?);
+            self.finished.push(writer.finish()?);
             // Stop between files if the database is closing.
             self.engine.jobs.check_open()?;
         }
         Ok(())
     }
 
-    fn next(&self) -> Result<SortedFileWriter> {
-        let name = format!("{:06}.sst", self.done.len() + 1);
+    fn create_next_file(&self) -> Result<SstFileWriter> {
+        let name = format!("{:06}.sst", self.finished.len() + 1);
         let path = self.directory.join(&name);
         let created =
-            SortedFileWriter::create_on(&self.engine.environment.disk, &path, self.settings);
+            SstFileWriter::create_on(&self.engine.environment.disk, &path, self.settings);
         created.map_err(|error| match error {
             Error::Io { source, .. } if source.kind() == ErrorKind::AlreadyExists => {
                 let detail = format!(

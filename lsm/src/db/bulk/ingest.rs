@@ -26,8 +26,8 @@
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::db::observability::span;
-use crate::db::state::Engine;
-use crate::db::write::FromOutside;
+use crate::db::state::DbInner;
+use crate::db::write::ExternalTables;
 use crate::file::copy::copy;
 use crate::file::name;
 use crate::file::table_reader::TableReader;
@@ -67,7 +67,7 @@ struct Source {
     info: TableInfo,
 }
 
-impl Engine {
+impl DbInner {
     /// Implements [`Keyspace::ingest`](crate::Keyspace::ingest).
     pub(crate) fn ingest(
         &self,
@@ -80,29 +80,29 @@ impl Engine {
         if paths.is_empty() {
             return Ok(self.current.visible());
         }
-        let _caller = self.begin_call()?;
-        let sources = self.look_at(paths)?;
+        let _caller = self.begin_file_operation()?;
+        let sources = self.read_ingest_sources(paths)?;
         if options.verify {
             sources.iter().try_for_each(|source| self.verify_source(source))?;
         }
-        let mut made = Vec::new();
-        let tables = self.bring_in(&sources, options.copy, &mut made).inspect_err(|error| {
-            remove_all(&*self.environment.disk, &made);
-            self.note_job_error(error);
+        let mut created = Vec::new();
+        let tables = self.link_or_copy_sources(&sources, options.copy, &mut created).inspect_err(|error| {
+            remove_all(&*self.environment.disk, &created);
+            self.record_job_error(error);
         })?;
         let tables = tables.into_iter().map(|info| (keyspace, info)).collect();
-        let from_outside = FromOutside { tables, ranges: Vec::new(), made };
-        let edit = self.install_from_outside(from_outside, || Ok::<(), Error>(()))?;
+        let external = ExternalTables { tables, ranges: Vec::new(), created_paths: created };
+        let edit = self.install_external_tables(external, || Ok::<(), Error>(()))?;
         let bytes = edit.added.iter().map(|(_, _, info)| info.file_bytes).sum();
-        self.writes.ingested(edit.added.len() as u64, bytes);
-        self.tell_ingested(&edit);
-        self.events.tell();
+        self.write_counters.record_ingest(edit.added.len() as u64, bytes);
+        self.notify_ingested(&edit);
+        self.events.dispatch_pending();
         Ok(edit.last_sequence.unwrap_or(0))
     }
 
     /// Reads each file's metadata and returns the files in key order. Fails if a file was not
     /// created for ingestion or if two files overlap.
-    fn look_at(&self, paths: &[PathBuf]) -> Result<Vec<Source>> {
+    fn read_ingest_sources(&self, paths: &[PathBuf]) -> Result<Vec<Source>> {
         let disk = &self.environment.disk;
         let source = |path: &PathBuf| {
             if !TableReader::is_table(disk, path)? {
@@ -154,11 +154,11 @@ impl Engine {
 
     /// Links or copies the files into the database directory and makes them durable. Appends each
     /// target path to `created`, so that the caller can clean up after an error.
-    fn bring_in(
+    fn link_or_copy_sources(
         &self,
         sources: &[Source],
         must_copy: bool,
-        made: &mut Vec<PathBuf>,
+        created: &mut Vec<PathBuf>,
     ) -> Result<Vec<TableInfo>> {
         let disk = &self.environment.disk;
         let mut tables = Vec::new();
@@ -166,8 +166,8 @@ impl Engine {
             self.jobs.check_open()?;
             let number = self.jobs.new_file();
             let target = name::table(&self.directory, number);
-            made.push(target.clone());
-            if must_copy || !self.link(path, &target)? {
+            created.push(target.clone());
+            if must_copy || !self.try_hard_link(path, &target)? {
                 copy(disk, path, &target, || self.jobs.check_open())?;
             }
             // The sequence number is assigned at commit.
@@ -181,12 +181,12 @@ impl Engine {
     /// Hard-links `from` to `to` and syncs the file's data. Returns `false` if the link is not
     /// supported, not permitted or crosses file systems, in which case the caller must copy the
     /// file.
-    fn link(&self, from: &Path, to: &Path) -> Result<bool> {
+    fn try_hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
         let disk = &self.environment.disk;
         if let Err(error) = disk.hard_link(from, to) {
-            let refused = [libc::EXDEV, libc::EPERM, libc::EACCES, libc::EOPNOTSUPP, libc::EMLINK];
+            let fallback_errors = [libc::EXDEV, libc::EPERM, libc::EACCES, libc::EOPNOTSUPP, libc::EMLINK];
             return match error.raw_os_error() {
-                Some(code) if refused.contains(&code) => Ok(false),
+                Some(code) if fallback_errors.contains(&code) => Ok(false),
                 _ => Err(Error::io("link", from, error)),
             };
         }

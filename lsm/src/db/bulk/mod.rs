@@ -6,4 +6,4 @@ mod ingest;
 mod sst_file;
 
 pub use ingest::IngestOptions;
-pub use sst_file::{SortedFile, SortedFileWriter};
+pub use sst_file::{SstFile, SstFileWriter};

@@ -28,12 +28,12 @@ use std::sync::Arc;
 
 /// The size above which a file accepts no more entries. Half of the format's limit leaves room for
 /// the index and the filter.
-const FILE_BYTES_SOFT: u64 = TABLE_BYTES_MAX / 2;
+const FILE_BYTES_SOFT_MAX: u64 = TABLE_BYTES_MAX / 2;
 
 /// Describes a finished SST file that is ready for [`Keyspace::ingest`](crate::Keyspace::ingest).
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
-pub struct SortedFile {
+pub struct SstFile {
     /// The absolute path of the file.
     pub path: PathBuf,
     /// The smallest key in the file.
@@ -71,7 +71,7 @@ pub struct SortedFile {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
-pub struct SortedFileWriter {
+pub struct SstFileWriter {
     disk: ProcessLocal<Arc<dyn Disk>>,
     path: PathBuf,
     /// `None` once the file is finished.
@@ -79,18 +79,18 @@ pub struct SortedFileWriter {
     last_key: Vec<u8>,
 }
 
-impl SortedFileWriter {
+impl SstFileWriter {
     /// Creates a file at `path`, which must not exist. The file uses the block size, filter, prefix
     /// length and last-level compression from `options`.
     ///
     /// # Errors
     /// [`Error::InvalidOption`] if an option is invalid. [`Error::Io`] or [`Error::NoSpace`] if the
     /// file cannot be created.
-    pub fn create(path: impl AsRef<Path>, options: &KeyspaceOptions) -> Result<SortedFileWriter> {
+    pub fn create(path: impl AsRef<Path>, options: &KeyspaceOptions) -> Result<SstFileWriter> {
         // Use POSIX I/O: an io_uring queue is bound to the thread that created it, but the writer
         // may move to another thread.
         let disk = Environment::system(IoChoice::Posix)?.disk;
-        SortedFileWriter::create_on(&disk, path.as_ref(), options)
+        SstFileWriter::create_on(&disk, path.as_ref(), options)
     }
 
     /// Like [`create`](Self::create), but writes through the given [`Disk`]. With an io_uring disk,
@@ -102,7 +102,7 @@ impl SortedFileWriter {
         disk: &Arc<dyn Disk>,
         path: &Path,
         options: &KeyspaceOptions,
-    ) -> Result<SortedFileWriter> {
+    ) -> Result<SstFileWriter> {
         options.validate()?;
         let path = &absolute(&**disk, path).map_err(|error| Error::io("resolve", path, error))?;
         let level = LEVEL_COUNT - 1;
@@ -119,7 +119,7 @@ impl SortedFileWriter {
         };
         let writer = ProcessLocal::new(Some(TableWriter::create(disk, path, spec)?));
         let (disk, path) = (ProcessLocal::new(Arc::clone(disk)), path.to_owned());
-        Ok(SortedFileWriter { disk, path, writer, last_key: Vec::new() })
+        Ok(SstFileWriter { disk, path, writer, last_key: Vec::new() })
     }
 
     /// Appends an entry that sets `key` to `value`. `key` must be greater than every key added
@@ -162,7 +162,7 @@ impl SortedFileWriter {
             return Err(Error::invalid_option("key", detail));
         }
         let writer = self.writer.as_mut().ok_or(Error::Closed)?;
-        if writer.file_bytes() > FILE_BYTES_SOFT {
+        if writer.file_bytes() > FILE_BYTES_SOFT_MAX {
             let detail = format!("the SST file is full at {} bytes; finish it and start a new file", writer.file_bytes());
             return Err(Error::invalid_option("file", detail));
         }
@@ -184,7 +184,7 @@ impl SortedFileWriter {
     /// # Errors
     /// [`Error::InvalidOption`] if no entry was added. [`Error::Io`] or [`Error::NoSpace`] if a
     /// write or sync fails. On error, the file is removed.
-    pub fn finish(mut self) -> Result<SortedFile> {
+    pub fn finish(mut self) -> Result<SstFile> {
         self.writer.process().check()?;
         let writer = self.writer.take().ok_or(Error::Closed)?;
         let finished = writer.finish().and_then(|info| {
@@ -196,7 +196,7 @@ impl SortedFileWriter {
             synced.map(|()| info).map_err(|error| Error::io("sync", directory, error))
         });
         match finished {
-            Ok(info) => Ok(SortedFile {
+            Ok(info) => Ok(SstFile {
                 path: self.path.clone(),
                 smallest: info.smallest,
                 largest: info.largest,
@@ -204,17 +204,17 @@ impl SortedFileWriter {
                 bytes: info.file_bytes,
             }),
             Err(error) => {
-                let _the_first_error_counts = self.disk.remove(&self.path);
+                let _best_effort = self.disk.remove(&self.path);
                 Err(error)
             }
         }
     }
 }
 
-impl Drop for SortedFileWriter {
+impl Drop for SstFileWriter {
     fn drop(&mut self) {
         if self.writer.process().is_current() && self.writer.take().is_some() {
-            let _nobody_to_tell = self.disk.remove(&self.path);
+            let _best_effort = self.disk.remove(&self.path);
         }
     }
 }

@@ -3,7 +3,7 @@
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, Kind};
 use crate::format::batch::BatchReader;
-use crate::format::change::{FrameHead, FrameKind, take_ingested};
+use crate::format::change::{FrameHeader, FrameKind, take_ingested};
 
 /// One operation of a commit, as reported by a [`ChangeFeed`](crate::ChangeFeed).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -62,7 +62,7 @@ pub enum Change<'a> {
 /// The changes of one atomic commit: a single write, a batch, a transaction or an ingest.
 #[derive(Clone, Debug)]
 pub struct ChangeSet {
-    pub(super) head: FrameHead,
+    pub(super) head: FrameHeader,
     pub(super) payload: Vec<u8>,
 }
 
@@ -88,7 +88,7 @@ impl ChangeSet {
         let mut batch = is_batch.then(|| BatchReader::new(&self.payload, self.head.count));
         let mut rest: &[u8] = if is_batch { &[] } else { &self.payload };
         let mut done = false;
-        let wrong = |detail: String| Error::corruption("the change log".as_ref(), 0, detail);
+        let corrupt = |detail: String| Error::corruption("the change log".as_ref(), 0, detail);
         std::iter::from_fn(move || {
             if done {
                 return None;
@@ -108,14 +108,14 @@ impl ChangeSet {
                             }
                         })
                     }
-                    Err(damage) => Err(wrong(damage.detail.to_string())),
+                    Err(error) => Err(corrupt(error.detail.to_string())),
                 }),
                 None if rest.is_empty() => None,
                 None => Some(match take_ingested(&mut rest) {
                     Some((keyspace, smallest, largest)) => {
                         Ok(Change::Ingest { keyspace, smallest, largest })
                     }
-                    None => Err(wrong("malformed ingest record".to_owned())),
+                    None => Err(corrupt("malformed ingest record".to_owned())),
                 }),
             };
             done = !matches!(next, Some(Ok(_)));

@@ -17,10 +17,10 @@
 use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
 use crate::db::change_feed::change_set::ChangeSet;
-use crate::db::open::Handle;
-use crate::db::state::{ChangeLog, Found};
+use crate::db::open::DbHandle;
+use crate::db::state::{ChangeLog, ChangeLookup};
 use crate::file::change_file::ChangeReader;
-use crate::format::change::{FrameHead, FrameKind};
+use crate::format::change::{FrameHeader, FrameKind};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ use std::time::Duration;
 /// A feed keeps the database open, but does not hold back the change log: a consumer that falls too
 /// far behind gets [`Error::ChangesGone`].
 pub struct ChangeFeed {
-    handle: Arc<Handle>,
+    handle: Arc<DbHandle>,
     log: Arc<ChangeLog>,
     /// A sequence number within the next commit to return.
     next: SequenceNumber,
@@ -39,34 +39,34 @@ pub struct ChangeFeed {
 }
 
 impl ChangeFeed {
-    pub(crate) fn new(handle: Arc<Handle>, log: Arc<ChangeLog>, after: u64) -> Result<ChangeFeed> {
+    pub(crate) fn new(handle: Arc<DbHandle>, log: Arc<ChangeLog>, after: u64) -> Result<ChangeFeed> {
         let mut feed = ChangeFeed { handle, log, next: after.saturating_add(1), reader: None };
-        let visible = feed.handle.engine.current.visible();
+        let visible = feed.handle.inner.current.visible();
         if after > visible {
             return Err(Error::ChangesGone {
                 wanted: after.saturating_add(1),
                 oldest: visible + 1,
             });
         }
-        let good_from = match feed.look(after)? {
+        let oldest_valid = match feed.lookup(after)? {
             // The last commit that the consumer saw was lost in a crash.
             (None, Some(head), _) if head.kind == FrameKind::Lost => Some(head.last() + 1),
             // The commit survived, but an earlier one, which the consumer also saw, may not have.
             // Recovery writes a `Lost` frame and the recovered commits that follow it to the same
             // file, so checking this file is enough.
             (Some(_), ..) => {
-                let is_behind = feed.reader.as_ref().is_some_and(ChangeReader::has_passed_loss);
-                is_behind.then_some(visible + 1)
+                let follows_loss = feed.reader.as_ref().is_some_and(ChangeReader::saw_lost_frame);
+                follows_loss.then_some(visible + 1)
             }
             _ => None,
         };
-        if let Some(oldest) = good_from {
+        if let Some(oldest) = oldest_valid {
             return Err(Error::ChangesGone { wanted: after.saturating_add(1), oldest });
         }
         feed.reader = None;
         // Report an unavailable position now rather than from the first `next`. Reset the reader
         // afterwards, so that `next` reads the same commit again.
-        feed.find()?;
+        feed.find_next_commit()?;
         feed.reader = None;
         Ok(feed)
     }
@@ -81,9 +81,9 @@ impl ChangeFeed {
     /// - [`Error::Closed`] if the database has been closed.
     #[allow(clippy::should_implement_trait, reason = "a feed continues after None")]
     pub fn next(&mut self) -> Result<Option<ChangeSet>> {
-        let engine = &self.handle.engine;
+        let engine = &self.handle.inner;
         engine.health.check_open()?;
-        let found = self.find()?;
+        let found = self.find_next_commit()?;
         if let Some(set) = &found {
             self.next = set.last() + 1;
         }
@@ -99,7 +99,7 @@ impl ChangeFeed {
         if let Some(set) = self.next()? {
             return Ok(Some(set));
         }
-        let (engine, next) = (&self.handle.engine, self.next);
+        let (engine, next) = (&self.handle.inner, self.next);
         let is_idle = || next > engine.current.visible() && engine.health.check_open().is_ok();
         self.log.wait(timeout, is_idle);
         self.next()
@@ -113,63 +113,63 @@ impl ChangeFeed {
 
     /// Returns the commit that contains `self.next`, or `None` if the feed has caught up. Advances
     /// `self.next` past sequence numbers that belong to no commit.
-    fn find(&mut self) -> Result<Option<ChangeSet>> {
-        while self.next <= self.handle.engine.current.visible() {
-            let wanted = self.next;
-            let (found, mut lost, mut oldest) = self.look(wanted)?;
+    fn find_next_commit(&mut self) -> Result<Option<ChangeSet>> {
+        while self.next <= self.handle.inner.current.visible() {
+            let target = self.next;
+            let (found, mut gap, mut oldest) = self.lookup(target)?;
             if found.is_some() {
                 return Ok(found);
             }
-            if let Some(head) = lost.take() {
-                if head.sequence == wanted {
+            if let Some(head) = gap.take() {
+                if head.sequence == target {
                     self.next = head.last() + 1;
                     continue;
                 }
                 // The position is inside the gap, so the consumer has seen a lost commit.
                 oldest = Some(head.last() + 1);
             }
-            let visible = self.handle.engine.current.visible();
-            let oldest = oldest.into_iter().chain(self.log.first_after(wanted)).min();
-            return Err(Error::ChangesGone { wanted, oldest: oldest.unwrap_or(visible + 1) });
+            let visible = self.handle.inner.current.visible();
+            let oldest = oldest.into_iter().chain(self.log.first_after(target)).min();
+            return Err(Error::ChangesGone { wanted: target, oldest: oldest.unwrap_or(visible + 1) });
         }
         Ok(None)
     }
 
     /// Looks up `target` in the open change file, then in the buffers and the other files.
-    fn look(&mut self, wanted: SequenceNumber) -> Result<Looked> {
-        let (mut lost, mut oldest) = (None, None);
-        let mut judge = |reader: &mut ChangeReader| -> Result<Option<ChangeSet>> {
-            match scan(reader, wanted)? {
-                Scanned::Commit(set) => return Ok(Some(set)),
-                Scanned::Lost(head) => lost = Some(head),
-                Scanned::Beyond(first) => {
+    fn lookup(&mut self, target: SequenceNumber) -> Result<LookupResult> {
+        let (mut gap, mut oldest) = (None, None);
+        let mut scan_file = |reader: &mut ChangeReader| -> Result<Option<ChangeSet>> {
+            match scan(reader, target)? {
+                ScanResult::Commit(set) => return Ok(Some(set)),
+                ScanResult::Gap(head) => gap = Some(head),
+                ScanResult::Beyond(first) => {
                     oldest = Some(oldest.map_or(first, |o: u64| o.min(first)))
                 }
-                Scanned::Nothing => {}
+                ScanResult::NotFound => {}
             }
             Ok(None)
         };
         if let Some(mut reader) = self.reader.take()
-            && let Some(set) = judge(&mut reader)?
+            && let Some(set) = scan_file(&mut reader)?
         {
             self.reader = Some(reader);
             return Ok((Some(set), None, None));
         }
-        let engine = &self.handle.engine;
+        let engine = &self.handle.inner;
         let mut tried: Vec<SequenceNumber> = Vec::new();
         loop {
-            let firsts = match self.log.find(wanted) {
-                Found::Change(head, _) if !head.kind.is_commit() => {
+            let file_starts = match self.log.find(target) {
+                ChangeLookup::Change(head, _) if !head.kind.is_commit() => {
                     return Ok((None, Some(head), None));
                 }
-                Found::Change(head, payload) => {
+                ChangeLookup::Change(head, payload) => {
                     return Ok((Some(ChangeSet { head, payload }), None, None));
                 }
-                Found::Files(firsts) => firsts,
+                ChangeLookup::ChangeFiles(file_starts) => file_starts,
             };
             // Between two lookups, a flush can replace a buffer with a file and an old file can be
             // deleted. Therefore fetch the list of files again on each iteration.
-            let Some(first) = firsts.into_iter().find(|first| !tried.contains(first)) else {
+            let Some(first) = file_starts.into_iter().find(|first| !tried.contains(first)) else {
                 break;
             };
             tried.push(first);
@@ -180,47 +180,47 @@ impl ChangeFeed {
                 }
                 other => other?,
             };
-            if let Some(set) = judge(&mut reader)? {
+            if let Some(set) = scan_file(&mut reader)? {
                 self.reader = Some(reader);
                 return Ok((Some(set), None, None));
             }
         }
-        Ok((None, lost, oldest))
+        Ok((None, gap, oldest))
     }
 }
 
 /// The result of looking up a sequence number: the commit that contains it, the gap marker that
 /// covers it, and the smallest later sequence number found. The last two are set only if there is
 /// no such commit.
-type Looked = (Option<ChangeSet>, Option<FrameHead>, Option<SequenceNumber>);
+type LookupResult = (Option<ChangeSet>, Option<FrameHeader>, Option<SequenceNumber>);
 
 /// The result of scanning one change file for a sequence number.
-enum Scanned {
+enum ScanResult {
     Commit(ChangeSet),
     /// A gap marker covers the sequence number.
-    Lost(FrameHead),
+    Gap(FrameHeader),
     /// The file skips the sequence number and continues at this later one.
     Beyond(SequenceNumber),
-    Nothing,
+    NotFound,
 }
 
 /// Advances `reader` to the frame that contains `target`.
-fn scan(reader: &mut ChangeReader, wanted: SequenceNumber) -> Result<Scanned> {
-    if reader.last() < wanted {
-        return Ok(Scanned::Nothing);
+fn scan(reader: &mut ChangeReader, target: SequenceNumber) -> Result<ScanResult> {
+    if reader.last() < target {
+        return Ok(ScanResult::NotFound);
     }
     while let Some((head, payload)) = reader.next_frame()? {
-        if head.last() >= wanted {
+        if head.last() >= target {
             return Ok(match head.kind {
-                _ if head.sequence > wanted => Scanned::Beyond(head.sequence),
+                _ if head.sequence > target => ScanResult::Beyond(head.sequence),
                 kind if kind.is_commit() => {
-                    Scanned::Commit(ChangeSet { head, payload: payload.to_vec() })
+                    ScanResult::Commit(ChangeSet { head, payload: payload.to_vec() })
                 }
-                _ => Scanned::Lost(head),
+                _ => ScanResult::Gap(head),
             });
         }
     }
-    Ok(Scanned::Nothing)
+    Ok(ScanResult::NotFound)
 }
 
 impl fmt::Debug for ChangeFeed {

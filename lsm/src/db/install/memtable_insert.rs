@@ -52,7 +52,7 @@ pub(crate) fn apply_range_delete(
     unseen_from: SequenceNumber,
 ) -> Result<()> {
     let deleted = generation.delete_range(keyspace, start, end, sequence, unseen_from);
-    deleted.ok_or_else(|| no_keyspace(keyspace))
+    deleted.ok_or_else(|| keyspace_not_found(keyspace))
 }
 
 #[inline]
@@ -65,12 +65,12 @@ pub(crate) fn apply(
 ) -> Result<()> {
     let fits = generation
         .insert(keyspace, key, key_hash(key), tag, value)
-        .ok_or_else(|| no_keyspace(keyspace))?;
+        .ok_or_else(|| keyspace_not_found(keyspace))?;
     assert!(fits, "memtable is full although space was reserved before the WAL append");
     Ok(())
 }
 
 #[cold]
-fn no_keyspace(keyspace: KeyspaceId) -> Error {
+fn keyspace_not_found(keyspace: KeyspaceId) -> Error {
     Error::KeyspaceNotFound { name: format!("number {}", keyspace.0) }
 }

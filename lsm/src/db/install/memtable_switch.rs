@@ -3,35 +3,35 @@
 use crate::base::error::Result;
 use crate::base::sync::MutexGuard;
 use crate::db::observability::LogSegmentStarted;
-use crate::db::state::{Commit, Engine, Frozen};
+use crate::db::state::{CommitState, DbInner, FrozenGeneration};
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
 use std::sync::Arc;
 
-impl Engine {
+impl DbInner {
     /// Freezes the active generation, queues it for a flush and starts a new one. The new
     /// generation has room for `cost` bytes. It has as many memtables as the old one, and at least
     /// `keyspaces`.
     pub(crate) fn freeze(
         &self,
-        commit: &mut MutexGuard<'_, Commit>,
+        commit: &mut MutexGuard<'_, CommitState>,
         cost: usize,
         keyspaces: usize,
     ) -> Result<()> {
         let next = self.new_generation(commit, cost, keyspaces)?;
-        let lsn = self.wal.rotate().map_err(|error| self.fail(error))?;
-        self.changes.iter().for_each(|changes| changes.freeze(next.number()));
+        let lsn = self.wal.rotate().map_err(|error| self.record_failure(error))?;
+        self.change_log.iter().for_each(|changes| changes.freeze(next.number()));
         let old = std::mem::replace(&mut commit.active, Arc::clone(&next));
         let (since, sequence) = (commit.active_since, commit.sequence);
         commit.active_since = sequence;
-        self.current.change(|view| {
-            let mut frozen = view.frozen.clone();
+        self.current.update(|read_state| {
+            let mut frozen = read_state.frozen.clone();
             frozen.insert(0, Arc::clone(&old));
-            crate::version::view::View { active: next, frozen, shapes: view.shapes.clone() }
+            crate::version::read_state::ReadState { active: next, frozen, versions: read_state.versions.clone() }
         });
         self.events.raise(|| LogSegmentStarted { lsn }.into());
-        self.schedule.add_frozen(Frozen { generation: old, lsn, since }, &self.pacer);
-        self.tell_pace();
+        self.schedule.add_frozen(FrozenGeneration { generation: old, lsn, since }, &self.write_controller);
+        self.notify_write_throttle();
         Ok(())
     }
 
@@ -39,23 +39,23 @@ impl Engine {
     /// `freeze`.
     pub(crate) fn replace_active(
         &self,
-        commit: &mut MutexGuard<'_, Commit>,
+        commit: &mut MutexGuard<'_, CommitState>,
         cost: usize,
         keyspaces: usize,
     ) -> Result<()> {
         debug_assert!(commit.active.is_empty());
         let next = self.new_generation(commit, cost, keyspaces)?;
-        self.changes.iter().for_each(|changes| changes.replace(next.number()));
+        self.change_log.iter().for_each(|changes| changes.replace(next.number()));
         commit.active = Arc::clone(&next);
         commit.active_since = commit.sequence;
-        self.current.change(|view| crate::version::view::View { active: next, ..view.clone() });
+        self.current.update(|read_state| crate::version::read_state::ReadState { active: next, ..read_state.clone() });
         Ok(())
     }
 
     /// Creates the successor of the active generation, with room for `cost` bytes.
     pub(crate) fn new_generation(
         &self,
-        commit: &Commit,
+        commit: &CommitState,
         cost: usize,
         keyspaces: usize,
     ) -> Result<Arc<Generation>> {

@@ -8,7 +8,7 @@
 use crate::base::cursor::EntryCursor;
 use crate::base::error::Result;
 use crate::base::key::{Kind, SequenceNumber, Tag};
-use crate::base::merge::{MergeOperator, merged};
+use crate::base::merge::{MergeOperator, full_merge};
 use crate::base::planted::{Bug, planted};
 use crate::base::slice::PinnedSlice;
 use crate::mem::memtable::Memtable;
@@ -17,37 +17,37 @@ use std::sync::Arc;
 /// The state of a point read: the merge operands found so far, and the range of sequence numbers
 /// that remains to be searched.
 #[derive(Clone, Debug)]
-pub(crate) struct Gather {
+pub(crate) struct MergeContext {
     /// The highest sequence number that remains to be searched.
     bound: SequenceNumber,
     /// The sequence number of the newest range tombstone that covers the key. Older versions are
     /// deleted.
-    deleted: SequenceNumber,
+    deleted_below: SequenceNumber,
     /// The merge operands found so far, newest first.
     operands: Vec<PinnedSlice>,
 }
 
 /// The value that the merge operands apply to, or the final value if there are no operands. `None`
 /// means that the key is deleted or absent.
-pub(crate) type Base = Option<PinnedSlice>;
+pub(crate) type BaseValue = Option<PinnedSlice>;
 
-impl Gather {
+impl MergeContext {
     /// Creates the context for a read at `snapshot`.
     #[inline]
-    pub(crate) fn new(snapshot: SequenceNumber, deleted: SequenceNumber) -> Gather {
-        Gather { bound: snapshot, deleted, operands: Vec::new() }
+    pub(crate) fn new(snapshot: SequenceNumber, deleted_below: SequenceNumber) -> MergeContext {
+        MergeContext { bound: snapshot, deleted_below, operands: Vec::new() }
     }
 
     /// Consumes the versions in one source. `find` must return the newest version at or below the
     /// given sequence number. Returns `None` if the search must continue in older sources.
     #[inline]
-    pub(crate) fn take(
+    pub(crate) fn search_source(
         &mut self,
         mut find: impl FnMut(SequenceNumber) -> Result<Option<(Tag, PinnedSlice)>>,
-    ) -> Result<Option<Base>> {
+    ) -> Result<Option<BaseValue>> {
         loop {
             let Some((tag, value)) = find(self.bound)? else { return Ok(None) };
-            if let Some(base) = self.take_version(tag, || value) {
+            if let Some(base) = self.add_version(tag, || value) {
                 return Ok(Some(base));
             }
         }
@@ -55,8 +55,8 @@ impl Gather {
 
     /// Consumes the next older version. Returns the base value if that version ends the search.
     #[inline]
-    fn take_version(&mut self, tag: Tag, value: impl FnOnce() -> PinnedSlice) -> Option<Base> {
-        if tag.sequence() < self.deleted {
+    fn add_version(&mut self, tag: Tag, value: impl FnOnce() -> PinnedSlice) -> Option<BaseValue> {
+        if tag.sequence() < self.deleted_below {
             return Some(None);
         }
         match tag.kind() {
@@ -87,30 +87,30 @@ impl Gather {
     /// # Safety
     /// The value in `found` must point into `memtable`.
     #[inline]
-    pub(crate) unsafe fn take_memtable(
+    pub(crate) unsafe fn search_memtable(
         &mut self,
         memtable: &Arc<Memtable>,
         key: &[u8],
         found: Option<(Tag, &[u8])>,
-    ) -> Result<Option<Base>> {
+    ) -> Result<Option<BaseValue>> {
         let Some((tag, value)) = found else { return Ok(None) };
         // SAFETY: the bytes are in the memtable's arena, whose entries are immutable and stay
         // allocated until the last `Arc` is dropped.
         let pin = || unsafe { PinnedSlice::new(memtable.clone(), value) };
-        match self.take_version(tag, pin) {
+        match self.add_version(tag, pin) {
             Some(base) => Ok(Some(base)),
-            None => self.take_more(memtable, key),
+            None => self.scan_memtable(memtable, key),
         }
     }
 
     /// Consumes the key's remaining versions in a memtable. Uses a cursor instead of repeated
     /// lookups, because one operand is often followed by many more.
     #[cold]
-    fn take_more(&mut self, memtable: &Arc<Memtable>, key: &[u8]) -> Result<Option<Base>> {
+    fn scan_memtable(&mut self, memtable: &Arc<Memtable>, key: &[u8]) -> Result<Option<BaseValue>> {
         let mut cursor = memtable.cursor();
         cursor.seek(key, Tag::seek(self.bound))?;
         while cursor.valid() && cursor.key() == key {
-            if let Some(base) = self.take_version(cursor.tag(), || cursor.pin_value()) {
+            if let Some(base) = self.add_version(cursor.tag(), || cursor.pin_value()) {
                 return Ok(Some(base));
             }
             cursor.next()?;
@@ -123,11 +123,11 @@ impl Gather {
     /// # Errors
     /// Returns [`Error::Merge`](crate::Error::Merge) if the merge fails.
     #[inline]
-    pub(crate) fn end(
+    pub(crate) fn finish(
         &mut self,
         operator: Option<&Arc<dyn MergeOperator>>,
         key: &[u8],
-        base: Base,
+        base: BaseValue,
     ) -> Result<Option<PinnedSlice>> {
         if self.operands.is_empty() { Ok(base) } else { self.merge(operator, key, base) }
     }
@@ -137,7 +137,7 @@ impl Gather {
         &mut self,
         operator: Option<&Arc<dyn MergeOperator>>,
         key: &[u8],
-        base: Base,
+        base: BaseValue,
     ) -> Result<Option<PinnedSlice>> {
         let mut operands: Vec<&[u8]> =
             self.operands.iter().rev().map(|operand| &operand[..]).collect();
@@ -145,13 +145,13 @@ impl Gather {
             operands.reverse();
         }
         let operator = operator.map(|operator| &**operator);
-        merged(operator, key, base.as_deref(), &operands)
+        full_merge(operator, key, base.as_deref(), &operands)
             .map(|value| Some(PinnedSlice::from(value)))
     }
 
     /// Returns the sequence number of the newest range tombstone that covers the key, or 0.
     #[inline]
-    pub(crate) fn deleted(&self) -> SequenceNumber {
-        self.deleted
+    pub(crate) fn deleted_below(&self) -> SequenceNumber {
+        self.deleted_below
     }
 }

@@ -4,5 +4,5 @@
 mod merge_context;
 mod search;
 
-pub(crate) use merge_context::{Base, Gather};
-pub(crate) use search::{Candidates, Found, Looked, Progress, look_in_memory};
+pub(crate) use merge_context::{BaseValue, MergeContext};
+pub(crate) use search::{Candidates, GetResult, SearchOutcome, KeySearch, search_memtables};

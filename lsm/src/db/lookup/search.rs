@@ -8,15 +8,15 @@ use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::perf;
 use crate::base::slice::PinnedSlice;
-use crate::db::lookup::merge_context::{Base, Gather};
+use crate::db::lookup::merge_context::{BaseValue, MergeContext};
 use crate::file::table_reader::{BlockHandle, TableReader};
 use crate::format::block::Block;
-use crate::version::shape::Shape;
-use crate::version::view::View;
+use crate::version::tables::Version;
+use crate::version::read_state::ReadState;
 use std::sync::Arc;
 
 /// The result of a get: the value, or `None` if the key does not exist.
-pub(crate) type Found = Result<Option<PinnedSlice>>;
+pub(crate) type GetResult = Result<Option<PinnedSlice>>;
 
 /// Maximum number of tables whose filters are prefetched together.
 const CANDIDATES_MAX: usize = 16;
@@ -24,24 +24,24 @@ const CANDIDATES_MAX: usize = 16;
 /// Searches the memtables from newest to oldest. Returns `None` if the search must continue in the
 /// tables.
 #[inline]
-pub(crate) fn look_in_memory(
-    view: &View,
+pub(crate) fn search_memtables(
+    read_state: &ReadState,
     keyspace: KeyspaceId,
     key: &[u8],
     hash: u64,
-    gather: &mut Gather,
-) -> Result<Option<Base>> {
-    for generation in view.generations() {
-        if !generation.may_hold(keyspace, hash) {
+    merge_context: &mut MergeContext,
+) -> Result<Option<BaseValue>> {
+    for generation in read_state.generations() {
+        if !generation.may_contain(keyspace, hash) {
             perf::count(|counts| counts.memtables_passed += 1);
             continue;
         }
         perf::count(|counts| counts.memtables_searched += 1);
         let Some(memtable) = generation.memtable(keyspace) else { continue };
-        let found = generation.get_indexed(keyspace, key, hash, gather.bound());
-        let found = found.or_else(|| memtable.get(key, gather.bound()));
+        let found = generation.get_indexed(keyspace, key, hash, merge_context.bound());
+        let found = found.or_else(|| memtable.get(key, merge_context.bound()));
         // SAFETY: both lookups above return a value that points into this memtable.
-        if let Some(base) = unsafe { gather.take_memtable(memtable, key, found) }? {
+        if let Some(base) = unsafe { merge_context.search_memtable(memtable, key, found) }? {
             return Ok(Some(base));
         }
     }
@@ -50,30 +50,30 @@ pub(crate) fn look_in_memory(
 
 /// The outcome of searching the memtables and the cached blocks.
 #[derive(Debug)]
-pub(crate) enum Looked {
+pub(crate) enum SearchOutcome {
     /// The search is complete. Holds the value, or `None` if the key does not exist.
-    Known(Option<PinnedSlice>),
+    Done(Option<PinnedSlice>),
     /// The search cannot continue until this block has been read.
-    Wants(Arc<TableReader>, BlockHandle),
+    NeedsBlock(Arc<TableReader>, BlockHandle),
 }
 
 /// A search that can be paused and resumed. Every call must pass the same read state.
 #[derive(Clone, Debug)]
-pub(crate) struct Progress {
+pub(crate) struct KeySearch {
     keyspace: KeyspaceId,
     hash: u64,
     /// `None` until the memtables have been searched.
-    gather: Option<Gather>,
+    merge_context: Option<MergeContext>,
     sequence: SequenceNumber,
     /// `level` and `index` identify the next table to search.
     level: usize,
     index: usize,
 }
 
-impl Progress {
+impl KeySearch {
     /// Creates a search that has not started.
-    pub(crate) fn new(keyspace: KeyspaceId, hash: u64, sequence: SequenceNumber) -> Progress {
-        Progress { keyspace, hash, gather: None, sequence, level: 0, index: 0 }
+    pub(crate) fn new(keyspace: KeyspaceId, hash: u64, sequence: SequenceNumber) -> KeySearch {
+        KeySearch { keyspace, hash, merge_context: None, sequence, level: 0, index: 0 }
     }
 
     /// Advances until the search is complete or needs a block that is not cached.
@@ -81,25 +81,25 @@ impl Progress {
     /// # Errors
     /// Fails if a table cannot be opened, an index partition cannot be read, or the merge operator
     /// fails. Tables and index partitions are read synchronously.
-    pub(crate) fn look(&mut self, view: &View, key: &[u8]) -> Result<Looked> {
+    pub(crate) fn advance(&mut self, read_state: &ReadState, key: &[u8]) -> Result<SearchOutcome> {
         let (keyspace, hash) = (self.keyspace, self.hash);
-        let Some(shape) = view.shape(keyspace) else { return Ok(Looked::Known(None)) };
-        let gather = match &mut self.gather {
-            Some(gather) => gather,
+        let Some(version) = read_state.version(keyspace) else { return Ok(SearchOutcome::Done(None)) };
+        let merge_context = match &mut self.merge_context {
+            Some(merge_context) => merge_context,
             none => {
-                let deleted = view.deleted(keyspace, key, self.sequence);
-                let gather = none.insert(Gather::new(self.sequence, deleted));
-                if let Some(base) = look_in_memory(view, keyspace, key, hash, gather)? {
-                    return gather.end(shape.operator(), key, base).map(Looked::Known);
+                let deleted_below = read_state.covering_sequence(keyspace, key, self.sequence);
+                let merge_context = none.insert(MergeContext::new(self.sequence, deleted_below));
+                if let Some(base) = search_memtables(read_state, keyspace, key, hash, merge_context)? {
+                    return merge_context.finish(version.operator(), key, base).map(SearchOutcome::Done);
                 }
-                gather
+                merge_context
             }
         };
-        let (level, index, deleted) = (self.level, self.index, gather.deleted());
-        let mut candidates = Candidates { shape, key, level, index, deleted };
+        let (level, index, deleted_below) = (self.level, self.index, merge_context.deleted_below());
+        let mut candidates = Candidates { version, key, level, index, deleted_below };
         loop {
             let Some(reader) = candidates.next()? else {
-                return gather.end(shape.operator(), key, None).map(Looked::Known);
+                return merge_context.finish(version.operator(), key, None).map(SearchOutcome::Done);
             };
             (self.level, self.index) = (candidates.level, candidates.index);
             if !reader.may_contain(hash) {
@@ -107,10 +107,10 @@ impl Progress {
             }
             let Some(handle) = reader.locate(key)? else { continue };
             let Some(block) = reader.cached(handle) else {
-                return Ok(Looked::Wants(Arc::clone(reader), handle));
+                return Ok(SearchOutcome::NeedsBlock(Arc::clone(reader), handle));
             };
-            if let Some(base) = gather.take(|bound| TableReader::find(&block, key, hash, bound))? {
-                return gather.end(shape.operator(), key, base).map(Looked::Known);
+            if let Some(base) = merge_context.search_source(|bound| TableReader::find(&block, key, hash, bound))? {
+                return merge_context.finish(version.operator(), key, base).map(SearchOutcome::Done);
             }
         }
     }
@@ -119,37 +119,37 @@ impl Progress {
     ///
     /// # Errors
     /// Fails like [`KeySearch::advance`], or if the block is corrupt.
-    pub(crate) fn take(&mut self, block: &Arc<Block>, view: &View, key: &[u8]) -> Result<Looked> {
-        if let Some(gather) = &mut self.gather
+    pub(crate) fn resume(&mut self, block: &Arc<Block>, read_state: &ReadState, key: &[u8]) -> Result<SearchOutcome> {
+        if let Some(merge_context) = &mut self.merge_context
             && let Some(base) =
-                gather.take(|bound| TableReader::find(block, key, self.hash, bound))?
+                merge_context.search_source(|bound| TableReader::find(block, key, self.hash, bound))?
         {
-            let operator = view.shape(self.keyspace).and_then(|shape| shape.operator());
-            return gather.end(operator, key, base).map(Looked::Known);
+            let operator = read_state.version(self.keyspace).and_then(|version| version.operator());
+            return merge_context.finish(operator, key, base).map(SearchOutcome::Done);
         }
-        self.look(view, key)
+        self.advance(read_state, key)
     }
 }
 
 /// Iterates over the tables of a `Version` that may contain a key, newest first.
 #[derive(Debug)]
 pub(crate) struct Candidates<'a> {
-    pub(crate) shape: &'a Arc<Shape>,
+    pub(crate) version: &'a Arc<Version>,
     key: &'a [u8],
     pub(crate) level: usize,
     index: usize,
     /// The sequence number of the newest range tombstone that covers the key. Tables that contain
     /// only older entries are skipped.
-    deleted: SequenceNumber,
+    deleted_below: SequenceNumber,
 }
 
 /// The readers of up to [`CANDIDATES_MAX`] candidate tables.
-pub(crate) struct Readers<'a> {
+pub(crate) struct CandidateGroup<'a> {
     list: [Option<&'a Arc<TableReader>>; CANDIDATES_MAX],
     count: usize,
 }
 
-impl<'a> Readers<'a> {
+impl<'a> CandidateGroup<'a> {
     #[inline]
     pub(crate) fn iter(&self) -> impl Iterator<Item = &'a Arc<TableReader>> {
         self.list[..self.count].iter().flatten().copied()
@@ -158,15 +158,15 @@ impl<'a> Readers<'a> {
 
 impl<'a> Candidates<'a> {
     pub(crate) fn new(
-        shape: &'a Arc<Shape>,
+        version: &'a Arc<Version>,
         key: &'a [u8],
-        deleted: SequenceNumber,
+        deleted_below: SequenceNumber,
     ) -> Candidates<'a> {
-        Candidates { shape, key, level: 0, index: 0, deleted }
+        Candidates { version, key, level: 0, index: 0, deleted_below }
     }
 
     #[inline]
-    pub(crate) fn done(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.level >= LEVEL_COUNT
     }
 
@@ -174,10 +174,10 @@ impl<'a> Candidates<'a> {
     #[inline]
     pub(crate) fn next(&mut self) -> Result<Option<&'a Arc<TableReader>>> {
         while self.level == 0 {
-            match self.shape.level(0).tables().get(self.index) {
+            match self.version.level(0).tables().get(self.index) {
                 Some(table) => {
                     self.index += 1;
-                    if table.covers(self.key) && table.info().sequence_max >= self.deleted {
+                    if table.covers(self.key) && table.info().sequence_max >= self.deleted_below {
                         return table.reader().map(Some);
                     }
                 }
@@ -185,11 +185,11 @@ impl<'a> Candidates<'a> {
             }
         }
         while self.level < LEVEL_COUNT {
-            let level = self.shape.level(self.level);
+            let level = self.version.level(self.level);
             self.level += 1;
             if !level.is_empty()
                 && let Some(table) = level.find(self.key)
-                && table.info().sequence_max >= self.deleted
+                && table.info().sequence_max >= self.deleted_below
             {
                 return table.reader().map(Some);
             }
@@ -199,8 +199,8 @@ impl<'a> Candidates<'a> {
 
     /// Returns the next group of candidate tables, and prefetches their filters into the CPU cache.
     #[inline]
-    pub(crate) fn next_group(&mut self, hash: u64) -> Result<Readers<'a>> {
-        let mut readers = Readers { list: [None; CANDIDATES_MAX], count: 0 };
+    pub(crate) fn next_group(&mut self, hash: u64) -> Result<CandidateGroup<'a>> {
+        let mut readers = CandidateGroup { list: [None; CANDIDATES_MAX], count: 0 };
         while readers.count < CANDIDATES_MAX {
             let Some(reader) = self.next()? else { break };
             reader.prefetch_filter(hash);

@@ -10,41 +10,41 @@
 
 use crate::base::error::Result;
 use crate::base::sync::{Condvar, Mutex};
-use crate::db::observability::listener::{Event, EventListener, EventsMissed, Pace, WAITING_MAX};
-use crate::job::pool::{Pool, Urgency};
+use crate::db::observability::listener::{Event, EventListener, EventsMissed, WriteThrottle, PENDING_EVENTS_MAX};
+use crate::job::pool::{Pool, Priority};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 #[derive(Debug, Default)]
-struct Queue {
-    waiting: VecDeque<Event>,
+struct QueueState {
+    pending: VecDeque<Event>,
     missed: u64,
     /// Whether a thread is dispatching events. Other threads leave their events for that thread.
-    telling: bool,
+    dispatching: bool,
     closing: bool,
-    told: Told,
+    reported: ReportedState,
 }
 
 /// The state last reported to the listener, used to report only transitions.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
-    pub(crate) flushes_fail: bool,
-    pub(crate) compactions_fail: bool,
+pub(crate) struct ReportedState {
+    pub(crate) flush_failing: bool,
+    pub(crate) compaction_failing: bool,
     pub(crate) disk_is_full: bool,
     pub(crate) is_poisoned: bool,
-    pub(crate) pace: Pace,
+    pub(crate) throttle: WriteThrottle,
 }
 
 #[derive(Debug)]
 struct Shared {
-    queue: Mutex<Queue>,
+    queue: Mutex<QueueState>,
     arrived: Condvar,
 }
 
 /// A database's bounded event queue, together with its listener and dispatch thread.
 #[derive(Debug)]
-pub(crate) struct Events {
+pub(crate) struct EventQueue {
     /// The outer `Option` is `None` if no listener was registered. The inner one becomes `None`
     /// when the database is closed.
     listener: Option<Mutex<Option<Arc<dyn EventListener>>>>,
@@ -53,9 +53,9 @@ pub(crate) struct Events {
     thread: Pool,
 }
 
-impl Events {
-    pub(crate) fn new(listener: Option<Arc<dyn EventListener>>, is_manual: bool) -> Events {
-        Events {
+impl EventQueue {
+    pub(crate) fn new(listener: Option<Arc<dyn EventListener>>, is_manual: bool) -> EventQueue {
+        EventQueue {
             listener: listener.map(|listener| Mutex::new(Some(listener))),
             is_manual,
             shared: Arc::new(Shared { queue: Mutex::default(), arrived: Condvar::default() }),
@@ -66,7 +66,7 @@ impl Events {
     /// Returns `true` if a listener was registered. Callers check this to avoid building events
     /// that would be discarded.
     #[inline]
-    pub(crate) fn wanted(&self) -> bool {
+    pub(crate) fn has_listener(&self) -> bool {
         self.listener.is_some()
     }
 
@@ -78,7 +78,7 @@ impl Events {
     pub(crate) fn start(&self) -> Result<()> {
         let Some(listener) = self.listener() else { return Ok(()) };
         let shared = Arc::clone(&self.shared);
-        self.thread.start("treering-events", Urgency::Soon, move || shared.run(&*listener))
+        self.thread.start("treering-events", Priority::Low, move || shared.run(&*listener))
     }
 
     /// Queues an event for the listener. May be called from any thread, with any lock held.
@@ -88,13 +88,13 @@ impl Events {
 
     /// Like `raise`, but `event` receives the last reported state and decides whether to raise an
     /// event.
-    pub(crate) fn raise_if(&self, event: impl FnOnce(&mut Told) -> Option<Event>) {
-        if !self.wanted() {
+    pub(crate) fn raise_if(&self, event: impl FnOnce(&mut ReportedState) -> Option<Event>) {
+        if !self.has_listener() {
             return;
         }
         {
             let mut queue = self.shared.queue.lock();
-            let Some(event) = event(&mut queue.told) else { return };
+            let Some(event) = event(&mut queue.reported) else { return };
             queue.push(event);
         }
         if !self.is_manual {
@@ -103,54 +103,54 @@ impl Events {
     }
 
     /// In manual mode, dispatches the pending events on this thread. The caller must hold no lock.
-    pub(crate) fn tell(&self) {
+    pub(crate) fn dispatch_pending(&self) {
         if self.is_manual
             && let Some(listener) = self.listener()
         {
-            self.shared.tell(&*listener);
+            self.shared.dispatch_pending(&*listener);
         }
     }
 
     /// Dispatches the pending events, stops the dispatch thread and drops the listener. The caller
     /// must hold no lock.
     pub(crate) fn close(&self) {
-        self.tell();
+        self.dispatch_pending();
         self.shared.queue.lock().closing = true;
         self.shared.arrived.notify_all();
         self.thread.join();
         if let Some(listener) = &self.listener {
-            let gone = listener.lock().take();
+            let released = listener.lock().take();
             // Drop the listener outside the lock, because it may own a handle to this database.
-            drop(gone);
+            drop(released);
         }
     }
 }
 
-impl Queue {
+impl QueueState {
     fn push(&mut self, event: Event) {
-        if self.waiting.len() >= WAITING_MAX {
+        if self.pending.len() >= PENDING_EVENTS_MAX {
             self.missed += 1;
             return;
         }
         if self.missed > 0 {
             let count = std::mem::take(&mut self.missed);
-            self.waiting.push_back(EventsMissed { count }.into());
+            self.pending.push_back(EventsMissed { count }.into());
         }
-        self.waiting.push_back(event);
+        self.pending.push_back(event);
     }
 
     fn pop(&mut self) -> Option<Event> {
         let missed = |count| EventsMissed { count }.into();
-        let left = (self.missed > 0).then_some(&mut self.missed);
-        self.waiting.pop_front().or_else(|| left.map(std::mem::take).map(missed))
+        let unreported = (self.missed > 0).then_some(&mut self.missed);
+        self.pending.pop_front().or_else(|| unreported.map(std::mem::take).map(missed))
     }
 }
 
 impl Shared {
-    fn tell(&self, listener: &dyn EventListener) {
+    fn dispatch_pending(&self, listener: &dyn EventListener) {
         {
             let mut queue = self.queue.lock();
-            if std::mem::replace(&mut queue.telling, true) {
+            if std::mem::replace(&mut queue.dispatching, true) {
                 return;
             }
         }
@@ -158,7 +158,7 @@ impl Shared {
             let next = {
                 let mut queue = self.queue.lock();
                 let next = queue.pop();
-                queue.telling = next.is_some();
+                queue.dispatching = next.is_some();
                 next
             };
             let Some(event) = next else { return };
@@ -173,14 +173,14 @@ impl Shared {
         loop {
             {
                 let mut queue = self.queue.lock();
-                while queue.waiting.is_empty() && queue.missed == 0 {
+                while queue.pending.is_empty() && queue.missed == 0 {
                     if queue.closing {
                         return;
                     }
                     self.arrived.wait(&mut queue);
                 }
             }
-            self.tell(listener);
+            self.dispatch_pending(listener);
         }
     }
 }

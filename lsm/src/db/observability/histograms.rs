@@ -21,13 +21,13 @@ pub(crate) enum Timed {
     WalSync,
 }
 
-const COUNT: usize = Timed::WalSync as usize + 1;
+const HISTOGRAM_COUNT: usize = Timed::WalSync as usize + 1;
 
 /// The latency histograms of a database, indexed by [`Timed`].
 #[derive(Debug)]
 pub(crate) struct Histograms {
     clock: Arc<dyn Clock>,
-    list: [Arc<Histogram>; COUNT],
+    list: [Arc<Histogram>; HISTOGRAM_COUNT],
 }
 
 impl Histograms {
@@ -35,16 +35,16 @@ impl Histograms {
         Histograms { clock, list: std::array::from_fn(|_| Arc::default()) }
     }
 
-    pub(crate) fn of(&self, what: Timed) -> &Arc<Histogram> {
-        &self.list[what as usize]
+    pub(crate) fn get(&self, operation: Timed) -> &Arc<Histogram> {
+        &self.list[operation as usize]
     }
 
     /// Runs `work` and records its duration, whether or not it succeeds.
     #[cold]
-    pub(crate) fn timed<T>(&self, what: Timed, work: impl FnOnce() -> T) -> T {
-        let began = self.clock.now();
+    pub(crate) fn timed<T>(&self, operation: Timed, work: impl FnOnce() -> T) -> T {
+        let start = self.clock.now();
         let result = work();
-        self.of(what).record(self.clock.now().saturating_sub(began));
+        self.get(operation).record(self.clock.now().saturating_sub(start));
         result
     }
 

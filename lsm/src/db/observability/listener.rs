@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The maximum number of events queued for a slow [`EventListener`]. Further events are dropped and
 /// counted in [`EventsMissed`].
-pub const WAITING_MAX: usize = 4096;
+pub const PENDING_EVENTS_MAX: usize = 4096;
 
 /// Describes a table (SST file) in an event.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -74,7 +74,7 @@ pub enum Job {
 /// How heavily writes are throttled. Throttling delays each write in proportion to its size.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
-pub enum Pace {
+pub enum WriteThrottle {
     /// Writes are not throttled.
     #[default]
     Free,
@@ -84,13 +84,13 @@ pub enum Pace {
     Crawling,
 }
 
-impl Pace {
+impl WriteThrottle {
     /// Returns the throttle level for a write delay of `nanos_per_byte`.
-    pub fn at(nanos_per_byte: f64) -> Pace {
+    pub fn from_delay(nanos_per_byte: f64) -> WriteThrottle {
         match nanos_per_byte {
-            price if price <= 0.0 => Pace::Free,
-            price if price < 100.0 => Pace::Slowed,
-            _ => Pace::Crawling,
+            delay if delay <= 0.0 => WriteThrottle::Free,
+            delay if delay < 100.0 => WriteThrottle::Slowed,
+            _ => WriteThrottle::Crawling,
         }
     }
 }
@@ -305,9 +305,9 @@ events! {
         duration: Duration,
     }
     /// Write throttling changed to a different [`WriteThrottle`] level.
-    pace_changed PaceChanged {
+    pace_changed WriteThrottleChanged {
         /// The new throttle level.
-        pace: Pace,
+        pace: WriteThrottle,
         /// The new write delay in nanoseconds per byte.
         nanos_per_byte: f64,
     }

@@ -10,11 +10,11 @@ mod write_counters;
 pub use listener::{
     BackgroundFailed, BackgroundRecovered, Closed, CompactionBegun, CompactionEnded,
     CompactionReason, DiskFull, DiskHasSpace, EventListener, EventTable, EventsMissed, FlushBegun,
-    FlushEnded, Ingested, Job, LogReleased, LogSegmentStarted, Opened, Pace, PaceChanged, Poisoned,
-    StallBegun, StallEnded, TableCreated, TableDeleted, WAITING_MAX,
+    FlushEnded, Ingested, Job, LogReleased, LogSegmentStarted, Opened, WriteThrottle, WriteThrottleChanged, Poisoned,
+    StallBegun, StallEnded, TableCreated, TableDeleted, PENDING_EVENTS_MAX,
 };
 
-pub(crate) use event_queue::Events;
+pub(crate) use event_queue::EventQueue;
 pub(crate) use histograms::{Histograms, Timed};
 pub(crate) use spans::span;
 pub(crate) use write_counters::WriteCounters;

@@ -16,17 +16,17 @@ pub(crate) struct WriteCounters {
 
 impl WriteCounters {
     #[inline]
-    pub(crate) fn add(&self, operations: u64, bytes: u64) {
+    pub(crate) fn record_write(&self, operations: u64, bytes: u64) {
         self.operations.fetch_add(operations, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    pub(crate) fn stalled(&self, time: Duration) {
+    pub(crate) fn record_stall(&self, time: Duration) {
         self.stalled_nanos.fetch_add(time.as_nanos() as u64, Ordering::Relaxed);
         self.stalls.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn ingested(&self, files: u64, bytes: u64) {
+    pub(crate) fn record_ingest(&self, files: u64, bytes: u64) {
         self.ingested_files.fetch_add(files, Ordering::Relaxed);
         self.ingested_bytes.fetch_add(bytes, Ordering::Relaxed);
     }

@@ -4,38 +4,38 @@ use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::atomic::Ordering;
 use crate::db::observability::{Closed, span};
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::format::edit::VersionEdit;
 use std::sync::Arc;
 
 /// The owner of an open database, shared by all public handles. Dropping it closes the database.
-pub(crate) struct Handle {
-    pub(crate) engine: Arc<Engine>,
+pub(crate) struct DbHandle {
+    pub(crate) inner: Arc<DbInner>,
 }
 
-impl Drop for Handle {
+impl Drop for DbHandle {
     fn drop(&mut self) {
-        if self.engine.is_forked() {
+        if self.inner.is_forked() {
             // In a forked child, closing the lock file's descriptor leaves the parent's lock in
             // place. It also keeps the child from holding the lock after the parent has exited.
-            drop(self.engine.lock.try_lock().and_then(|mut lock| lock.take()));
+            drop(self.inner.directory_lock.try_lock().and_then(|mut lock| lock.take()));
             // Leak the state, because its destructors would wait for threads that the child lacks.
-            return std::mem::forget(Arc::clone(&self.engine));
+            return std::mem::forget(Arc::clone(&self.inner));
         }
         // Callers that need the error use `Db::close`. Ignoring it is safe, because the durability
         // of acknowledged writes does not depend on a clean close.
-        let _ = self.engine.close();
+        let _ = self.inner.close();
     }
 }
 
-impl Engine {
+impl DbInner {
     /// Stops background work, syncs the WAL and releases the directory lock.
     ///
     /// The first caller does the work. Concurrent callers wait for it and get the same result, so
     /// any caller can reopen the database as soon as this returns.
     pub(crate) fn close(&self) -> Result<()> {
         self.check_process()?;
-        let mut lock = self.lock.lock();
+        let mut lock = self.directory_lock.lock();
         if let Some(result) = self.close_result.get() {
             return result.clone();
         }
@@ -50,25 +50,25 @@ impl Engine {
         };
         self.jobs.closing.store(true, Ordering::Relaxed);
         self.schedule.close();
-        self.changes.iter().for_each(|changes| changes.close());
+        self.change_log.iter().for_each(|changes| changes.close());
         self.reactor.close();
         self.pool.join();
-        self.wait_for_callers();
-        self.bury_tables();
+        self.wait_for_file_operations();
+        self.delete_obsolete_tables();
         // Check for a failure last, because a thread may have panicked while exiting. A poisoned
         // database does no more disk writes, so its unsynced data is not made durable.
         let result = match self.health.failure() {
             // A read-only database has only an in-memory WAL, and must not write the manifest.
             None if is_read_only => Ok(()),
-            None => self.close_log(),
+            None => self.close_wal_and_manifest(),
             Some(error) => {
                 self.wal.abandon();
-                if planted(Bug::PoisonClosesWell) { Ok(()) } else { Err(error) }
+                if planted(Bug::PoisonedCloseSucceeds) { Ok(()) } else { Err(error) }
             }
         };
         // Whatever the result, a concurrent keyspace creation must no longer write to the manifest.
         self.versions.lock().abandon();
-        let _set_once_under_the_lock = self.close_result.set(result.clone());
+        let _set_once = self.close_result.set(result.clone());
         drop(lock.take());
         drop(lock);
         self.events.raise(|| Closed { error: result.as_ref().err().cloned() }.into());
@@ -78,28 +78,28 @@ impl Engine {
 
     /// Waits for manual compactions and other file operations on callers' threads. No file may be
     /// written or removed after the directory lock is released.
-    fn wait_for_callers(&self) {
+    fn wait_for_file_operations(&self) {
         let mut state = self.schedule.state.lock();
-        while state.exclusive > 0 || state.callers > 0 {
+        while state.exclusive > 0 || state.file_operations > 0 {
             self.schedule.done.wait(&mut state);
         }
     }
 
-    fn close_log(&self) -> Result<()> {
+    fn close_wal_and_manifest(&self) -> Result<()> {
         if let Err(Error::NoSpace { .. }) = self.wal.sync(self.wal.appended_lsn()) {
             // Free the ballast to make room. `Wal::close` syncs again, and its result is final.
-            self.remove_ballast();
+            self.release_ballast_locked();
         }
         self.wal.close()?;
         // Record the durable LSN in the manifest. Recovery then reports a WAL that ends before it
         // as corruption, whatever happened to the WAL files.
         let mut versions = self.versions.lock();
-        let noted = self.time_note(&versions);
-        let promised = Some(self.wal.durable_lsn());
-        let edit = VersionEdit { promised, changes: self.unfollowed(&versions), ..noted };
+        let time_mark = self.time_mark_edit(&versions);
+        let durable_lsn = Some(self.wal.durable_lsn());
+        let edit = VersionEdit { durable_lsn, changes: self.disabled_change_log_sequence(&versions), ..time_mark };
         if let Err(error) = versions.apply(&edit) {
             let Error::NoSpace { .. } = error else { return Err(error) };
-            self.remove_ballast();
+            self.release_ballast_locked();
             versions.apply(&edit)?;
         }
         versions.close()

@@ -10,19 +10,19 @@ use std::sync::Arc;
 
 /// The mode in which a database is opened.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Purpose {
+pub(crate) enum AccessMode {
     /// Read and write.
-    Write,
+    ReadWrite,
     /// Read only. No file is modified.
-    Read,
+    ReadOnly,
 }
 
 /// The contents of a directory.
-enum Found {
+enum DirectoryContents {
     Database,
     /// The directory is missing or empty, or holds only files from an interrupted database
     /// creation.
-    Nothing,
+    Empty,
     /// The path holds something else, which must not be modified. The string is the error detail.
     Foreign(String),
 }
@@ -32,63 +32,63 @@ enum Found {
 /// # Errors
 /// Fails if the directory holds unrelated files, or if the options and the mode forbid opening or
 /// creating the database.
-pub(super) fn is_there(
+pub(super) fn database_exists(
     disk: &Arc<dyn Disk>,
     directory: &Path,
     options: &Options,
-    purpose: Purpose,
+    mode: AccessMode,
 ) -> Result<bool> {
     let path = || directory.to_owned();
-    match look(disk, directory)? {
-        Found::Database if options.error_if_exists && purpose == Purpose::Write => {
+    match inspect(disk, directory)? {
+        DirectoryContents::Database if options.error_if_exists && mode == AccessMode::ReadWrite => {
             Err(Error::DatabaseExists { path: path() })
         }
-        Found::Database => Ok(true),
-        Found::Nothing if purpose == Purpose::Read => {
+        DirectoryContents::Database => Ok(true),
+        DirectoryContents::Empty if mode == AccessMode::ReadOnly => {
             let detail = "no database exists there, and a read-only open does not create one".to_owned();
             Err(Error::NotADatabase { path: path(), detail })
         }
-        Found::Nothing if !options.create_if_missing => {
+        DirectoryContents::Empty if !options.create_if_missing => {
             let detail =
                 "no database exists there; check the path, or set create_if_missing to create one".to_owned();
             Err(Error::NotADatabase { path: path(), detail })
         }
-        Found::Nothing => Ok(false),
-        Found::Foreign(detail) => Err(Error::NotADatabase { path: path(), detail }),
+        DirectoryContents::Empty => Ok(false),
+        DirectoryContents::Foreign(detail) => Err(Error::NotADatabase { path: path(), detail }),
     }
 }
 
-fn look(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Found> {
+fn inspect(disk: &Arc<dyn Disk>, directory: &Path) -> Result<DirectoryContents> {
     let names = match disk.list(directory) {
         Ok(names) => names,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Found::Nothing),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(DirectoryContents::Empty),
         Err(error) if error.kind() == std::io::ErrorKind::NotADirectory => {
-            return Ok(Found::Foreign("the path is a file; specify a directory".to_owned()));
+            return Ok(DirectoryContents::Foreign("the path is a file; specify a directory".to_owned()));
         }
         Err(error) => return Err(Error::io("list", directory, error)),
     };
     if names.iter().any(|name| name == name::CURRENT) {
-        return Ok(Found::Database);
+        return Ok(DirectoryContents::Database);
     }
     for name in names.iter().filter(|name| !name::is_ignored(name)) {
         match name::parse(name) {
             // These are the only files that database creation writes before CURRENT.
             Some(FileKind::Lock | FileKind::Manifest(_) | FileKind::Temporary) => {}
             Some(FileKind::Changes(1)) => {}
-            Some(FileKind::Notes) => {}
+            Some(FileKind::InfoLog) => {}
             Some(_) => {
-                return Ok(Found::Foreign(format!(
+                return Ok(DirectoryContents::Foreign(format!(
                     "{name} exists but CURRENT is missing; run `treering-tool repair` to rebuild CURRENT, or, if this is an interrupted checkpoint, create the checkpoint again"
                 )));
             }
             None => {
-                return Ok(Found::Foreign(format!(
+                return Ok(DirectoryContents::Foreign(format!(
                     "it contains {name:?}, which is not a Treering file; choose an empty directory"
                 )));
             }
         }
     }
-    Ok(Found::Nothing)
+    Ok(DirectoryContents::Empty)
 }
 
 pub(super) fn lock(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Box<dyn Lock>> {
@@ -119,19 +119,19 @@ pub(crate) fn destroy(directory: &Path) -> Result<()> {
     let environment = Environment::system(IoChoice::Posix)?;
     let disk = environment.disk;
     let directory = &disk.resolve(directory).map_err(|e| Error::io("resolve", directory, e))?;
-    let must_be_there = || match look(&disk, directory)? {
-        Found::Database => Ok(()),
-        Found::Nothing => {
+    let require_database = || match inspect(&disk, directory)? {
+        DirectoryContents::Database => Ok(()),
+        DirectoryContents::Empty => {
             let detail = "no database exists there; check the path".to_owned();
             Err(Error::NotADatabase { path: directory.to_owned(), detail })
         }
-        Found::Foreign(detail) => Err(Error::NotADatabase { path: directory.to_owned(), detail }),
+        DirectoryContents::Foreign(detail) => Err(Error::NotADatabase { path: directory.to_owned(), detail }),
     };
     // Check before locking, because locking creates a file. Then check again under the lock, when
     // no other process can change the directory.
-    must_be_there()?;
+    require_database()?;
     let lock = lock(&disk, directory)?;
-    must_be_there()?;
+    require_database()?;
     let mut names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
     names.retain(|name| !name::is_ignored(name));
     if let Some(foreign) = names.iter().find(|name| name::parse(name).is_none()) {

@@ -4,6 +4,6 @@ mod close;
 mod directory;
 mod startup;
 
-pub(crate) use close::Handle;
-pub(crate) use directory::{Purpose, destroy};
+pub(crate) use close::DbHandle;
+pub(crate) use directory::{AccessMode, destroy};
 pub(crate) use startup::open;

@@ -29,37 +29,37 @@ use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64};
 use crate::db::async_read::Reactor;
 use crate::db::background::{core_count, job_count};
-use crate::db::observability::{Events, Histograms, Timed, WriteCounters, span};
-use crate::db::open::directory::{Purpose, is_there, lock, lock_shared};
+use crate::db::observability::{EventQueue, Histograms, Timed, WriteCounters, span};
+use crate::db::open::directory::{AccessMode, database_exists, lock, lock_shared};
 use crate::db::recovery::{
-    Started, check_tables, deferred, highest_number, intact_change_files, read_log, recover,
+    RecoveredState, check_tables, deferred, highest_file_number, intact_change_files, replay_into_memory, recover,
 };
 use crate::db::state::{
-    Background, ChangeLog, Commit, Engine, Environment, Expiry, Health, Log, Schedule,
+    Background, ChangeLog, CommitState, DbInner, Environment, ExpiryState, Health, WalHandle, Schedule,
 };
 use crate::format::edit::KeyspaceRecord;
 use crate::io::Disk;
 use crate::io::file_cache::CachingDisk;
-use crate::job::counters::Counters;
-use crate::job::headroom::Headroom;
+use crate::job::counters::JobCounters;
+use crate::job::cpu_throttle::CpuThrottle;
 use crate::job::output::JobContext;
-use crate::job::pace::Pacer;
+use crate::job::write_controller::WriteController;
 use crate::job::pool::Pool;
-use crate::job::readers::Readers;
+use crate::job::read_activity::ReadActivity;
 use crate::mem::arena::ArenaPool;
-use crate::mem::budget::{MemoryBudget, Use};
+use crate::mem::budget::{MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
 use crate::mem::generation::Generation;
 use crate::version::set::VersionSet;
 use crate::version::table::TableContext;
-use crate::version::view::{Current, View};
+use crate::version::read_state::{CurrentReadState, ReadState};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 /// The memory limit divided by this is reserved for allocator overhead and for allocations too
 /// small to track.
-const ALLOCATOR_SHARE: u64 = 32;
+const ALLOCATOR_RESERVE_DIVISOR: u64 = 32;
 
 /// The name of the keyspace that every database has.
 const DEFAULT_KEYSPACE: &str = "default";
@@ -69,27 +69,27 @@ pub(crate) fn open(
     mut environment: Environment,
     directory: &Path,
     options: Options,
-    purpose: Purpose,
-) -> Result<Arc<Engine>> {
+    mode: AccessMode,
+) -> Result<Arc<DbInner>> {
     options.validate()?;
-    let operators = MergeOperators::with(&options.merge_operators)?;
-    let filters = CompactionFilters::with(&options.compaction_filters)?;
+    let operators = MergeOperators::with_custom(&options.merge_operators)?;
+    let filters = CompactionFilters::new(&options.compaction_filters)?;
     let _span = span!("open", directory = %directory.display());
-    let began = environment.clock.now();
+    let open_started_at = environment.clock.now();
     let is_manual = environment.background == Background::Manual;
-    let events = Events::new(environment.listener.take(), is_manual);
+    let events = EventQueue::new(environment.listener.take(), is_manual);
     let disk = Arc::clone(&environment.disk);
     let directory = &disk.resolve(directory).map_err(|e| Error::io("resolve", directory, e))?;
-    if !is_there(&disk, directory, &options, purpose)? {
+    if !database_exists(&disk, directory, &options, mode)? {
         operators.find(options.default_keyspace.merge_operator.as_deref())?;
         disk.create_directory(directory).map_err(|e| Error::io("create", directory, e))?;
     }
-    let lock = match purpose {
-        Purpose::Write => Some(lock(&disk, directory)?),
-        Purpose::Read => lock_shared(&disk, directory)?,
+    let lock = match mode {
+        AccessMode::ReadWrite => Some(lock(&disk, directory)?),
+        AccessMode::ReadOnly => lock_shared(&disk, directory)?,
     };
     // Check again, because the previous lock holder may have created or destroyed the database.
-    is_there(&disk, directory, &options, purpose)?;
+    database_exists(&disk, directory, &options, mode)?;
     let budget = MemoryBudget::new(options.memory_limit);
     let is_table = |path: &Path| path.extension().is_some_and(|extension| extension == "sst");
     let caching_disk: Arc<dyn Disk> =
@@ -100,7 +100,7 @@ pub(crate) fn open(
         direct: options.direct_io,
         cache: BlockCache::new(Arc::clone(&budget)),
         budget: Arc::clone(&budget),
-        graveyard: Mutex::default(),
+        pending_deletions: Mutex::default(),
     });
     let (mut versions, is_new) = match VersionSet::recover(Arc::clone(&tables))? {
         Some(versions) => (versions, false),
@@ -115,28 +115,28 @@ pub(crate) fn open(
             (VersionSet::new(Arc::clone(&tables), record), true)
         }
     };
-    versions.supply(operators, filters)?;
+    versions.set_callbacks(operators, filters)?;
     check_tables(&disk, directory, &versions)?;
     let arenas =
         ArenaPool::new(options.write_buffer_bytes() as usize, MEMTABLE_COUNT_MAX as usize - 1);
-    let highest = highest_number(&disk, directory)?;
+    let highest = highest_file_number(&disk, directory)?;
     let jobs = JobContext {
         disk: caching_disk,
         directory: directory.to_owned(),
         direct: options.direct_io,
         cache: Arc::clone(&tables.cache),
-        readers: Readers::default(),
-        headroom: Headroom::new(Arc::clone(&environment.clock), core_count()),
+        read_activity: ReadActivity::default(),
+        cpu_throttle: CpuThrottle::new(Arc::clone(&environment.clock), core_count()),
         next_file: AtomicU64::new(versions.next_file().max(highest + 1)),
         closing: AtomicBool::new(false),
     };
     let write_buffer = options.write_buffer_bytes() as usize;
     let clock = &environment.clock;
-    let (started, health) = match purpose {
-        Purpose::Read => {
-            (read_log(&jobs, &arenas, &options, &versions, clock)?, Health::read_only())
+    let (started, health) = match mode {
+        AccessMode::ReadOnly => {
+            (replay_into_memory(&jobs, &arenas, &options, &versions, clock)?, Health::read_only())
         }
-        Purpose::Write => match recover(&jobs, &arenas, &options, &mut versions, is_new, clock) {
+        AccessMode::ReadWrite => match recover(&jobs, &arenas, &options, &mut versions, is_new, clock) {
             // Defer only if no new manifest is open for writing. Once one is, the old WAL is
             // invalid.
             Err(Error::NoSpace { path }) if !is_new && versions.manifest_number().is_none() => {
@@ -146,16 +146,16 @@ pub(crate) fn open(
             started => (started?, Health::default()),
         },
     };
-    let Started { wal, ring_bytes, epoch, sequence, records, frozen } = started;
+    let RecoveredState { wal, ring_bytes, epoch, sequence, records, frozen } = started;
 
     // Simplify the range tombstones that WAL replay added.
-    versions.tidy_ranges(&[]);
-    let kept = options.histograms;
-    let histograms = kept.then(|| Arc::new(Histograms::new(Arc::clone(&environment.clock))));
-    histograms.iter().for_each(|histograms| wal.time_syncs(histograms.of(Timed::WalSync)));
+    versions.prune_ranges(&[]);
+    let histograms_enabled = options.histograms;
+    let histograms = histograms_enabled.then(|| Arc::new(Histograms::new(Arc::clone(&environment.clock))));
+    histograms.iter().for_each(|histograms| wal.time_syncs(histograms.get(Timed::WalSync)));
 
     let dropped = versions.keyspaces().iter().filter(|keyspace| keyspace.is_dropped);
-    let dropped = dropped.map(|keyspace| keyspace.record.id).collect();
+    let dropped_keyspaces = dropped.map(|keyspace| keyspace.record.id).collect();
     let prefixes = vec![Vec::new(); versions.keyspaces().len()];
     let active = Arc::new(Generation::new(
         frozen.len() as u64 + 1,
@@ -165,8 +165,8 @@ pub(crate) fn open(
         })?,
         &prefixes,
     ));
-    let changes = match options.change_log_bytes {
-        bytes_max if bytes_max > 0 && purpose == Purpose::Write => {
+    let change_log = match options.change_log_bytes {
+        bytes_max if bytes_max > 0 && mode == AccessMode::ReadWrite => {
             let files = match health.is_recovery_deferred() {
                 true => BTreeMap::new(),
                 false => intact_change_files(&disk, directory, &versions)?,
@@ -176,17 +176,17 @@ pub(crate) fn open(
         }
         _ => None,
     };
-    let view = View { active: Arc::clone(&active), frozen, shapes: versions.shapes() };
-    let engine = Arc::new(Engine {
+    let read_state = ReadState { active: Arc::clone(&active), frozen, versions: versions.versions() };
+    let db = Arc::new(DbInner {
         identity: Arc::default(),
         directory: directory.to_owned(),
         opened_at: environment.clock.now(),
-        memtable_charge: Mutex::new(budget.charge(Use::Memtables, options.memtable_bytes_max())),
+        memtable_charge: Mutex::new(budget.charge(MemoryCategory::Memtables, options.memtable_bytes_max())),
         _job_charge: budget.charge(
-            Use::Jobs,
+            MemoryCategory::Jobs,
             ring_bytes
                 + options.job_bytes_max(job_count(&options))
-                + options.memory_limit / ALLOCATOR_SHARE,
+                + options.memory_limit / ALLOCATOR_RESERVE_DIVISOR,
         ),
         environment,
         options,
@@ -195,43 +195,43 @@ pub(crate) fn open(
         budget,
         arenas,
         epoch,
-        wal: Log::new(wal),
-        changes,
-        commit: Mutex::new(Commit { sequence, active, active_since: sequence, dropped }),
-        current: Current::new(view, sequence),
+        wal: WalHandle::new(wal),
+        change_log,
+        commit: Mutex::new(CommitState { sequence, active, active_since: sequence, dropped_keyspaces }),
+        current: CurrentReadState::new(read_state, sequence),
         versions: Mutex::new(versions),
         snapshots: Arc::default(),
-        expiry: Expiry::default(),
+        expiry: ExpiryState::default(),
         schedule: Schedule::default(),
-        pacer: Pacer::default(),
-        counters: Counters::default(),
-        writes: WriteCounters::default(),
+        write_controller: WriteController::default(),
+        counters: JobCounters::default(),
+        write_counters: WriteCounters::default(),
         health,
         events,
         histograms,
         pool: Pool::default(),
         reactor: Reactor::new(),
-        lock: Mutex::new(lock),
+        directory_lock: Mutex::new(lock),
         close_result: OnceLock::new(),
     });
-    engine.tell_opened(is_new, records, began);
-    if engine.health.is_recovery_deferred() {
-        engine.tell_trouble();
-    } else if purpose == Purpose::Write {
-        engine.make_ballast();
-        engine.update_pace(&engine.versions.lock());
+    db.notify_opened(is_new, records, open_started_at);
+    if db.health.is_recovery_deferred() {
+        db.notify_health_error();
+    } else if mode == AccessMode::ReadWrite {
+        db.create_ballast();
+        db.update_write_throttle(&db.versions.lock());
     }
-    let started = match purpose {
-        _ if engine.is_manual() => Ok(()),
-        Purpose::Write => engine.start_threads(),
-        Purpose::Read => engine.events.start(),
+    let started = match mode {
+        _ if db.is_manual() => Ok(()),
+        AccessMode::ReadWrite => db.start_threads(),
+        AccessMode::ReadOnly => db.events.start(),
     };
     if let Err(error) = started {
         // Threads that did start hold a reference to the database, and with it the directory lock.
         // Close it to stop them.
-        let _the_first_error_counts = engine.close();
+        let _superseded_by_first_error = db.close();
         return Err(error);
     }
-    engine.events.tell();
-    Ok(engine)
+    db.events.dispatch_pending();
+    Ok(db)
 }

@@ -8,7 +8,7 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 /// Maximum number of reads in flight.
-const DEPTH: usize = 64;
+const QUEUE_DEPTH: usize = 64;
 
 /// The outstanding block reads of one `multi_get`, and the searches that wait for each. A search is
 /// identified by its index.
@@ -16,13 +16,13 @@ const DEPTH: usize = 64;
 pub(super) struct BlockReads {
     queue: Box<dyn Queue>,
     /// The number of requests queued since the last submit.
-    pushed: usize,
+    unsubmitted: usize,
     /// The token of each outstanding read.
-    token_of: HashMap<(*const TableReader, BlockHandle), usize>,
+    tokens: HashMap<(*const TableReader, BlockHandle), usize>,
     /// The searches that wait for each read, indexed by token. Cleared when the read completes.
     waiters: Vec<Waiters>,
     /// Tokens of large blocks. The caller reads them one at a time, after the others.
-    large: Vec<usize>,
+    large_tokens: Vec<usize>,
 }
 
 /// The searches that wait for one block.
@@ -35,7 +35,7 @@ pub(super) struct Waiters {
 
 /// A completed read and the searches that were waiting for it.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct CompletedRead {
     /// `None` for a large block, which the caller must read itself.
     pub(super) completion: Option<Completion>,
     pub(super) waiters: Waiters,
@@ -45,37 +45,37 @@ impl BlockReads {
     /// Creates an empty set of reads, sized for `searches` searches.
     pub(super) fn new(disk: &dyn Disk, searches: usize) -> BlockReads {
         BlockReads {
-            queue: disk.queue(DEPTH.min(searches)),
-            pushed: 0,
-            token_of: HashMap::with_capacity(searches),
+            queue: disk.queue(QUEUE_DEPTH.min(searches)),
+            unsubmitted: 0,
+            tokens: HashMap::with_capacity(searches),
             waiters: Vec::with_capacity(searches),
-            large: Vec::new(),
+            large_tokens: Vec::new(),
         }
     }
 
     /// Requests a block on behalf of a search. Joins the outstanding read of that block if there is
     /// one.
-    pub(super) fn want(&mut self, reader: &Arc<TableReader>, handle: BlockHandle, search: usize) {
-        match self.token_of.entry((Arc::as_ptr(reader), handle)) {
+    pub(super) fn request(&mut self, reader: &Arc<TableReader>, handle: BlockHandle, search: usize) {
+        match self.tokens.entry((Arc::as_ptr(reader), handle)) {
             Entry::Occupied(token) => self.waiters[*token.get()].others.push(search),
-            Entry::Vacant(place) => {
-                let token = *place.insert(self.waiters.len());
+            Entry::Vacant(entry) => {
+                let token = *entry.insert(self.waiters.len());
                 self.waiters.push(Waiters { first: search, others: Vec::new() });
                 if reader.properties().is_large_block(handle.bytes as usize) {
-                    return self.large.push(token);
+                    return self.large_tokens.push(token);
                 }
-                self.queue.push(reader.request(handle, token as u64));
-                self.pushed += 1;
+                self.queue.push(reader.read_request(handle, token as u64));
+                self.unsubmitted += 1;
             }
         }
     }
 
     /// Submits the queued reads, so that the disk works while other searches advance. A single read
     /// is not submitted yet: it may remain the only one, and is then faster as a plain `pread`.
-    pub(super) fn start(&mut self) {
-        if self.pushed > 0 && self.in_flight() > 1 {
+    pub(super) fn submit(&mut self) {
+        if self.unsubmitted > 0 && self.in_flight() > 1 {
             self.queue.submit();
-            self.pushed = 0;
+            self.unsubmitted = 0;
         }
     }
 
@@ -85,23 +85,23 @@ impl BlockReads {
     }
 
     /// Waits for the next read to complete. Returns `None` if no reads are outstanding.
-    pub(super) fn wait(&mut self) -> Option<Answer> {
+    pub(super) fn wait(&mut self) -> Option<CompletedRead> {
         let completion = self.queue.wait();
         let token = match &completion {
             Some(completion) => completion.token as usize,
-            None => self.large.pop()?,
+            None => self.large_tokens.pop()?,
         };
         let waiters = std::mem::take(&mut self.waiters[token]);
-        Some(Answer { completion, waiters })
+        Some(CompletedRead { completion, waiters })
     }
 
     /// Returns a completed read if one is available without waiting.
-    pub(super) fn take_ready(&mut self) -> Option<Answer> {
+    pub(super) fn take_ready(&mut self) -> Option<CompletedRead> {
         if self.queue.ready() > 0 { self.wait() } else { None }
     }
 
     /// Marks the read of a block as finished. A later request for the block starts a new read.
-    pub(super) fn done(&mut self, reader: &Arc<TableReader>, handle: BlockHandle) {
-        self.token_of.remove(&(Arc::as_ptr(reader), handle));
+    pub(super) fn finish(&mut self, reader: &Arc<TableReader>, handle: BlockHandle) {
+        self.tokens.remove(&(Arc::as_ptr(reader), handle));
     }
 }

@@ -7,27 +7,27 @@ use crate::base::slice::PinnedSlice;
 use crate::db::observability::{Histograms, Timed};
 use crate::db::read::options::ReadOptions;
 use crate::db::read::tombstone_runs::TombstoneRun;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::file::bounds::Bounds;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
-use crate::version::deleted::Deleted;
+use crate::version::range_delete_lookup::RangeDeleteLookup;
 use crate::version::level_cursor::LevelCursor;
 use crate::version::merge::MergeCursor;
-use crate::version::shape::Shape;
+use crate::version::tables::Version;
 use crate::version::source::Source;
-use crate::version::view::View;
+use crate::version::read_state::ReadState;
 use crate::version::visible::VisibleCursor;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
 /// A move that skips this many deleted entries requests a flush and a compaction to remove them.
 /// Skipping them takes about 1 ms.
-const PASSED_MANY: usize = 4096;
+const SKIPPED_COMPACTION_THRESHOLD: usize = 4096;
 
 /// A move that skips fewer deleted entries than this triggers no cleanup.
-const PASSED_SOME: usize = 16;
+const SKIPPED_CLEANUP_THRESHOLD: usize = 16;
 
-impl Engine {
+impl DbInner {
     pub(crate) fn cursor(
         self: &Arc<Self>,
         keyspace: KeyspaceId,
@@ -36,31 +36,31 @@ impl Engine {
         self.health.check_open()?;
         // The read state loaded next contains every commit up to this sequence number. A later
         // commit may go to a new memtable that the read state lacks.
-        let seen = self.current.visible();
-        let view = self.current.view_full();
+        let complete_through = self.current.visible();
+        let read_state = self.current.state_full();
         let visible = self.current.visible();
         let sequence = match &options.snapshot {
             Some(snapshot) => snapshot.sequence_in(&self.snapshots)?,
             None => visible,
         };
-        let Some(shape) = view.shape(keyspace) else { return Err(self.dropped(keyspace)) };
-        let sources = sources(&view, keyspace, options)?;
-        let deleted = Deleted::of(&view, keyspace, sequence);
-        let operator = shape.operator().cloned();
-        let (engine, histograms) = (Arc::downgrade(self), self.histograms.clone());
+        let Some(version) = read_state.version(keyspace) else { return Err(self.keyspace_dropped_error(keyspace)) };
+        let sources = sources(&read_state, keyspace, options)?;
+        let deleted = RangeDeleteLookup::new(&read_state, keyspace, sequence);
+        let operator = version.operator().cloned();
+        let (db, histograms) = (Arc::downgrade(self), self.histograms.clone());
         let (options, owns_snapshot) = (options.clone(), false);
-        let origin = Origin { engine, keyspace, options, owns_snapshot, seen, histograms };
+        let origin = CursorOrigin { db, keyspace, options, owns_snapshot, complete_through, histograms };
         let (lower, upper) =
             (origin.options.lower_bound.clone(), origin.options.upper_bound.clone());
         let inner = VisibleCursor::new(MergeCursor::new(sources), sequence, lower, upper);
-        let inner = ProcessLocal::new(inner.without(deleted).merging(operator));
-        Ok(Cursor { inner, _tables: ProcessLocal::new(Arc::clone(shape)), origin })
+        let inner = ProcessLocal::new(inner.with_range_deletes(deleted).with_merge_operator(operator));
+        Ok(Cursor { inner, _tables: ProcessLocal::new(Arc::clone(version)), origin })
     }
 }
 
 /// Returns a cursor for every memtable, L0 table and level that may contain keys within the bounds,
 /// newest first.
-fn sources(view: &Arc<View>, keyspace: KeyspaceId, options: &ReadOptions) -> Result<Vec<Source>> {
+fn sources(read_state: &Arc<ReadState>, keyspace: KeyspaceId, options: &ReadOptions) -> Result<Vec<Source>> {
     let read_ahead = if options.read_ahead { ReadAhead::Auto } else { ReadAhead::Off };
     let table_options = TableCursorOptions { fill_cache: options.fill_cache, read_ahead };
     let is_bounded = options.lower_bound.is_some() || options.upper_bound.is_some();
@@ -69,28 +69,28 @@ fn sources(view: &Arc<View>, keyspace: KeyspaceId, options: &ReadOptions) -> Res
         Arc::new(Bounds { lower, upper })
     });
     let mut sources = Vec::with_capacity(16);
-    for generation in view.generations() {
+    for generation in read_state.generations() {
         if let Some(memtable) =
             generation.memtable(keyspace).filter(|memtable| !memtable.is_empty())
         {
             sources.push(Source::Memtable(memtable.cursor()));
         }
     }
-    let Some(shape) = view.shape(keyspace) else { return Ok(sources) };
+    let Some(version) = read_state.version(keyspace) else { return Ok(sources) };
     let below = |key: &[u8]| options.lower_bound.as_deref().is_some_and(|bound| key < bound);
     let above = |key: &[u8]| options.upper_bound.as_deref().is_some_and(|bound| key >= bound);
-    for table in shape.level(0).tables() {
+    for table in version.level(0).tables() {
         if !below(&table.info().largest) && !above(&table.info().smallest) {
             let mut cursor = table.reader()?.cursor(table_options);
             bounds.iter().for_each(|bounds| cursor.set_bounds(Arc::clone(bounds)));
-            if !cursor.is_denied() {
+            if !cursor.is_filtered_out() {
                 sources.push(Source::Table(Box::new(cursor)));
             }
         }
     }
-    for (index, level) in shape.levels().iter().enumerate().skip(1) {
+    for (index, level) in version.levels().iter().enumerate().skip(1) {
         if !level.is_empty() {
-            let mut cursor = LevelCursor::over_level(Arc::clone(shape), index, table_options);
+            let mut cursor = LevelCursor::over_level(Arc::clone(version), index, table_options);
             bounds.iter().for_each(|bounds| cursor.set_bounds(Arc::clone(bounds)));
             sources.push(Source::Level(Box::new(cursor)));
         }
@@ -120,16 +120,16 @@ fn sources(view: &Arc<View>, keyspace: KeyspaceId, options: &ReadOptions) -> Res
 pub struct Cursor {
     inner: ProcessLocal<Merged>,
     /// Prevents deletion of the table files, which the file cache may have to reopen.
-    _tables: ProcessLocal<Arc<Shape>>,
-    pub(crate) origin: Origin,
+    _tables: ProcessLocal<Arc<Version>>,
+    pub(crate) origin: CursorOrigin,
 }
 
 type Merged = VisibleCursor<MergeCursor<Source>>;
 
 /// The parameters that a cursor was created with, kept for `refresh` and for tombstone cleanup.
-pub(crate) struct Origin {
+pub(crate) struct CursorOrigin {
     /// A weak reference, so that a cursor does not keep the database open.
-    engine: Weak<Engine>,
+    db: Weak<DbInner>,
     keyspace: KeyspaceId,
     /// Holds the snapshot, if any. It prevents compaction from dropping versions that the cursor
     /// needs when it opens tables later.
@@ -137,7 +137,7 @@ pub(crate) struct Origin {
     /// True if the snapshot is private to this cursor.
     pub(crate) owns_snapshot: bool,
     /// The cursor's sources contain every commit up to this sequence number.
-    seen: SequenceNumber,
+    complete_through: SequenceNumber,
     histograms: Option<Arc<Histograms>>,
 }
 
@@ -167,10 +167,10 @@ impl Cursor {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn refresh(&mut self) -> Result<bool> {
-        let engine = self.origin.engine.upgrade().ok_or(Error::Closed)?;
-        let fresh = engine.cursor(self.origin.keyspace, &self.origin.options)?;
-        let before = std::mem::replace(self, fresh);
-        if before.valid() { self.seek(before.key()) } else { Ok(false) }
+        let db = self.origin.db.upgrade().ok_or(Error::Closed)?;
+        let fresh = db.cursor(self.origin.keyspace, &self.origin.options)?;
+        let previous = std::mem::replace(self, fresh);
+        if previous.valid() { self.seek(previous.key()) } else { Ok(false) }
     }
 
     /// Returns true if the cursor is positioned on an entry.
@@ -201,36 +201,36 @@ impl Cursor {
 
     /// Triggers tombstone cleanup if the last move skipped many deleted entries. Returns `moved`.
     #[inline]
-    fn watch(&self, moved: Result<bool>) -> Result<bool> {
-        if self.inner.passed() >= PASSED_SOME
+    fn check_skipped(&self, moved: Result<bool>) -> Result<bool> {
+        if self.inner.skipped() >= SKIPPED_CLEANUP_THRESHOLD
             && let Ok(is_found) = moved
         {
-            self.passed_some(is_found);
+            self.clean_up_tombstones(is_found);
         }
         moved
     }
 
     #[cold]
-    fn passed_some(&self, is_found: bool) {
-        let Some(engine) = self.origin.engine.upgrade() else { return };
+    fn clean_up_tombstones(&self, is_found: bool) {
+        let Some(db) = self.origin.db.upgrade() else { return };
         let (count, start) = self.inner.tombstones();
-        let Origin { keyspace, options, owns_snapshot, seen, .. } = &self.origin;
+        let CursorOrigin { keyspace, options, owns_snapshot, complete_through, .. } = &self.origin;
         let end = match is_found {
             true => self.inner.key(),
             false => options.upper_bound.as_deref().unwrap_or_default(),
         };
         if *owns_snapshot || options.snapshot.is_none() {
-            engine.cover_run(&TombstoneRun {
+            db.cover_tombstone_run(&TombstoneRun {
                 keyspace: *keyspace,
                 start,
                 end,
                 count,
-                since: self.inner.snapshot().min(*seen),
+                since: self.inner.snapshot().min(*complete_through),
                 own_snapshots: usize::from(*owns_snapshot),
             });
         }
-        if self.inner.passed() >= PASSED_MANY {
-            engine.clear_the_way_of_scans(*keyspace);
+        if self.inner.skipped() >= SKIPPED_COMPACTION_THRESHOLD {
+            db.request_tombstone_compaction(*keyspace);
         }
     }
 
@@ -242,7 +242,7 @@ impl Cursor {
             None => seek(&mut self.inner),
             Some(histograms) => histograms.timed(Timed::Seek, || seek(&mut self.inner)),
         };
-        self.watch(moved)
+        self.check_skipped(moved)
     }
 
     /// Moves to the first key at or after `key`.
@@ -277,7 +277,7 @@ impl Cursor {
             return Ok(false);
         }
         let moved = self.inner.next();
-        self.watch(moved)
+        self.check_skipped(moved)
     }
 
     /// Moves to the previous key. Does nothing if the cursor is not valid.
@@ -288,7 +288,7 @@ impl Cursor {
             return Ok(false);
         }
         let moved = self.inner.prev();
-        self.watch(moved)
+        self.check_skipped(moved)
     }
 }
 

@@ -3,7 +3,7 @@
 
 use crate::base::error::Result;
 use crate::base::key::KeyspaceId;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::version::table::Table;
 
 /// The approximate size of a key range in the tables, excluding memtables. Returned by
@@ -16,7 +16,7 @@ pub struct Estimate {
     pub entries: u64,
 }
 
-impl Engine {
+impl DbInner {
     /// See [`Keyspace::estimate`](crate::Keyspace::estimate).
     pub(crate) fn estimate(
         &self,
@@ -25,16 +25,16 @@ impl Engine {
         upper: Option<&[u8]>,
     ) -> Result<Estimate> {
         self.health.check_open()?;
-        let view = self.current.view_full();
+        let read_state = self.current.state_full();
         let mut sum = Estimate::default();
-        let Some(shape) = view.shape(keyspace) else { return Err(self.dropped(keyspace)) };
-        for table in shape.levels().iter().flat_map(|level| level.tables()) {
+        let Some(version) = read_state.version(keyspace) else { return Err(self.keyspace_dropped_error(keyspace)) };
+        for table in version.levels().iter().flat_map(|level| level.tables()) {
             let from = lower.map_or(Ok(0), |key| bytes_below(table, key))?;
-            let whole = table.info().tail_offset;
-            let to = upper.map_or(Ok(whole), |key| bytes_below(table, key))?;
-            let share = to.saturating_sub(from) as f64 / whole.max(1) as f64;
-            sum.file_bytes += (table.info().file_bytes as f64 * share) as u64;
-            sum.entries += (table.info().entry_count as f64 * share) as u64;
+            let data_bytes = table.info().tail_offset;
+            let to = upper.map_or(Ok(data_bytes), |key| bytes_below(table, key))?;
+            let fraction = to.saturating_sub(from) as f64 / data_bytes.max(1) as f64;
+            sum.file_bytes += (table.info().file_bytes as f64 * fraction) as u64;
+            sum.entries += (table.info().entry_count as f64 * fraction) as u64;
         }
         Ok(sum)
     }

@@ -10,13 +10,13 @@ use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::perf;
 use crate::base::slice::PinnedSlice;
-use crate::db::lookup::{Candidates, Gather, look_in_memory};
-use crate::db::state::Engine;
+use crate::db::lookup::{Candidates, MergeContext, search_memtables};
+use crate::db::state::DbInner;
 
 /// The location of the newest visible version of a key, which may be a tombstone. Returned by
 /// [`Keyspace::locate`](crate::Keyspace::locate).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Place {
+pub enum KeyLocation {
     /// The active memtable.
     Memtable,
     /// An immutable memtable that is waiting to be flushed.
@@ -36,7 +36,7 @@ pub enum Cached {
     Unknown,
 }
 
-impl Engine {
+impl DbInner {
     pub(crate) fn get(
         &self,
         keyspace: KeyspaceId,
@@ -45,14 +45,14 @@ impl Engine {
         fill_cache: bool,
     ) -> Result<Option<PinnedSlice>> {
         self.health.check_open()?;
-        let (view, sequence) = self.current.read(snapshot);
+        let (read_state, sequence) = self.current.read(snapshot);
         let hash = key_hash(key);
-        let Some(shape) = view.shape(keyspace) else { return Err(self.dropped(keyspace)) };
-        let mut gather = Gather::new(sequence, view.deleted(keyspace, key, sequence));
-        if let Some(base) = look_in_memory(&view, keyspace, key, hash, &mut gather)? {
-            return gather.end(shape.operator(), key, base);
+        let Some(version) = read_state.version(keyspace) else { return Err(self.keyspace_dropped_error(keyspace)) };
+        let mut merge_context = MergeContext::new(sequence, read_state.covering_sequence(keyspace, key, sequence));
+        if let Some(base) = search_memtables(&read_state, keyspace, key, hash, &mut merge_context)? {
+            return merge_context.finish(version.operator(), key, base);
         }
-        let mut candidates = Candidates::new(shape, key, gather.deleted());
+        let mut candidates = Candidates::new(version, key, merge_context.deleted_below());
         loop {
             let readers = candidates.next_group(hash)?;
             for reader in readers.iter() {
@@ -61,13 +61,13 @@ impl Engine {
                     perf::count(|counts| counts.filter_negatives += 1);
                     continue;
                 }
-                if let Some(base) = gather.take(|bound| reader.get(key, hash, bound, fill_cache))? {
-                    return gather.end(shape.operator(), key, base);
+                if let Some(base) = merge_context.search_source(|bound| reader.get(key, hash, bound, fill_cache))? {
+                    return merge_context.finish(version.operator(), key, base);
                 }
                 perf::count(|counts| counts.filter_false_positives += 1);
             }
-            if candidates.done() {
-                return gather.end(shape.operator(), key, None);
+            if candidates.is_exhausted() {
+                return merge_context.finish(version.operator(), key, None);
             }
         }
     }
@@ -79,26 +79,26 @@ impl Engine {
         keyspace: KeyspaceId,
         key: &[u8],
         snapshot: Option<SequenceNumber>,
-    ) -> Result<Option<Place>> {
+    ) -> Result<Option<KeyLocation>> {
         self.health.check_open()?;
-        let (view, sequence) = self.current.read(snapshot);
-        let Some(shape) = view.shape(keyspace) else { return Err(self.dropped(keyspace)) };
-        let deleted = view.deleted(keyspace, key, sequence);
-        for (age, generation) in view.generations().enumerate() {
+        let (read_state, sequence) = self.current.read(snapshot);
+        let Some(version) = read_state.version(keyspace) else { return Err(self.keyspace_dropped_error(keyspace)) };
+        let deleted_below = read_state.covering_sequence(keyspace, key, sequence);
+        for (age, generation) in read_state.generations().enumerate() {
             let found = generation.memtable(keyspace).and_then(|m| m.get(key, sequence));
-            if found.is_some_and(|(tag, _)| tag.sequence() >= deleted) {
-                return Ok(Some(if age == 0 { Place::Memtable } else { Place::Frozen }));
+            if found.is_some_and(|(tag, _)| tag.sequence() >= deleted_below) {
+                return Ok(Some(if age == 0 { KeyLocation::Memtable } else { KeyLocation::Frozen }));
             }
         }
         let hash = key_hash(key);
-        let mut candidates = Candidates::new(shape, key, deleted);
+        let mut candidates = Candidates::new(version, key, deleted_below);
         while let Some(reader) = candidates.next()? {
             if reader.may_contain(hash)
                 && let Some((tag, _)) = reader.get(key, hash, sequence, false)?
-                && tag.sequence() >= deleted
+                && tag.sequence() >= deleted_below
             {
                 // For L1 and deeper, `candidates` has already advanced to the next level.
-                return Ok(Some(Place::Level(candidates.level.saturating_sub(1))));
+                return Ok(Some(KeyLocation::Level(candidates.level.saturating_sub(1))));
             }
         }
         Ok(None)

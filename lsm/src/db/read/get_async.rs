@@ -6,16 +6,16 @@
 use crate::base::error::Result;
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, SequenceNumber};
-use crate::base::sync::ViewOf;
-use crate::db::async_read::{ColdGet, GetFuture};
-use crate::db::lookup::{Looked, Progress};
+use crate::base::sync::LoadGuard;
+use crate::db::async_read::{PendingGet, GetFuture};
+use crate::db::lookup::{SearchOutcome, KeySearch};
 use crate::db::read::get::Cached;
 use crate::db::read::options::ReadOptions;
-use crate::db::state::Engine;
-use crate::version::view::View;
+use crate::db::state::DbInner;
+use crate::version::read_state::ReadState;
 use std::sync::Arc;
 
-impl Engine {
+impl DbInner {
     /// See [`Keyspace::get_async`](crate::Keyspace::get_async).
     pub(crate) fn get_async(
         &self,
@@ -25,10 +25,10 @@ impl Engine {
         options: &ReadOptions,
     ) -> GetFuture {
         if self.is_manual() || cfg!(any(loom, shuttle)) {
-            return GetFuture::known(self.get(keyspace, key, snapshot, options.fill_cache));
+            return GetFuture::ready(self.get(keyspace, key, snapshot, options.fill_cache));
         }
-        self.look_and_submit(keyspace, key, snapshot, options)
-            .unwrap_or_else(|error| GetFuture::known(Err(error)))
+        self.start_async_get(keyspace, key, snapshot, options)
+            .unwrap_or_else(|error| GetFuture::ready(Err(error)))
     }
 
     /// See [`Keyspace::get_cached`](crate::Keyspace::get_cached).
@@ -38,52 +38,52 @@ impl Engine {
         key: &[u8],
         snapshot: Option<SequenceNumber>,
     ) -> Result<Cached> {
-        let (_, _, looked) = self.look(keyspace, key, snapshot)?;
-        Ok(match looked {
-            Looked::Known(Some(value)) => Cached::Value(value),
-            Looked::Known(None) => Cached::Nothing,
-            Looked::Wants(..) => Cached::Unknown,
+        let (_, _, outcome) = self.search_cached(keyspace, key, snapshot)?;
+        Ok(match outcome {
+            SearchOutcome::Done(Some(value)) => Cached::Value(value),
+            SearchOutcome::Done(None) => Cached::Nothing,
+            SearchOutcome::NeedsBlock(..) => Cached::Unknown,
         })
     }
 
-    fn look(
+    fn search_cached(
         &self,
         keyspace: KeyspaceId,
         key: &[u8],
         snapshot: Option<SequenceNumber>,
-    ) -> Result<(ViewOf<View>, Progress, Looked)> {
+    ) -> Result<(LoadGuard<ReadState>, KeySearch, SearchOutcome)> {
         self.health.check_open()?;
-        let (view, sequence) = self.current.read(snapshot);
-        if view.shape(keyspace).is_none() {
-            return Err(self.dropped(keyspace));
+        let (read_state, sequence) = self.current.read(snapshot);
+        if read_state.version(keyspace).is_none() {
+            return Err(self.keyspace_dropped_error(keyspace));
         }
-        let mut progress = Progress::new(keyspace, key_hash(key), sequence);
-        let looked = progress.look(&view, key)?;
-        Ok((view, progress, looked))
+        let mut search = KeySearch::new(keyspace, key_hash(key), sequence);
+        let outcome = search.advance(&read_state, key)?;
+        Ok((read_state, search, outcome))
     }
 
-    fn look_and_submit(
+    fn start_async_get(
         &self,
         keyspace: KeyspaceId,
         key: &[u8],
         snapshot: Option<SequenceNumber>,
         options: &ReadOptions,
     ) -> Result<GetFuture> {
-        let (view, progress, looked) = self.look(keyspace, key, snapshot)?;
-        let (reader, handle) = match looked {
-            Looked::Known(found) => return Ok(GetFuture::known(Ok(found))),
-            Looked::Wants(reader, handle) => (reader, handle),
+        let (read_state, search, outcome) = self.search_cached(keyspace, key, snapshot)?;
+        let (reader, handle) = match outcome {
+            SearchOutcome::Done(found) => return Ok(GetFuture::ready(Ok(found))),
+            SearchOutcome::NeedsBlock(reader, handle) => (reader, handle),
         };
-        let (future, promise) = GetFuture::promised();
-        let get = ColdGet {
+        let (future, promise) = GetFuture::pending();
+        let get = PendingGet {
             key: key.into(),
             fill_cache: options.fill_cache,
-            view: Arc::clone(&view),
-            progress,
+            read_state: Arc::clone(&read_state),
+            search,
             reader,
             handle,
             promise,
-            share: None,
+            reservation: None,
             _snapshot: options.snapshot.clone(),
         };
         self.reactor.submit(&self.environment.disk, &self.pool, self.options.memory_limit, get);

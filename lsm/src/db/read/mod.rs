@@ -11,5 +11,5 @@ mod tombstone_runs;
 
 pub use cursor::Cursor;
 pub use estimate::Estimate;
-pub use get::{Cached, Place};
+pub use get::{Cached, KeyLocation};
 pub use options::ReadOptions;

@@ -8,15 +8,15 @@ use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, Kind, SequenceNumber};
 use crate::base::perf;
 use crate::base::slice::PinnedSlice;
-use crate::db::lookup::{Base, Candidates, Gather};
-use crate::db::read::block_reads::{Answer, BlockReads, Waiters};
+use crate::db::lookup::{BaseValue, Candidates, MergeContext};
+use crate::db::read::block_reads::{CompletedRead, BlockReads, Waiters};
 use crate::db::read::get::Cached;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::file::table_reader::{BlockHandle, TableReader};
 use crate::format::block::Block;
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
-use crate::version::view::View;
+use crate::version::read_state::ReadState;
 use std::sync::Arc;
 
 /// The number of table searches that advance together. It is enough to keep the CPU's limit of
@@ -34,19 +34,19 @@ const MEMTABLE_STRIDE: usize = 16;
 /// The number of keys whose memtable entries are prefetched together, while the previous group is
 /// processed. Prefetching one key at a time would stall on each TLB miss. Prefetching all keys at
 /// once would exceed the number of misses that the CPU can have outstanding.
-const GROUP: usize = 8;
+const PREFETCH_GROUP: usize = 8;
 
 /// The result for one key.
-type Found = Result<Option<PinnedSlice>>;
+type GetResult = Result<Option<PinnedSlice>>;
 
 /// A value found through a generation's hash index.
-struct Indexed<'a> {
+struct IndexHit<'a> {
     memtable: &'a Arc<Memtable>,
     /// Points into the arena of `memtable`.
     value: &'a [u8],
 }
 
-impl Indexed<'_> {
+impl IndexHit<'_> {
     #[inline]
     fn pin(self) -> PinnedSlice {
         // SAFETY: the bytes are in the memtable's arena, whose entries are immutable and stay
@@ -55,20 +55,20 @@ impl Indexed<'_> {
     }
 }
 
-impl Engine {
+impl DbInner {
     pub(crate) fn multi_get(
         &self,
         keyspace: KeyspaceId,
         keys: &[&[u8]],
         snapshot: Option<SequenceNumber>,
         fill_cache: bool,
-    ) -> Result<Vec<Found>> {
-        let (view, sequence) = self.current.read(snapshot);
-        let mut results: Vec<Found> = keys.iter().map(|_| Ok(None)).collect();
-        let take = |index, value: Indexed<'_>| results[index] = Ok(Some(value.pin()));
-        let mut searches = self.search_memory(&view, keyspace, keys, sequence, take)?;
+    ) -> Result<Vec<GetResult>> {
+        let (read_state, sequence) = self.current.read(snapshot);
+        let mut results: Vec<GetResult> = keys.iter().map(|_| Ok(None)).collect();
+        let on_hit = |index, value: IndexHit<'_>| results[index] = Ok(Some(value.pin()));
+        let mut searches = self.search_memory(&read_state, keyspace, keys, sequence, on_hit)?;
         self.search_tables(&mut searches, fill_cache);
-        decided(&mut searches).for_each(|(index, found)| results[index] = found);
+        take_results(&mut searches).for_each(|(index, found)| results[index] = found);
         Ok(results)
     }
 
@@ -78,12 +78,12 @@ impl Engine {
         keys: &[&[u8]],
         snapshot: Option<SequenceNumber>,
     ) -> Result<Vec<Result<Cached>>> {
-        let (view, sequence) = self.current.read(snapshot);
+        let (read_state, sequence) = self.current.read(snapshot);
         let mut results: Vec<Result<Cached>> = keys.iter().map(|_| Ok(Cached::Unknown)).collect();
-        let take = |index, value: Indexed<'_>| results[index] = Ok(Cached::Value(value.pin()));
-        let mut searches = self.search_memory(&view, keyspace, keys, sequence, take)?;
+        let on_hit = |index, value: IndexHit<'_>| results[index] = Ok(Cached::Value(value.pin()));
+        let mut searches = self.search_memory(&read_state, keyspace, keys, sequence, on_hit)?;
         searches.chunks_mut(STRIDE).for_each(advance_together);
-        for (index, found) in decided(&mut searches) {
+        for (index, found) in take_results(&mut searches) {
             results[index] = found.map(|value| value.map_or(Cached::Nothing, Cached::Value));
         }
         Ok(results)
@@ -96,12 +96,12 @@ impl Engine {
         snapshot: Option<SequenceNumber>,
         visit: &mut dyn FnMut(usize, Option<&[u8]>),
     ) -> Result<()> {
-        let (view, sequence) = self.current.read(snapshot);
-        let take = |index, indexed: Indexed<'_>| visit(index, Some(indexed.value));
-        let mut searches = self.search_memory(&view, keyspace, keys, sequence, take)?;
+        let (read_state, sequence) = self.current.read(snapshot);
+        let on_hit = |index, indexed: IndexHit<'_>| visit(index, Some(indexed.value));
+        let mut searches = self.search_memory(&read_state, keyspace, keys, sequence, on_hit)?;
         for stride in searches.chunks_mut(STRIDE) {
             advance_together(stride);
-            for (index, found) in decided(stride) {
+            for (index, found) in take_results(stride) {
                 visit(index, found?.as_deref());
             }
         }
@@ -112,51 +112,51 @@ impl Engine {
     /// For every other key, returns a search that has already covered the memtables.
     fn search_memory<'a>(
         &self,
-        view: &'a View,
+        read_state: &'a ReadState,
         keyspace: KeyspaceId,
         keys: &[&'a [u8]],
         sequence: SequenceNumber,
-        mut take: impl FnMut(usize, Indexed<'a>),
+        mut on_hit: impl FnMut(usize, IndexHit<'a>),
     ) -> Result<Vec<Search<'a>>> {
         self.health.check_open()?;
-        let shape = view.shape(keyspace).ok_or_else(|| self.dropped(keyspace))?;
-        let approached = approach(view, keyspace, keys);
+        let version = read_state.version(keyspace).ok_or_else(|| self.keyspace_dropped_error(keyspace))?;
+        let probes = hash_and_filter(read_state, keyspace, keys);
         let group = |first: usize| {
-            let group = approached.iter().skip(first).take(GROUP);
+            let group = probes.iter().skip(first).take(PREFETCH_GROUP);
             group.filter_map(|&(hash, generation)| Some((hash, generation?)))
         };
         let prefetch_slots =
-            |first| group(first).for_each(|(hash, it)| it.prefetch_slot(keyspace, hash));
+            |first| group(first).for_each(|(hash, generation)| generation.prefetch_slot(keyspace, hash));
         let prefetch = |first| {
-            prefetch_slots(first + GROUP);
-            group(first).for_each(|(hash, it)| it.prefetch_entry(keyspace, hash));
+            prefetch_slots(first + PREFETCH_GROUP);
+            group(first).for_each(|(hash, generation)| generation.prefetch_entry(keyspace, hash));
         };
         prefetch_slots(0);
         prefetch(0);
-        let has_ranges = view.may_have_ranges(keyspace);
+        let has_ranges = read_state.may_have_ranges(keyspace);
         let mut searches = Vec::new();
-        for (index, (&key, &(hash, generation))) in keys.iter().zip(&approached).enumerate() {
-            if index.is_multiple_of(GROUP) {
-                prefetch(index + GROUP);
+        for (index, (&key, &(hash, generation))) in keys.iter().zip(&probes).enumerate() {
+            if index.is_multiple_of(PREFETCH_GROUP) {
+                prefetch(index + PREFETCH_GROUP);
             }
-            let deleted = if has_ranges { view.deleted(keyspace, key, sequence) } else { 0 };
+            let deleted_below = if has_ranges { read_state.covering_sequence(keyspace, key, sequence) } else { 0 };
             if let Some(generation) = generation
                 && let Some((tag, value)) = generation.get_indexed(keyspace, key, hash, sequence)
                 && tag.kind() == Kind::Put
-                && tag.sequence() >= deleted
+                && tag.sequence() >= deleted_below
                 && let Some(memtable) = generation.memtable(keyspace)
             {
                 perf::count(|counts| counts.memtables_searched += 1);
-                take(index, Indexed { memtable, value });
+                on_hit(index, IndexHit { memtable, value });
                 continue;
             }
-            let (gather, candidates) =
-                (Gather::new(sequence, deleted), Candidates::new(shape, key, deleted));
-            let (step, found) = (Step::Choose, None);
+            let (merge_context, candidates) =
+                (MergeContext::new(sequence, deleted_below), Candidates::new(version, key, deleted_below));
+            let (step, result) = (Step::NextTable, None);
             searches.reserve_exact(keys.len() - index);
-            searches.push(Search { index, key, hash, candidates, gather, step, found });
+            searches.push(Search { index, key, hash, candidates, merge_context, step, result });
         }
-        for generation in view.generations() {
+        for generation in read_state.generations() {
             search_memtable(generation, keyspace, &mut searches);
         }
         Ok(searches)
@@ -177,103 +177,103 @@ impl Engine {
             let stride = next..searches.len().min(next + count);
             next = stride.end;
             advance_together(&mut searches[stride.clone()]);
-            for at in stride {
-                let Some((reader, handle)) = searches[at].wanted() else { continue };
+            for search_index in stride {
+                let Some((reader, handle)) = searches[search_index].needed_block() else { continue };
                 reads
                     .get_or_insert_with(|| BlockReads::new(&*self.environment.disk, searches.len()))
-                    .want(reader, handle, at);
+                    .request(reader, handle, search_index);
             }
             let Some(reads) = &mut reads else { continue };
             if next < searches.len() {
-                reads.start();
+                reads.submit();
             }
             // Process completed reads now, so that a large batch does not hold all of its read
             // buffers at once.
-            while let Some(answer) = reads.take_ready() {
-                take_answer(answer, searches, reads, fill_cache);
+            while let Some(read) = reads.take_ready() {
+                process_read(read, searches, reads, fill_cache);
             }
         }
         let Some(mut reads) = reads else { return };
         // Evict cache blocks while the reads are in flight. This only helps with direct I/O,
         // because reads from the page cache complete without waiting.
         if fill_cache && self.options.direct_io && reads.in_flight() > 1 {
-            reads.start();
+            reads.submit();
             self.tables.cache.make_room(reads.in_flight());
         }
-        while let Some(answer) = reads.wait() {
-            take_answer(answer, searches, &mut reads, fill_cache);
+        while let Some(read) = reads.wait() {
+            process_read(read, searches, &mut reads, fill_cache);
         }
     }
 }
 
 /// Takes the results of the finished searches, each with the index of its key.
-fn decided(searches: &mut [Search<'_>]) -> impl Iterator<Item = (usize, Found)> {
-    searches.iter_mut().filter_map(|search| Some((search.index, search.found.take()?)))
+fn take_results(searches: &mut [Search<'_>]) -> impl Iterator<Item = (usize, GetResult)> {
+    searches.iter_mut().filter_map(|search| Some((search.index, search.result.take()?)))
 }
 
 /// Passes a block that was read to the searches that wait for it, and advances them.
-fn take_answer(
-    answer: Answer,
+fn process_read(
+    read: CompletedRead,
     searches: &mut [Search<'_>],
     reads: &mut BlockReads,
     fill_cache: bool,
 ) {
-    let Answer { completion, waiters: Waiters { first, others } } = answer;
-    let Some((reader, handle)) = searches[first].wanted() else { return };
+    let CompletedRead { completion, waiters: Waiters { first, others } } = read;
+    let Some((reader, handle)) = searches[first].needed_block() else { return };
     let block = match completion {
-        Some(completion) => reader.admit(handle, completion, fill_cache),
+        Some(completion) => reader.complete_read(handle, completion, fill_cache),
         None => reader.fetch(handle, fill_cache),
     };
-    reads.done(reader, handle);
-    for at in std::iter::once(first).chain(others) {
-        let search = &mut searches[at];
-        search.take(block.as_ref().map_err(Error::clone));
+    reads.finish(reader, handle);
+    for search_index in std::iter::once(first).chain(others) {
+        let search = &mut searches[search_index];
+        search.search_block(block.as_ref().map_err(Error::clone));
         advance_together(std::slice::from_mut(search));
-        if let Some((reader, handle)) = search.wanted() {
-            reads.want(reader, handle, at);
+        if let Some((reader, handle)) = search.needed_block() {
+            reads.request(reader, handle, search_index);
         }
     }
 }
 
 /// Returns, for each key, its hash and the newest generation whose filter may contain it.
-fn approach<'a>(
-    view: &'a View,
+fn hash_and_filter<'a>(
+    read_state: &'a ReadState,
     keyspace: KeyspaceId,
     keys: &[&[u8]],
 ) -> Vec<(u64, Option<&'a Arc<Generation>>)> {
     let hashed = keys.iter().map(|key| {
         let hash = key_hash(key);
-        view.generations().for_each(|generation| generation.prefetch(keyspace, hash));
+        read_state.generations().for_each(|generation| generation.prefetch_filter(keyspace, hash));
         (hash, None)
     });
-    let mut approached: Vec<_> = hashed.collect();
-    for (hash, newest) in &mut approached {
-        *newest = view.generations().find(|generation| generation.may_hold(keyspace, *hash));
+    let mut probes: Vec<_> = hashed.collect();
+    for (hash, newest) in &mut probes {
+        *newest = read_state.generations().find(|generation| generation.may_contain(keyspace, *hash));
     }
-    approached
+    probes
 }
 
 /// Runs the unfinished searches against the keyspace's memtable in `generation`.
 fn search_memtable(generation: &Generation, keyspace: KeyspaceId, searches: &mut [Search<'_>]) {
     let Some(memtable) = generation.memtable(keyspace) else { return };
-    let open = searches.iter_mut().filter(|search| !matches!(search.step, Step::Done));
-    let begun = open.filter_map(|search| {
-        if !generation.may_hold(keyspace, search.hash) {
+    let unfinished = searches.iter_mut().filter(|search| !matches!(search.step, Step::Done));
+    let lookups = unfinished.filter_map(|search| {
+        if !generation.may_contain(keyspace, search.hash) {
             perf::count(|counts| counts.memtables_passed += 1);
             return None;
         }
         perf::count(|counts| counts.memtables_searched += 1);
-        Some((memtable.lookup(search.key, search.gather.bound())?, search))
+        Some((memtable.lookup(search.key, search.merge_context.bound())?, search))
     });
-    let (mut begun, mut stride) = (begun.peekable(), Vec::new());
-    while begun.peek().is_some() {
-        stride.extend(begun.by_ref().take(MEMTABLE_STRIDE));
-        stride.iter_mut().for_each(|(lookup, _)| lookup.narrow());
+    let (mut lookups, mut stride) = (lookups.peekable(), Vec::new());
+    while lookups.peek().is_some() {
+        stride.extend(lookups.by_ref().take(MEMTABLE_STRIDE));
+        stride.iter_mut().for_each(|(lookup, _)| lookup.scan_leaf());
         for (lookup, search) in stride.drain(..) {
             // SAFETY: the lookup was created from this memtable.
             let found =
-                unsafe { search.gather.take_memtable(memtable, search.key, lookup.finish()) };
-            search.go_on(found);
+                unsafe { search.merge_context.search_memtable(memtable, search.key, lookup.finish()) };
+            search.handle_result(found);
         }
     }
 }
@@ -301,39 +301,39 @@ struct Search<'a> {
     key: &'a [u8],
     hash: u64,
     candidates: Candidates<'a>,
-    gather: Gather,
+    merge_context: MergeContext,
     step: Step<'a>,
     /// Set when the search finishes.
-    found: Option<Found>,
+    result: Option<GetResult>,
 }
 
 /// The next step of a search.
 #[derive(Debug)]
 enum Step<'a> {
     /// Select the next table whose key range contains the key.
-    Choose,
+    NextTable,
     /// Probe the table's filter.
-    Filter(&'a Arc<TableReader>),
+    ProbeFilter(&'a Arc<TableReader>),
     /// Find the block in the table's index.
-    Locate(&'a Arc<TableReader>),
+    SearchIndex(&'a Arc<TableReader>),
     /// Prefetch the block's header, if the block is cached.
-    Approach(&'a Arc<TableReader>, BlockHandle),
+    PrefetchBlock(&'a Arc<TableReader>, BlockHandle),
     /// Get the block from the block cache.
-    Look(&'a Arc<TableReader>, BlockHandle),
+    ProbeCache(&'a Arc<TableReader>, BlockHandle),
     /// Search the block.
-    Find(Arc<Block>),
+    SearchBlock(Arc<Block>),
     /// Wait for the caller to read the block, which is not cached.
-    Wait(&'a Arc<TableReader>, BlockHandle),
+    WaitForRead(&'a Arc<TableReader>, BlockHandle),
     /// Finish the search, because no candidate tables remain.
-    End,
+    Exhausted,
     Done,
 }
 
 impl<'a> Search<'a> {
     /// Returns the block that the search is waiting for, if any.
-    fn wanted(&self) -> Option<(&'a Arc<TableReader>, BlockHandle)> {
+    fn needed_block(&self) -> Option<(&'a Arc<TableReader>, BlockHandle)> {
         match self.step {
-            Step::Wait(reader, handle) => Some((reader, handle)),
+            Step::WaitForRead(reader, handle) => Some((reader, handle)),
             _ => None,
         }
     }
@@ -342,77 +342,77 @@ impl<'a> Search<'a> {
     #[inline]
     fn advance(&mut self) -> bool {
         let next = match &self.step {
-            Step::Wait(..) | Step::Done => return false,
-            Step::Find(block) => {
+            Step::WaitForRead(..) | Step::Done => return false,
+            Step::SearchBlock(block) => {
                 let block = Arc::clone(block);
-                self.take(Ok(&block));
+                self.search_block(Ok(&block));
                 return true;
             }
-            Step::End => {
-                self.found = Some(self.end(None));
+            Step::Exhausted => {
+                self.result = Some(self.finish(None));
                 Ok(Step::Done)
             }
-            Step::Choose => self.choose(),
-            Step::Filter(reader) if !reader.may_contain(self.hash) => self.choose(),
-            Step::Filter(reader) => {
+            Step::NextTable => self.next_table(),
+            Step::ProbeFilter(reader) if !reader.may_contain(self.hash) => self.next_table(),
+            Step::ProbeFilter(reader) => {
                 reader.prefetch_index(self.key);
-                Ok(Step::Locate(reader))
+                Ok(Step::SearchIndex(reader))
             }
-            Step::Locate(reader) => match reader.locate(self.key) {
+            Step::SearchIndex(reader) => match reader.locate(self.key) {
                 Ok(Some(handle)) => {
-                    reader.prefetch_place(handle);
-                    Ok(Step::Approach(reader, handle))
+                    reader.prefetch_cache_slot(handle);
+                    Ok(Step::PrefetchBlock(reader, handle))
                 }
-                Ok(None) => self.choose(),
+                Ok(None) => self.next_table(),
                 Err(error) => Err(error),
             },
-            Step::Approach(reader, handle) => {
+            Step::PrefetchBlock(reader, handle) => {
                 reader.prefetch_cached(*handle);
-                Ok(Step::Look(reader, *handle))
+                Ok(Step::ProbeCache(reader, *handle))
             }
-            Step::Look(reader, handle) => match reader.cached(*handle) {
+            Step::ProbeCache(reader, handle) => match reader.cached(*handle) {
                 Some(block) => {
                     block.prefetch_columns();
-                    Ok(Step::Find(block))
+                    Ok(Step::SearchBlock(block))
                 }
-                None => Ok(Step::Wait(reader, *handle)),
+                None => Ok(Step::WaitForRead(reader, *handle)),
             },
         };
         self.step = next.unwrap_or_else(|error| {
-            self.found = Some(Err(error));
+            self.result = Some(Err(error));
             Step::Done
         });
         true
     }
 
     #[inline]
-    fn choose(&mut self) -> Result<Step<'a>> {
-        let Some(reader) = self.candidates.next()? else { return Ok(Step::End) };
+    fn next_table(&mut self) -> Result<Step<'a>> {
+        let Some(reader) = self.candidates.next()? else { return Ok(Step::Exhausted) };
         reader.prefetch_filter(self.hash);
-        Ok(Step::Filter(reader))
+        Ok(Step::ProbeFilter(reader))
     }
 
     /// Searches a block for the key, or fails the search if the block could not be read.
-    fn take(&mut self, block: Result<&Arc<Block>>) {
-        let (key, hash, gather) = (self.key, self.hash, &mut self.gather);
+    fn search_block(&mut self, block: Result<&Arc<Block>>) {
+        let (key, hash, merge_context) = (self.key, self.hash, &mut self.merge_context);
         let found =
-            block.and_then(|block| gather.take(|bound| TableReader::find(block, key, hash, bound)));
-        self.go_on(found);
+            block.and_then(|block| merge_context.search_source(|bound| TableReader::find(block, key, hash, bound)));
+        self.handle_result(found);
     }
 
     /// Finishes the search if a source produced a result or an error, and otherwise moves on to the
     /// next table.
     #[inline]
-    fn go_on(&mut self, found: Result<Option<Base>>) {
+    fn handle_result(&mut self, found: Result<Option<BaseValue>>) {
         self.step = Step::Done;
         match found {
-            Ok(None) => self.step = Step::Choose,
-            Ok(Some(base)) => self.found = Some(self.end(base)),
-            Err(error) => self.found = Some(Err(error)),
+            Ok(None) => self.step = Step::NextTable,
+            Ok(Some(base)) => self.result = Some(self.finish(base)),
+            Err(error) => self.result = Some(Err(error)),
         }
     }
 
-    fn end(&mut self, base: Base) -> Found {
-        self.gather.end(self.candidates.shape.operator(), self.key, base)
+    fn finish(&mut self, base: BaseValue) -> GetResult {
+        self.merge_context.finish(self.candidates.version.operator(), self.key, base)
     }
 }

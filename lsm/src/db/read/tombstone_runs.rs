@@ -15,15 +15,15 @@
 
 use crate::base::key::{KeyspaceId, SEQUENCE_MAX, SequenceNumber};
 use crate::base::options::MEMTABLE_COUNT_MAX;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::format::batch::OperationHeader;
 
 /// The run length that justifies a range tombstone in a database with large memtables.
-const RUN_MAX: u64 = 4096;
+const RUN_THRESHOLD_MAX: u64 = 4096;
 
 /// The run length for the smallest memtables. The threshold scales with the memtable size, so that
 /// small databases, including those in tests, also exercise this code.
-const RUN_MIN: u64 = 16;
+const RUN_THRESHOLD_MIN: u64 = 16;
 
 /// A run of consecutive point tombstones that a scan skipped.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,7 @@ pub(crate) struct TombstoneRun<'a> {
     pub(crate) own_snapshots: usize,
 }
 
-impl Engine {
+impl DbInner {
     /// Writes a range tombstone over a run, if that provably changes no visible data and requires
     /// no waiting.
     ///
@@ -49,25 +49,25 @@ impl Engine {
     /// too, and must not survive a crash without the writes that accompanied them. If a crash loses
     /// the tombstone, the next scan writes another.
     #[cold]
-    pub(crate) fn cover_run(&self, run: &TombstoneRun<'_>) {
-        let worth = (self.options.write_buffer_bytes() / 1024).clamp(RUN_MIN, RUN_MAX);
-        if (run.count as u64) < worth || self.changes.is_some() {
+    pub(crate) fn cover_tombstone_run(&self, run: &TombstoneRun<'_>) {
+        let threshold = (self.options.write_buffer_bytes() / 1024).clamp(RUN_THRESHOLD_MIN, RUN_THRESHOLD_MAX);
+        if (run.count as u64) < threshold || self.change_log.is_some() {
             return;
         }
         let Some(mut commit) = self.commit.try_lock() else { return };
         // Block new snapshots from the check below until the tombstone is published.
-        let Some(_quiet) = self.snapshots.try_hold() else { return };
+        let Some(_snapshot_guard) = self.snapshots.try_block_creation() else { return };
         let (keyspace, since) = (run.keyspace, run.since);
         let Some(memtable) = commit.active.memtable(keyspace) else { return };
         let end = (!run.end.is_empty()).then_some(run.end);
-        let is_known = memtable.first_range_newer(Some(run.start), end, since).is_some();
-        let is_empty = commit.active_since <= since && memtable.newest() <= since;
-        let is_possible = self.check_writable().is_ok()
+        let is_covered = memtable.first_range_newer(Some(run.start), end, since).is_some();
+        let is_unchanged = commit.active_since <= since && memtable.newest_sequence() <= since;
+        let can_write = self.check_writable().is_ok()
             && commit.active.has_room(0)
-            && !commit.dropped.contains(&keyspace)
+            && !commit.dropped_keyspaces.contains(&keyspace)
             && commit.sequence < SEQUENCE_MAX
             && OperationHeader::delete_range(keyspace, run.start, run.end).is_ok();
-        if is_known || !is_empty || !is_possible || self.snapshots.count() > run.own_snapshots {
+        if is_covered || !is_unchanged || !can_write || self.snapshots.count() > run.own_snapshots {
             return;
         }
         let sequence = commit.sequence + 1;
@@ -81,23 +81,23 @@ impl Engine {
     /// instead of waiting for the commit lock, the `versions` lock or a flush, because the next
     /// scan repeats the request.
     #[cold]
-    pub(crate) fn clear_the_way_of_scans(&self, keyspace: KeyspaceId) {
+    pub(crate) fn request_tombstone_compaction(&self, keyspace: KeyspaceId) {
         if self.check_writable().is_err() {
             return;
         }
-        let noted = self.versions.try_lock().map(|mut versions| versions.note_scanned(keyspace));
+        let newly_marked = self.versions.try_lock().map(|mut versions| versions.record_slow_scan(keyspace));
         let frozen = self.commit.try_lock().is_some_and(|mut commit| {
             let memtable = commit.active.memtable(keyspace);
-            let in_the_way = memtable.is_some_and(|memtable| {
+            let slows_scans = memtable.is_some_and(|memtable| {
                 memtable.tombstones() * 2 > memtable.len() || memtable.range_bytes() > 0
             });
             // A failure here can be ignored: the next writer gets it from the health state or by
             // retrying the switch.
-            in_the_way
+            slows_scans
                 && (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1
                 && self.freeze(&mut commit, 0, 0).is_ok()
         });
-        if noted == Some(true) || frozen {
+        if newly_marked == Some(true) || frozen {
             self.schedule.wake();
         }
     }

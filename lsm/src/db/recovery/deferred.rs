@@ -10,15 +10,15 @@ use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
 use crate::base::options::Options;
 use crate::db::observability::Timed;
-use crate::db::recovery::recover::{Started, intact_change_files, read_log, recover};
-use crate::db::state::Engine;
+use crate::db::recovery::recover::{RecoveredState, intact_change_files, replay_into_memory, recover};
+use crate::db::state::DbInner;
 use crate::file::name::{self, FileKind};
 use crate::file::wal::WalOptions;
 use crate::io::{Disk, OpenMode};
 use crate::job::output::JobContext;
 use crate::mem::arena::ArenaPool;
 use crate::version::set::VersionSet;
-use crate::version::view::View;
+use crate::version::read_state::ReadState;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -30,9 +30,9 @@ pub(crate) fn start(
     versions: &VersionSet,
     clock: &Arc<dyn Clock>,
     full_path: &Path,
-) -> Result<Started> {
+) -> Result<RecoveredState> {
     sync_existing_files(&*jobs.disk, &jobs.directory)?;
-    let mut started = match read_log(jobs, arenas, options, versions, clock) {
+    let mut started = match replay_into_memory(jobs, arenas, options, versions, clock) {
         // The WAL does not fit in memory either.
         Err(Error::InvalidOption { .. }) => return Err(Error::NoSpace { path: full_path.into() }),
         started => started?,
@@ -47,7 +47,7 @@ pub(crate) fn start(
 /// Syncs data that a killed process left in the page cache. As after an ordinary recovery, a power
 /// failure then cannot lose anything that a reader has seen.
 fn sync_existing_files(disk: &dyn Disk, directory: &Path) -> Result<()> {
-    let synced = |path: &Path, result: std::io::Result<()>| {
+    let check_sync = |path: &Path, result: std::io::Result<()>| {
         match result.map_err(|error| Error::io("sync", path, error)) {
             // Some file systems need space to sync. Only unsynced writes are at risk then.
             Err(Error::NoSpace { .. }) => Ok(()),
@@ -60,17 +60,17 @@ fn sync_existing_files(disk: &dyn Disk, directory: &Path) -> Result<()> {
         {
             let path = directory.join(entry);
             let mode = OpenMode { write: true, ..OpenMode::READ };
-            synced(&path, disk.open(&path, mode).and_then(|file| file.sync_data()))?;
+            check_sync(&path, disk.open(&path, mode).and_then(|file| file.sync_data()))?;
         }
     }
-    synced(directory, disk.sync_directory(directory))
+    check_sync(directory, disk.sync_directory(directory))
 }
 
-impl Engine {
+impl DbInner {
     /// Returns the free space, in bytes, that is required before a deferred recovery is attempted.
     fn deferred_recovery_bytes(&self) -> u64 {
-        let replayed: u64 = self.current.view().generations().map(|it| it.data_bytes()).sum();
-        let copies = if self.changes.is_some() { 2 } else { 1 };
+        let replayed: u64 = self.current.state().generations().map(|generation| generation.data_bytes()).sum();
+        let copies = if self.change_log.is_some() { 2 } else { 1 };
         replayed * copies + self.options.write_buffer_bytes()
     }
 
@@ -93,7 +93,7 @@ impl Engine {
         let recovered = self.replace_active(&mut commit, 0, 0).and_then(|()| {
             let started =
                 recover(&self.jobs, &self.arenas, &self.options, &mut versions, false, clock)?;
-            if let Some(changes) = &self.changes {
+            if let Some(changes) = &self.change_log {
                 changes.set_files(intact_change_files(
                     &self.jobs.disk,
                     &self.directory,
@@ -102,7 +102,7 @@ impl Engine {
             }
             Ok(started)
         });
-        let Started { wal, epoch, sequence, .. } = recovered.map_err(|error| match error {
+        let RecoveredState { wal, epoch, sequence, .. } = recovered.map_err(|error| match error {
             // The new manifest is already current, so the recovery cannot be repeated.
             Error::NoSpace { path } if versions.manifest_number().is_some() => {
                 let source = Arc::new(std::io::ErrorKind::StorageFull.into());
@@ -111,14 +111,14 @@ impl Engine {
             error => self.health.poison(error),
         })?;
         assert_eq!(epoch, self.epoch, "recovery must increase the WAL epoch by exactly 1");
-        self.histograms.iter().for_each(|it| wal.time_syncs(it.of(Timed::WalSync)));
+        self.histograms.iter().for_each(|histograms| wal.time_syncs(histograms.get(Timed::WalSync)));
         self.wal.recovered.get_or_init(|| wal);
         // Every existing snapshot sees exactly the recovered state, so none needs an older version.
-        let shapes = versions.shapes();
-        self.current.change(|view| View { frozen: Vec::new(), shapes, ..view.clone() });
+        let keyspace_versions = versions.versions();
+        self.current.update(|read_state| ReadState { frozen: Vec::new(), versions: keyspace_versions, ..read_state.clone() });
         (commit.sequence, commit.active_since) = (sequence, sequence);
         self.current.publish(sequence);
-        self.update_pace(&versions);
+        self.update_write_throttle(&versions);
         self.health.end_deferred_recovery();
         Ok(())
     }
@@ -137,13 +137,13 @@ impl Engine {
             }
             // The error is recorded in the health state, which reports it to writers.
             if self.complete_recovery().is_err() {
-                self.tell_trouble();
+                self.notify_health_error();
                 return false;
             }
         }
-        self.make_ballast();
+        self.create_ballast();
         self.health.clear_no_space();
-        self.tell_space(free);
+        self.notify_disk_has_space(free);
         true
     }
 }

@@ -6,5 +6,5 @@ mod orphaned_files;
 mod recover;
 mod replay;
 
-pub(crate) use orphaned_files::{check_tables, highest_number};
-pub(crate) use recover::{Started, intact_change_files, read_log, recover};
+pub(crate) use orphaned_files::{check_tables, highest_file_number};
+pub(crate) use recover::{RecoveredState, intact_change_files, replay_into_memory, recover};

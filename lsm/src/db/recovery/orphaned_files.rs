@@ -14,32 +14,32 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Returns the first sequence number of each change file, in ascending order.
-pub(super) fn change_files(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Vec<SequenceNumber>> {
+pub(super) fn list_change_files(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Vec<SequenceNumber>> {
     let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
     let first = |name: &String| match name::parse(name) {
         Some(FileKind::Changes(first)) => Some(first),
         _ => None,
     };
-    let mut firsts: Vec<SequenceNumber> = names.iter().filter_map(first).collect();
-    firsts.sort_unstable();
-    Ok(firsts)
+    let mut first_sequences: Vec<SequenceNumber> = names.iter().filter_map(first).collect();
+    first_sequences.sort_unstable();
+    Ok(first_sequences)
 }
 
 /// Removes the change files that start after the sequence number `live_through`.
-pub(super) fn remove_changes_after(
+pub(super) fn remove_change_files_after(
     disk: &Arc<dyn Disk>,
     directory: &Path,
-    counted: SequenceNumber,
+    live_through: SequenceNumber,
 ) -> Result<()> {
-    let gone = change_files(disk, directory)?.into_iter().filter(|first| *first > counted);
-    let paths: Vec<PathBuf> = gone.map(|first| name::changes(directory, first)).collect();
+    let obsolete = list_change_files(disk, directory)?.into_iter().filter(|first| *first > live_through);
+    let paths: Vec<PathBuf> = obsolete.map(|first| name::changes(directory, first)).collect();
     remove_all(&**disk, &paths);
     Ok(())
 }
 
 /// Returns the highest table or manifest number in the directory. New files are numbered above it,
 /// so they never overwrite an orphan from a crash.
-pub(crate) fn highest_number(disk: &Arc<dyn Disk>, directory: &Path) -> Result<u64> {
+pub(crate) fn highest_file_number(disk: &Arc<dyn Disk>, directory: &Path) -> Result<u64> {
     let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
     let mut highest = 0;
     for name in names {
@@ -71,14 +71,14 @@ pub(crate) fn check_tables(
     versions: &VersionSet,
 ) -> Result<()> {
     let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
-    let there: HashSet<FileNumber> = names
+    let present: HashSet<FileNumber> = names
         .iter()
         .filter_map(|name| match name::parse(name) {
             Some(FileKind::Table(number)) => Some(number),
             _ => None,
         })
         .collect();
-    match live_tables(versions).difference(&there).min() {
+    match live_tables(versions).difference(&present).min() {
         Some(number) => {
             let detail = "the manifest lists this table, but the file is missing";
             Err(Error::corruption(&name::table(directory, *number), 0, detail))
@@ -88,14 +88,14 @@ pub(crate) fn check_tables(
 }
 
 fn live_tables(versions: &VersionSet) -> HashSet<FileNumber> {
-    let shapes = versions.shapes();
+    let keyspace_versions = versions.versions();
     let tables =
-        shapes.iter().flatten().flat_map(|shape| shape.levels()).flat_map(|level| level.tables());
+        keyspace_versions.iter().flatten().flat_map(|version| version.levels()).flat_map(|level| level.tables());
     tables.map(|table| table.number()).collect()
 }
 
 /// Removes temporary files, old manifests, and tables that the current manifest does not list.
-pub(super) fn remove_strays(
+pub(super) fn remove_orphaned_files(
     disk: &Arc<dyn Disk>,
     directory: &Path,
     versions: &VersionSet,
@@ -103,13 +103,13 @@ pub(super) fn remove_strays(
 ) -> Result<()> {
     let live = live_tables(versions);
     let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
-    let stray = |name: &&String| match name::parse(name) {
+    let is_orphan = |name: &&String| match name::parse(name) {
         Some(FileKind::Table(number)) => !live.contains(&number),
         Some(FileKind::Manifest(number)) => number != manifest,
         Some(FileKind::Temporary) => true,
         _ => false,
     };
-    let paths: Vec<PathBuf> = names.iter().filter(stray).map(|name| directory.join(name)).collect();
+    let paths: Vec<PathBuf> = names.iter().filter(is_orphan).map(|name| directory.join(name)).collect();
     remove_all(&**disk, &paths);
     Ok(())
 }
@@ -123,10 +123,10 @@ pub(super) fn remove_strays(
 pub(super) fn remove_unfinished_tables(disk: &Arc<dyn Disk>, directory: &Path) -> Result<bool> {
     let Some(contents) = manifest::read(disk, directory)? else { return Ok(false) };
     let added = contents.edits.iter().flat_map(|edit| &edit.added);
-    let named: HashSet<u64> = added.map(|(_, _, info)| info.table_id).collect();
+    let referenced: HashSet<u64> = added.map(|(_, _, info)| info.table_id).collect();
     let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
-    let is_unfinished = |name: &&String| matches!(name::parse(name), Some(FileKind::Table(number)) if !named.contains(&number.0));
-    let paths: Vec<_> = names.iter().filter(is_unfinished).map(|it| directory.join(it)).collect();
+    let is_unfinished = |name: &&String| matches!(name::parse(name), Some(FileKind::Table(number)) if !referenced.contains(&number.0));
+    let paths: Vec<_> = names.iter().filter(is_unfinished).map(|entry| directory.join(entry)).collect();
     remove_all(&**disk, &paths);
     Ok(!paths.is_empty())
 }

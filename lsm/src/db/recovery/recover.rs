@@ -10,13 +10,13 @@ use crate::base::planted::{Bug, planted};
 use crate::base::sync::atomic::Ordering;
 use crate::db::observability::span;
 use crate::db::recovery::orphaned_files::{
-    change_files, remove_changes_after, remove_strays, remove_unfinished_tables,
+    list_change_files, remove_change_files_after, remove_orphaned_files, remove_unfinished_tables,
 };
-use crate::db::recovery::replay::{Replay, SEQUENCE_JUMP, followed};
-use crate::db::state::{Buffer, Kept, look_at_files};
+use crate::db::recovery::replay::{Replay, SEQUENCE_SKIP, logged_through};
+use crate::db::state::{ChangeBuffer, ChangeFileInfo, scan_change_files};
 use crate::file::name::{self, FileKind};
-use crate::file::wal::{self, LogStart, Recovered, Wal, WalOptions};
-use crate::format::edit::LogMark;
+use crate::file::wal::{self, WalStart, Recovered, Wal, WalOptions};
+use crate::format::edit::WalPosition;
 use crate::format::log::LSN_MAX;
 use crate::io::Disk;
 use crate::io::empty::EmptyDisk;
@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The result of recovery: the state that the open database starts with.
-pub(crate) struct Started {
+pub(crate) struct RecoveredState {
     pub(crate) wal: Wal,
     pub(crate) ring_bytes: u64,
     pub(crate) epoch: u64,
@@ -48,18 +48,18 @@ pub(crate) fn recover(
     versions: &mut VersionSet,
     is_new: bool,
     clock: &Arc<dyn Clock>,
-) -> Result<Started> {
+) -> Result<RecoveredState> {
     let (disk, directory) = (&jobs.disk, &jobs.directory);
     // Every file that existed before this attempt has a number up to this one.
-    let highest = jobs.next_file.load(Ordering::Relaxed) - 1;
+    let highest_file_number = jobs.next_file.load(Ordering::Relaxed) - 1;
     // Remove the change files of interrupted flushes before this recovery writes its own.
-    let counted = versions.changes();
-    remove_changes_after(disk, directory, counted)?;
-    let bring_up = |versions: &mut VersionSet| {
-        put_log_into_tables(jobs, arenas, options, versions, is_new)
-            .inspect_err(|error| remove_attempt(error, disk, directory, highest, counted))
+    let live_through = versions.change_log_sequence();
+    remove_change_files_after(disk, directory, live_through)?;
+    let attempt = |versions: &mut VersionSet| {
+        replay_into_tables(jobs, arenas, options, versions, is_new)
+            .inspect_err(|error| clean_up_failed_attempt(error, disk, directory, highest_file_number, live_through))
     };
-    let InForce { manifest, start, sequence, slots, records } = match bring_up(versions) {
+    let ReplayOutcome { manifest, start, sequence, slots, records } = match attempt(versions) {
         Err(error @ Error::NoSpace { .. }) => {
             // Free the ballast and any unfinished tables, then retry once.
             let had_ballast = disk.remove(&directory.join(name::BALLAST)).is_ok();
@@ -67,20 +67,20 @@ pub(crate) fn recover(
             if !had_ballast && !had_orphans {
                 return Err(error);
             }
-            bring_up(versions)?
+            attempt(versions)?
         }
         other => other?,
     };
     let wal_options = WalOptions::for_write_buffer(options.write_buffer_bytes(), Arc::clone(clock));
     let ring_bytes = wal_options.ring_bytes;
     // Do this before creating the WAL, so that repeated failed opens do not accumulate files.
-    remove_strays(disk, directory, versions, manifest)?;
+    remove_orphaned_files(disk, directory, versions, manifest)?;
     if options.change_log_bytes == 0 {
         // The change log is disabled, so existing change files would lack the commits of this run.
-        remove_changes_after(disk, directory, 0)?;
+        remove_change_files_after(disk, directory, 0)?;
     }
     let wal = Wal::create(disk, directory, wal_options, start, &slots)?;
-    Ok(Started { wal, ring_bytes, epoch: start.epoch, sequence, records, frozen: Vec::new() })
+    Ok(RecoveredState { wal, ring_bytes, epoch: start.epoch, sequence, records, frozen: Vec::new() })
 }
 
 /// Returns the live change files (those that the manifest covers), after removing corrupt ones.
@@ -88,44 +88,44 @@ pub(crate) fn intact_change_files(
     disk: &Arc<dyn Disk>,
     directory: &Path,
     versions: &VersionSet,
-) -> Result<BTreeMap<SequenceNumber, Kept>> {
-    let firsts = change_files(disk, directory)?;
-    let files = look_at_files(disk, directory, &firsts, versions.changes())?;
-    let damaged = files.damaged.iter().map(|first| name::changes(directory, *first));
-    remove_all(&**disk, &damaged.collect::<Vec<_>>());
-    Ok(files.kept)
+) -> Result<BTreeMap<SequenceNumber, ChangeFileInfo>> {
+    let first_sequences = list_change_files(disk, directory)?;
+    let files = scan_change_files(disk, directory, &first_sequences, versions.change_log_sequence())?;
+    let corrupt = files.corrupt.iter().map(|first| name::changes(directory, *first));
+    remove_all(&**disk, &corrupt.collect::<Vec<_>>());
+    Ok(files.live)
 }
 
 /// Replays the WAL into memtables that are never flushed, without modifying any file. The returned
 /// WAL is an in-memory placeholder that is never written.
-pub(crate) fn read_log(
+pub(crate) fn replay_into_memory(
     jobs: &JobContext,
     arenas: &Arc<ArenaPool>,
     options: &Options,
     versions: &VersionSet,
     clock: &Arc<dyn Clock>,
-) -> Result<Started> {
+) -> Result<RecoveredState> {
     let mut replay = Replay::new(jobs, arenas, options.write_buffer_bytes() as usize, versions);
-    replay.kept_bytes_max = Some(options.memory_limit);
-    let LogMark { epoch, lsn } = versions.log();
+    replay.in_memory_bytes_max = Some(options.memory_limit);
+    let WalPosition { epoch, lsn } = versions.wal_start();
     let apply = &mut |sequence, count, batch: &[u8]| replay.apply(sequence, count, batch);
-    let start = LogStart { epoch, lsn };
-    wal::recover(&jobs.disk, &jobs.directory, start, versions.promised(), apply)?;
+    let start = WalStart { epoch, lsn };
+    wal::recover(&jobs.disk, &jobs.directory, start, versions.durable_lsn(), apply)?;
     let (records, last) = (replay.records, replay.last_sequence);
-    let frozen = replay.kept()?;
+    let frozen = replay.in_memory()?;
     let scratch: Arc<dyn Disk> = Arc::new(EmptyDisk);
     let wal_options = WalOptions::for_write_buffer(WRITE_BUFFER_BYTES_MIN, Arc::clone(clock));
-    let (ring_bytes, place) = (wal_options.ring_bytes, Path::new("/"));
-    let wal = Wal::create(&scratch, place, wal_options, LogStart { epoch: 1, lsn: 0 }, &[])?;
+    let (ring_bytes, root) = (wal_options.ring_bytes, Path::new("/"));
+    let wal = Wal::create(&scratch, root, wal_options, WalStart { epoch: 1, lsn: 0 }, &[])?;
     let sequence = last.max(versions.last_sequence());
-    Ok(Started { wal, ring_bytes, epoch, sequence, records, frozen })
+    Ok(RecoveredState { wal, ring_bytes, epoch, sequence, records, frozen })
 }
 
 /// The state of the database after recovery has switched to the new manifest.
-struct InForce {
+struct ReplayOutcome {
     manifest: FileNumber,
     /// The start position of the new WAL.
-    start: LogStart,
+    start: WalStart,
     sequence: SequenceNumber,
     /// The segment slots of the old WAL, which the new WAL reuses.
     slots: Vec<u64>,
@@ -134,36 +134,36 @@ struct InForce {
 }
 
 /// Flushes the contents of the WAL to tables, and switches to a new manifest that lists them.
-fn put_log_into_tables(
+fn replay_into_tables(
     jobs: &JobContext,
     arenas: &Arc<ArenaPool>,
     options: &Options,
     versions: &mut VersionSet,
     is_new: bool,
-) -> Result<InForce> {
+) -> Result<ReplayOutcome> {
     let _span = span!("recovery");
     let (disk, directory) = (&jobs.disk, &jobs.directory);
     let mut replay = Replay::new(jobs, arenas, options.write_buffer_bytes() as usize, versions);
-    replay.changes = (options.change_log_bytes > 0).then(Buffer::default);
+    replay.changes = (options.change_log_bytes > 0).then(ChangeBuffer::default);
     if replay.changes.is_some() {
-        replay.followed = followed(disk, directory, versions, is_new)?;
+        replay.logged_through = logged_through(disk, directory, versions, is_new)?;
     }
-    replay.jump = match replay.changes.is_some() || versions.changes() > 0 {
+    replay.sequence_skip = match replay.changes.is_some() || versions.change_log_sequence() > 0 {
         // A new database has not published any changes. Skipping 1 number writes a change file, so
         // the manifest records from its first edit that the change log is in use.
         true if is_new => 1,
         // Skip even if the change log is now disabled. This run must not reuse sequence numbers
         // that the previous run delivered to a change feed.
-        true => SEQUENCE_JUMP,
+        true => SEQUENCE_SKIP,
         false => 0,
     };
-    let log = versions.log();
+    let log = versions.wal_start();
     let recovered = if is_new {
         Recovered::default()
     } else {
-        let start = LogStart { epoch: log.epoch, lsn: log.lsn };
+        let start = WalStart { epoch: log.epoch, lsn: log.lsn };
         let apply = &mut |sequence, count, batch: &[u8]| replay.apply(sequence, count, batch);
-        wal::recover(disk, directory, start, versions.promised(), apply)?
+        wal::recover(disk, directory, start, versions.durable_lsn(), apply)?
     };
     if recovered.max_lsn > LSN_MAX / NUMBER_SHARE_MAX {
         let detail = format!("the WAL ends at LSN {}, which is implausibly large", recovered.max_lsn);
@@ -171,46 +171,46 @@ fn put_log_into_tables(
     }
     let records = replay.records;
     let mut edit = replay.finish(versions.last_sequence())?;
-    if planted(Bug::StraysRemovedEarly) {
-        remove_strays(disk, directory, versions, FileNumber(0))?;
+    if planted(Bug::ObsoleteFilesRemovedEarly) {
+        remove_orphaned_files(disk, directory, versions, FileNumber(0))?;
     }
     let sequence = edit.last_sequence.unwrap_or(0).max(versions.last_sequence());
-    let start = LogStart { epoch: log.epoch + 1, lsn: recovered.max_lsn.max(log.lsn) };
-    let again = planted(Bug::EpochNotRaised) && !is_new;
-    let start = if again { LogStart { epoch: log.epoch, lsn: log.lsn } } else { start };
-    edit.log = Some(LogMark { epoch: start.epoch, lsn: start.lsn });
+    let start = WalStart { epoch: log.epoch + 1, lsn: recovered.max_lsn.max(log.lsn) };
+    let reuse_epoch = planted(Bug::WalEpochReused) && !is_new;
+    let start = if reuse_epoch { WalStart { epoch: log.epoch, lsn: log.lsn } } else { start };
+    edit.wal_start = Some(WalPosition { epoch: start.epoch, lsn: start.lsn });
     edit.last_sequence = Some(sequence);
-    if options.change_log_bytes == 0 && versions.changes() > 0 {
+    if options.change_log_bytes == 0 && versions.change_log_sequence() > 0 {
         // The change log ends here. Advance the manifest's change log position, so that no leftover
         // change file appears to extend to the latest commit.
         edit.changes = Some(sequence);
     }
-    versions.tidy_ranges(&[]);
+    versions.prune_ranges(&[]);
     let manifest = jobs.new_file();
     edit.next_file = Some(jobs.next_file.load(Ordering::Relaxed));
     versions.rewrite(manifest, &edit)?;
-    Ok(InForce { manifest, start, sequence, slots: recovered.slots, records })
+    Ok(ReplayOutcome { manifest, start, sequence, slots: recovered.slots, records })
 }
 
 /// Removes the files that a recovery attempt created before the disk filled up, to free their
 /// space. Does nothing for other errors, because the next open removes those files as orphans.
-fn remove_attempt(
+fn clean_up_failed_attempt(
     error: &Error,
     disk: &Arc<dyn Disk>,
     directory: &Path,
-    highest: u64,
-    changes: SequenceNumber,
+    highest_file_number: u64,
+    live_through: SequenceNumber,
 ) {
     // `NoSpace` guarantees that the old manifest is still current. See `ManifestWriter::create`.
     let Error::NoSpace { .. } = error else { return };
-    let made = |name: &&String| match name::parse(name) {
-        Some(FileKind::Table(number) | FileKind::Manifest(number)) => number.0 > highest,
-        Some(FileKind::Changes(first)) => first > changes,
+    let is_new_file = |name: &&String| match name::parse(name) {
+        Some(FileKind::Table(number) | FileKind::Manifest(number)) => number.0 > highest_file_number,
+        Some(FileKind::Changes(first)) => first > live_through,
         Some(FileKind::Temporary) => true,
         _ => false,
     };
     // If listing fails, the files remain until the next open.
     let names = disk.list(directory).unwrap_or_default();
-    let paths: Vec<PathBuf> = names.iter().filter(made).map(|name| directory.join(name)).collect();
+    let paths: Vec<PathBuf> = names.iter().filter(is_new_file).map(|name| directory.join(name)).collect();
     remove_all(&**disk, &paths);
 }

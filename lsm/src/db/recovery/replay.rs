@@ -8,15 +8,15 @@ use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
 use crate::base::planted::{Bug, planted};
 use crate::db::install::{apply_batch, batch_cost};
-use crate::db::recovery::orphaned_files::change_files;
-use crate::db::state::{Buffer, look_at_files};
+use crate::db::recovery::orphaned_files::list_change_files;
+use crate::db::state::{ChangeBuffer, scan_change_files};
 use crate::file::name;
 use crate::file::wal::RecordOrder;
 use crate::format::batch::BatchReader;
 use crate::format::change::FrameKind;
 use crate::format::edit::VersionEdit;
 use crate::io::Disk;
-use crate::job::flush::{Flushed, flush};
+use crate::job::flush::{FlushResult, flush};
 use crate::job::output::{JobContext, remove_all};
 use crate::mem::arena::ArenaPool;
 use crate::mem::generation::Generation;
@@ -29,7 +29,7 @@ use std::sync::Arc;
 /// The number of sequence numbers that each open skips, once a database has had a change log. It
 /// exceeds the number of commits that the memtables can hold, which is the most that a crash can
 /// lose. It is small enough to allow more than 100 million opens.
-pub(super) const SEQUENCE_JUMP: u64 = 1 << 28;
+pub(super) const SEQUENCE_SKIP: u64 = 1 << 28;
 
 /// The state of one WAL replay.
 pub(super) struct Replay<'a> {
@@ -40,19 +40,19 @@ pub(super) struct Replay<'a> {
     generation: Option<Generation>,
     /// If set, full generations are kept in memory, up to this many bytes, instead of being
     /// flushed.
-    pub(super) kept_bytes_max: Option<u64>,
-    kept: Vec<Arc<Generation>>,
+    pub(super) in_memory_bytes_max: Option<u64>,
+    in_memory: Vec<Arc<Generation>>,
     /// The replayed commits that are not in a change file yet. `None` if the change log is
     /// disabled.
-    pub(super) changes: Option<Buffer>,
+    pub(super) changes: Option<ChangeBuffer>,
     /// The sequence number up to which the change log is complete, or `None` if that is unknown.
-    pub(super) followed: Option<SequenceNumber>,
+    pub(super) logged_through: Option<SequenceNumber>,
     /// True once a gap of lost commits has been recorded in `changes`.
-    has_holes: bool,
+    has_gaps: bool,
     /// Change files that start at or below this sequence number are live.
-    counted: SequenceNumber,
+    live_through: SequenceNumber,
     /// The number of sequence numbers to skip after the last replayed commit.
-    pub(super) jump: u64,
+    pub(super) sequence_skip: u64,
     edit: VersionEdit,
     pub(super) last_sequence: SequenceNumber,
     order: RecordOrder,
@@ -74,13 +74,13 @@ impl<'a> Replay<'a> {
             memtable_bytes,
             keyspaces,
             generation: None,
-            kept_bytes_max: None,
-            kept: Vec::new(),
+            in_memory_bytes_max: None,
+            in_memory: Vec::new(),
             changes: None,
-            followed: None,
-            has_holes: false,
-            counted: versions.changes(),
-            jump: 0,
+            logged_through: None,
+            has_gaps: false,
+            live_through: versions.change_log_sequence(),
+            sequence_skip: 0,
             edit,
             last_sequence: 0,
             order: RecordOrder::default(),
@@ -94,11 +94,11 @@ impl<'a> Replay<'a> {
         count: u32,
         batch: &[u8],
     ) -> Result<()> {
-        self.check(sequence, count, batch)?;
-        if self.records == 0 && self.changes.is_some() && sequence <= self.counted {
-            self.distrust_files(sequence)?;
+        self.validate(sequence, count, batch)?;
+        if self.records == 0 && self.changes.is_some() && sequence <= self.live_through {
+            self.remove_suspect_change_files(sequence)?;
         }
-        let count = if planted(Bug::BatchCutInReplay) && count > 1 { count - 1 } else { count };
+        let count = if planted(Bug::BatchTruncatedInReplay) && count > 1 { count - 1 } else { count };
         let cost = batch_cost(batch, count);
         if self.generation.as_ref().is_some_and(|generation| !generation.has_room(cost)) {
             self.flush()?;
@@ -109,20 +109,20 @@ impl<'a> Replay<'a> {
                 let arena =
                     self.arenas.take(self.memtable_bytes.max(cost + Memtable::cost(0, 0)))?;
                 let prefixes = vec![Vec::new(); self.keyspaces.len()];
-                let number = self.kept.len() as u64 + 1;
+                let number = self.in_memory.len() as u64 + 1;
                 self.generation.insert(Generation::new(number, arena, &prefixes))
             }
         };
         // There are no readers yet, so a newer range tombstone can replace an older one that it
         // covers.
         apply_batch(generation, batch, count, sequence, 0)?;
-        self.follow(sequence);
+        self.record_gap(sequence);
         let last = sequence + u64::from(count) - 1;
         if let Some(changes) = &mut self.changes {
             changes.push(FrameKind::Batch, sequence, count, &[batch]);
             // This stays `None` if the earlier history is unknown, because a gap then cannot be
             // attributed to a crash.
-            self.followed = self.followed.map(|followed| followed.max(last));
+            self.logged_through = self.logged_through.map(|logged_through| logged_through.max(last));
         }
         self.last_sequence = self.last_sequence.max(sequence + u64::from(count) - 1);
         self.records += 1;
@@ -132,20 +132,20 @@ impl<'a> Replay<'a> {
     /// Validates a record. A correct checksum only shows that the record is intact. It does not
     /// show that this release can decode it, or that the manifest is recent enough to know its
     /// keyspaces.
-    fn check(&mut self, sequence: SequenceNumber, count: u32, batch: &[u8]) -> Result<()> {
+    fn validate(&mut self, sequence: SequenceNumber, count: u32, batch: &[u8]) -> Result<()> {
         let order = self.order.next(sequence, count);
-        let wrong = |detail: String| {
+        let corruption = |detail: String| {
             let detail = format!("WAL record with sequence number {sequence}: {detail}");
             Error::corruption(&self.jobs.directory, 0, detail)
         };
-        order.map_err(wrong)?;
+        order.map_err(corruption)?;
         for item in BatchReader::new(batch, count) {
-            let operation = item.map_err(|damage| {
-                wrong(format!("invalid batch at byte {}: {}", damage.offset, damage.detail))
+            let operation = item.map_err(|error| {
+                corruption(format!("invalid batch at byte {}: {}", error.offset, error.detail))
             })?;
             let keyspace = operation.keyspace.0;
             if keyspace as usize >= self.keyspaces.len() {
-                return Err(wrong(format!("keyspace {keyspace} is not in the manifest")));
+                return Err(corruption(format!("keyspace {keyspace} is not in the manifest")));
             }
         }
         Ok(())
@@ -157,14 +157,14 @@ impl<'a> Replay<'a> {
     /// A completed flush would have moved the start of the WAL past its commits. Such a file
     /// therefore comes from an interrupted flush, and may contain commits that are in neither a
     /// table nor the WAL.
-    fn distrust_files(&mut self, first: SequenceNumber) -> Result<()> {
+    fn remove_suspect_change_files(&mut self, first: SequenceNumber) -> Result<()> {
         let (disk, directory) = (&self.jobs.disk, &self.jobs.directory);
-        let files = look_at_files(disk, directory, &change_files(disk, directory)?, self.counted)?;
-        let doubtful = files.kept.iter().filter(|(_, kept)| kept.last >= first);
+        let files = scan_change_files(disk, directory, &list_change_files(disk, directory)?, self.live_through)?;
+        let suspect = files.live.iter().filter(|(_, info)| info.last >= first);
         let paths: Vec<PathBuf> =
-            doubtful.map(|(first, _)| name::changes(directory, *first)).collect();
+            suspect.map(|(first, _)| name::changes(directory, *first)).collect();
         remove_all(&**disk, &paths);
-        self.followed = None;
+        self.logged_through = None;
         Ok(())
     }
 
@@ -172,13 +172,13 @@ impl<'a> Replay<'a> {
         let generation = self.generation.take();
         // Keep the commits after a gap in the same change file as the gap's marker, so that a
         // change feed can see that they follow a gap.
-        if !self.has_holes {
+        if !self.has_gaps {
             self.write_changes()?;
         }
         let Some(generation) = generation else { return Ok(()) };
-        if let Some(bytes_max) = self.kept_bytes_max {
-            self.kept.push(Arc::new(generation));
-            let bytes: u64 = self.kept.iter().map(|kept| kept.used() as u64).sum();
+        if let Some(bytes_max) = self.in_memory_bytes_max {
+            self.in_memory.push(Arc::new(generation));
+            let bytes: u64 = self.in_memory.iter().map(|kept| kept.used() as u64).sum();
             if bytes > bytes_max {
                 let detail = format!(
                     "{bytes_max} bytes is too small to hold the unflushed contents of the WAL; raise the limit, or open the database for writing once to flush them"
@@ -192,9 +192,9 @@ impl<'a> Replay<'a> {
             if keyspace.is_dropped {
                 continue;
             }
-            let (options, shape) = (&keyspace.record.options, &keyspace.shape);
-            let Flushed { tables, range_deletes, .. } =
-                flush(self.jobs, id, options, shape, memtable, Vec::new())?;
+            let (options, version) = (&keyspace.record.options, &keyspace.version);
+            let FlushResult { tables, range_deletes, .. } =
+                flush(self.jobs, id, options, version, memtable, Vec::new())?;
             self.edit.range_deletes.extend(range_deletes.into_iter().map(|range| (id, range)));
             self.edit.added.extend(tables.into_iter().map(|info| (id, 0, info)));
         }
@@ -203,13 +203,13 @@ impl<'a> Replay<'a> {
 
     /// Records any sequence numbers between the end of the change log and `next` as lost in a
     /// crash.
-    fn follow(&mut self, next: SequenceNumber) {
-        if let (Some(changes), Some(followed)) = (&mut self.changes, self.followed)
-            && next > followed + 1
+    fn record_gap(&mut self, next: SequenceNumber) {
+        if let (Some(changes), Some(logged_through)) = (&mut self.changes, self.logged_through)
+            && next > logged_through + 1
         {
-            changes.push_lost(followed + 1, next - 1);
-            self.followed = Some(next - 1);
-            self.has_holes = true;
+            changes.push_lost(logged_through + 1, next - 1);
+            self.logged_through = Some(next - 1);
+            self.has_gaps = true;
         }
     }
 
@@ -225,21 +225,21 @@ impl<'a> Replay<'a> {
     }
 
     /// Finishes an in-memory replay and returns its generations, newest first.
-    pub(super) fn kept(mut self) -> Result<Vec<Arc<Generation>>> {
+    pub(super) fn in_memory(mut self) -> Result<Vec<Arc<Generation>>> {
         self.flush()?;
-        self.kept.reverse();
-        Ok(self.kept)
+        self.in_memory.reverse();
+        Ok(self.in_memory)
     }
 
     /// Flushes the remaining records and returns an edit that adds all tables created. If the
     /// replay fails, its tables are left as orphans.
     pub(super) fn finish(mut self, last_sequence: SequenceNumber) -> Result<VersionEdit> {
         let mut last = self.last_sequence.max(last_sequence);
-        if self.jump > 0 {
+        if self.sequence_skip > 0 {
             // A crash may have lost an unknown number of commits that a change feed had already
             // delivered. Skip ahead, so that their sequence numbers are never reused.
-            last += self.jump;
-            self.follow(last);
+            last += self.sequence_skip;
+            self.record_gap(last);
             // Write this marker even if the change log is restarting. It is complete from here on.
             self.changes.iter_mut().for_each(|changes| changes.push_void(last));
         }
@@ -252,17 +252,17 @@ impl<'a> Replay<'a> {
 
 /// Returns the last sequence number in the change log, or `None` if the change log does not extend
 /// to the position that the manifest records.
-pub(super) fn followed(
+pub(super) fn logged_through(
     disk: &Arc<dyn Disk>,
     directory: &Path,
     versions: &VersionSet,
     is_new: bool,
 ) -> Result<Option<SequenceNumber>> {
     // Nothing has been flushed yet, so the WAL contains the entire history.
-    if is_new || (versions.changes() == 0 && versions.last_sequence() == 0) {
+    if is_new || (versions.change_log_sequence() == 0 && versions.last_sequence() == 0) {
         return Ok(Some(0));
     }
-    let counted = versions.changes();
-    let files = look_at_files(disk, directory, &change_files(disk, directory)?, counted)?;
-    Ok(files.kept.values().any(|kept| kept.last == counted).then_some(counted))
+    let live_through = versions.change_log_sequence();
+    let files = scan_change_files(disk, directory, &list_change_files(disk, directory)?, live_through)?;
+    Ok(files.live.values().any(|info| info.last == live_through).then_some(live_through))
 }

@@ -23,7 +23,7 @@ use crate::base::key::SequenceNumber;
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::base::sync::{Condvar, Mutex};
 use crate::file::{change_file, name};
-use crate::format::change::{FrameHead, FrameKind};
+use crate::format::change::{FrameHeader, FrameKind};
 use crate::io::Disk;
 use crate::job::output::remove_all;
 use std::collections::{BTreeMap, VecDeque};
@@ -37,10 +37,10 @@ const FILES_MAX: usize = 4096;
 
 /// The commits of one generation, buffered until it is flushed.
 #[derive(Debug, Default)]
-pub(crate) struct Buffer {
+pub(crate) struct ChangeBuffer {
     /// The number of the generation.
     generation: u64,
-    frames: Vec<(FrameHead, Range)>,
+    frames: Vec<(FrameHeader, Range)>,
     bytes: Vec<u8>,
 }
 
@@ -50,17 +50,17 @@ struct Range {
     end: usize,
 }
 
-impl Buffer {
-    fn of(generation: u64) -> Buffer {
-        Buffer { generation, ..Buffer::default() }
+impl ChangeBuffer {
+    fn for_generation(generation: u64) -> ChangeBuffer {
+        ChangeBuffer { generation, ..ChangeBuffer::default() }
     }
 
     pub(crate) fn push(&mut self, kind: FrameKind, sequence: u64, count: u32, parts: &[&[u8]]) {
         let start = self.bytes.len();
         parts.iter().for_each(|part| self.bytes.extend_from_slice(part));
         let end = self.bytes.len();
-        let head = FrameHead { kind, sequence, count, length: (end - start) as u32 };
-        self.frames.push((head, Range { start, end }));
+        let header = FrameHeader { kind, sequence, count, length: (end - start) as u32 };
+        self.frames.push((header, Range { start, end }));
     }
 
     /// Marks a sequence number as void: it was consumed, but not by a commit.
@@ -83,36 +83,36 @@ impl Buffer {
     }
 
     fn first(&self) -> Option<SequenceNumber> {
-        self.frames.first().map(|(head, _)| head.sequence)
+        self.frames.first().map(|(header, _)| header.sequence)
     }
 
     pub(crate) fn last(&self) -> Option<SequenceNumber> {
-        self.frames.last().map(|(head, _)| head.last())
+        self.frames.last().map(|(header, _)| header.last())
     }
 
     /// Returns the sequence numbers that are marked as void.
     fn voids(&self) -> Vec<SequenceNumber> {
         let frames = self.frames.iter();
-        let voids = frames.filter(|(head, _)| head.kind == FrameKind::Void);
-        voids.map(|(head, _)| head.sequence).collect()
+        let voids = frames.filter(|(header, _)| header.kind == FrameKind::Void);
+        voids.map(|(header, _)| header.sequence).collect()
     }
 
-    fn frame(&self, index: usize) -> Option<(FrameHead, &[u8])> {
-        let (head, range) = self.frames.get(index)?;
-        Some((*head, &self.bytes[range.start..range.end]))
+    fn frame(&self, index: usize) -> Option<(FrameHeader, &[u8])> {
+        let (header, range) = self.frames.get(index)?;
+        Some((*header, &self.bytes[range.start..range.end]))
     }
 
     /// Writes the buffer to a change file and returns the file's size.
     pub(crate) fn write(&self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<u64> {
         let frames = self.frames.iter();
-        let frames = frames.map(|(head, range)| (*head, &self.bytes[range.start..range.end]));
+        let frames = frames.map(|(header, range)| (*header, &self.bytes[range.start..range.end]));
         change_file::write(disk, directory, frames)
     }
 }
 
 /// The last sequence number and the size of a live change file.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Kept {
+pub(crate) struct ChangeFileInfo {
     pub(crate) last: SequenceNumber,
     pub(crate) bytes: u64,
 }
@@ -120,9 +120,9 @@ pub(crate) struct Kept {
 #[derive(Debug, Default)]
 struct State {
     /// The live files, keyed by their first sequence number.
-    files: BTreeMap<SequenceNumber, Kept>,
+    files: BTreeMap<SequenceNumber, ChangeFileInfo>,
     /// The buffers, oldest first. The last one belongs to the active generation.
-    buffers: VecDeque<Arc<Buffer>>,
+    buffers: VecDeque<Arc<ChangeBuffer>>,
 }
 
 /// The recent commits of a database, held in change files and in per-generation buffers.
@@ -133,16 +133,16 @@ pub(crate) struct ChangeLog {
     bytes_max: u64,
     state: Mutex<State>,
     arrived: Condvar,
-    waiting: AtomicU64,
+    waiter_count: AtomicU64,
 }
 
 /// The result of looking up a sequence number in the change log.
 #[derive(Debug)]
-pub(crate) enum Found {
+pub(crate) enum ChangeLookup {
     /// The change was in a buffer. Holds its header and payload.
-    Change(FrameHead, Vec<u8>),
+    Change(FrameHeader, Vec<u8>),
     /// The change may be in one of these files, identified by their first sequence numbers.
-    Files(Vec<SequenceNumber>),
+    ChangeFiles(Vec<SequenceNumber>),
 }
 
 impl ChangeLog {
@@ -152,14 +152,14 @@ impl ChangeLog {
         disk: Arc<dyn Disk>,
         directory: &Path,
         bytes_max: u64,
-        files: BTreeMap<SequenceNumber, Kept>,
+        files: BTreeMap<SequenceNumber, ChangeFileInfo>,
         generation: u64,
     ) -> ChangeLog {
-        let buffers = VecDeque::from([Arc::new(Buffer::of(generation))]);
+        let buffers = VecDeque::from([Arc::new(ChangeBuffer::for_generation(generation))]);
         let state = Mutex::new(State { files, buffers });
-        let (arrived, waiting) = (Condvar::default(), AtomicU64::new(0));
+        let (arrived, waiter_count) = (Condvar::default(), AtomicU64::new(0));
         let directory = directory.to_owned();
-        let log = ChangeLog { disk, directory, bytes_max, state, arrived, waiting };
+        let log = ChangeLog { disk, directory, bytes_max, state, arrived, waiter_count };
         log.trim();
         log
     }
@@ -183,9 +183,9 @@ impl ChangeLog {
 
     /// Wakes the feeds that wait for a commit. Call it after the commit has become visible.
     #[inline]
-    pub(crate) fn tell(&self) {
-        if self.waiting.load(Ordering::SeqCst) > 0 {
-            let _ordered = self.state.lock();
+    pub(crate) fn notify_waiters(&self) {
+        if self.waiter_count.load(Ordering::SeqCst) > 0 {
+            let _guard = self.state.lock();
             self.arrived.notify_all();
         }
     }
@@ -193,7 +193,7 @@ impl ChangeLog {
     /// Starts a buffer for the new active generation `next`. The previous buffer is kept until its
     /// generation is flushed.
     pub(crate) fn freeze(&self, next: u64) {
-        self.state.lock().buffers.push_back(Arc::new(Buffer::of(next)));
+        self.state.lock().buffers.push_back(Arc::new(ChangeBuffer::for_generation(next)));
     }
 
     /// Reassigns the active buffer to generation `next`, which replaces an empty generation that is
@@ -207,7 +207,7 @@ impl ChangeLog {
     /// Writes the buffer of a generation to a change file. Must be called before the edit that
     /// releases that generation's part of the WAL. Returns the file's first sequence number and its
     /// metadata, or `None` if the buffer is empty.
-    pub(crate) fn write(&self, generation: u64) -> Result<Option<(SequenceNumber, Kept)>> {
+    pub(crate) fn write(&self, generation: u64) -> Result<Option<(SequenceNumber, ChangeFileInfo)>> {
         // Leave the buffer in the list, so that feeds can still read it during the write.
         let frozen = {
             let state = self.state.lock();
@@ -216,11 +216,11 @@ impl ChangeLog {
         let Some(frozen) = frozen.filter(|buffer| !buffer.is_empty()) else { return Ok(None) };
         let (Some(first), Some(last)) = (frozen.first(), frozen.last()) else { return Ok(None) };
         let bytes = frozen.write(&self.disk, &self.directory)?;
-        Ok(Some((first, Kept { last, bytes })))
+        Ok(Some((first, ChangeFileInfo { last, bytes })))
     }
 
     /// Replaces the buffer of a generation with its file, once the flush's edit is durable.
-    pub(crate) fn written(&self, generation: u64, file: Option<(SequenceNumber, Kept)>) {
+    pub(crate) fn finish_flush(&self, generation: u64, file: Option<(SequenceNumber, ChangeFileInfo)>) {
         {
             let mut state = self.state.lock();
             state.files.extend(file);
@@ -232,13 +232,13 @@ impl ChangeLog {
     /// Writes a separate change file for a sequence number that has no WAL record, such as that of
     /// an ingest or an expiry. Must be called before the edit that consumes the number, while the
     /// active generation holds no commits.
-    pub(crate) fn write_apart(
+    pub(crate) fn write_standalone(
         &self,
         kind: FrameKind,
         sequence: SequenceNumber,
         payload: &[u8],
-    ) -> Result<(SequenceNumber, Kept)> {
-        let mut buffer = Buffer::default();
+    ) -> Result<(SequenceNumber, ChangeFileInfo)> {
+        let mut buffer = ChangeBuffer::default();
         // Include the pending void markers. Once this file is live, earlier sequence numbers are
         // never written to a file.
         let voids = self.state.lock().buffers.back().map_or(Vec::new(), |active| active.voids());
@@ -246,16 +246,16 @@ impl ChangeLog {
         buffer.push(kind, sequence, 1, &[payload]);
         let first = buffer.first().unwrap_or(sequence);
         let bytes = buffer.write(&self.disk, &self.directory)?;
-        Ok((first, Kept { last: sequence, bytes }))
+        Ok((first, ChangeFileInfo { last: sequence, bytes }))
     }
 
     /// Adds a file from `write_standalone` to the live files, once its edit is durable.
-    pub(crate) fn written_apart(&self, file: (SequenceNumber, Kept)) {
+    pub(crate) fn finish_standalone(&self, file: (SequenceNumber, ChangeFileInfo)) {
         {
             let mut state = self.state.lock();
             state.files.insert(file.0, file.1);
             if let Some(active) = state.buffers.back_mut().and_then(Arc::get_mut) {
-                active.frames.retain(|(head, _)| head.kind != FrameKind::Void);
+                active.frames.retain(|(header, _)| header.kind != FrameKind::Void);
             }
         }
         self.trim();
@@ -263,87 +263,87 @@ impl ChangeLog {
 
     /// Deletes the oldest files until the size and count limits are met.
     fn trim(&self) {
-        let mut gone = Vec::new();
+        let mut expired_paths = Vec::new();
         {
             let mut state = self.state.lock();
-            let mut bytes: u64 = state.files.values().map(|kept| kept.bytes).sum();
+            let mut bytes: u64 = state.files.values().map(|info| info.bytes).sum();
             while (bytes > self.bytes_max || state.files.len() > FILES_MAX)
-                && let Some((first, kept)) = state.files.pop_first()
+                && let Some((first, info)) = state.files.pop_first()
             {
-                bytes -= kept.bytes;
-                gone.push(name::changes(&self.directory, first));
+                bytes -= info.bytes;
+                expired_paths.push(name::changes(&self.directory, first));
             }
         }
         // A file that cannot be removed is harmless, because a feed starts reading at the sequence
         // number that it requests.
-        remove_all(&*self.disk, &gone);
+        remove_all(&*self.disk, &expired_paths);
     }
 
     /// Wakes all waiting feeds, because the database is closing.
     pub(crate) fn close(&self) {
-        let _ordered = self.state.lock();
+        let _guard = self.state.lock();
         self.arrived.notify_all();
     }
 
     /// Returns the total size of the retained files.
     pub(crate) fn file_bytes(&self) -> u64 {
-        self.state.lock().files.values().map(|kept| kept.bytes).sum()
+        self.state.lock().files.values().map(|info| info.bytes).sum()
     }
 
     /// Replaces the set of live files after a deferred recovery.
-    pub(crate) fn set_files(&self, files: BTreeMap<SequenceNumber, Kept>) {
+    pub(crate) fn set_files(&self, files: BTreeMap<SequenceNumber, ChangeFileInfo>) {
         self.state.lock().files = files;
         self.trim();
     }
 
     /// Looks up the change that contains `sequence`.
-    pub(crate) fn find(&self, wanted: SequenceNumber) -> Found {
+    pub(crate) fn find(&self, sequence: SequenceNumber) -> ChangeLookup {
         let state = self.state.lock();
         for buffer in &state.buffers {
-            let at = buffer.frames.partition_point(|(head, _)| head.last() < wanted);
-            if let Some((head, payload)) = buffer.frame(at)
-                && head.sequence <= wanted
+            let index = buffer.frames.partition_point(|(header, _)| header.last() < sequence);
+            if let Some((header, payload)) = buffer.frame(index)
+                && header.sequence <= sequence
             {
-                return Found::Change(head, payload.to_vec());
+                return ChangeLookup::Change(header, payload.to_vec());
             }
         }
-        let before = state.files.range(..=wanted).rev();
-        let holding = before.filter(|(_, kept)| kept.last >= wanted);
-        Found::Files(holding.map(|(first, _)| *first).collect())
+        let before = state.files.range(..=sequence).rev();
+        let holding = before.filter(|(_, info)| info.last >= sequence);
+        ChangeLookup::ChangeFiles(holding.map(|(first, _)| *first).collect())
     }
 
     /// Returns the first sequence number after `sequence` that starts a buffered change or a file.
     /// Does not read any file.
-    pub(crate) fn first_after(&self, wanted: SequenceNumber) -> Option<SequenceNumber> {
+    pub(crate) fn first_after(&self, sequence: SequenceNumber) -> Option<SequenceNumber> {
         let state = self.state.lock();
         let in_memory = state.buffers.iter().filter_map(|buffer| {
-            let at = buffer.frames.partition_point(|(head, _)| head.sequence <= wanted);
-            buffer.frame(at).map(|(head, _)| head.sequence)
+            let index = buffer.frames.partition_point(|(header, _)| header.sequence <= sequence);
+            buffer.frame(index).map(|(header, _)| header.sequence)
         });
-        let in_files = state.files.range(wanted + 1..).next().map(|(first, _)| *first);
+        let in_files = state.files.range(sequence + 1..).next().map(|(first, _)| *first);
         in_memory.chain(in_files).min()
     }
 
     /// Waits for a commit, for at most `timeout`. Returns immediately if `is_idle` returns false.
     pub(crate) fn wait(&self, timeout: Duration, is_idle: impl Fn() -> bool) {
-        self.waiting.fetch_add(1, Ordering::SeqCst);
+        self.waiter_count.fetch_add(1, Ordering::SeqCst);
         {
             let mut state = self.state.lock();
             if is_idle() {
                 self.arrived.wait_for(&mut state, timeout);
             }
         }
-        self.waiting.fetch_sub(1, Ordering::SeqCst);
+        self.waiter_count.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 /// The result of scanning the change files in a directory.
 #[derive(Debug, Default)]
-pub(crate) struct Files {
+pub(crate) struct ChangeFiles {
     /// The live files, keyed by their first sequence number.
-    pub(crate) kept: BTreeMap<SequenceNumber, Kept>,
+    pub(crate) live: BTreeMap<SequenceNumber, ChangeFileInfo>,
     /// The first sequence numbers of the files that would be live but are corrupt.
-    pub(crate) damaged: Vec<SequenceNumber>,
+    pub(crate) corrupt: Vec<SequenceNumber>,
 }
 
 /// Reads both ends of each change file that starts at or below `live_through`. Skips files that
@@ -351,22 +351,22 @@ pub(crate) struct Files {
 ///
 /// # Errors
 /// Returns [`Error::NewerFormat`] if a newer release wrote one of the files.
-pub(crate) fn look_at_files(
+pub(crate) fn scan_change_files(
     disk: &Arc<dyn Disk>,
     directory: &Path,
-    firsts: &[SequenceNumber],
-    counted: SequenceNumber,
-) -> Result<Files> {
-    let mut files = Files::default();
-    for &first in firsts.iter().filter(|first| **first <= counted) {
+    first_sequences: &[SequenceNumber],
+    live_through: SequenceNumber,
+) -> Result<ChangeFiles> {
+    let mut files = ChangeFiles::default();
+    for &first in first_sequences.iter().filter(|first| **first <= live_through) {
         match change_file::ChangeReader::open(disk, directory, first) {
             Ok(reader) => {
-                let kept = Kept { last: reader.last(), bytes: reader.bytes() };
-                files.kept.insert(first, kept);
+                let info = ChangeFileInfo { last: reader.last(), bytes: reader.bytes() };
+                files.live.insert(first, info);
             }
             // This does not affect the database's data. A feed that requests the file's changes
             // gets an error.
-            Err(Error::Corruption { .. }) => files.damaged.push(first),
+            Err(Error::Corruption { .. }) => files.corrupt.push(first),
             Err(Error::Io { .. }) => {}
             Err(other) => return Err(other),
         }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 /// The time of the last expiry run, and the clock that expiry uses.
 #[derive(Debug, Default)]
-pub(crate) struct Expiry {
+pub(crate) struct ExpiryState {
     /// The monotonic time of the last run, or `None` before the first. Locked during a run.
-    pub(crate) last: Mutex<Option<Duration>>,
+    pub(crate) last_run: Mutex<Option<Duration>>,
     /// The reference point of the expiry clock: its value in milliseconds since the Unix epoch, and
     /// the monotonic time at that moment.
-    pub(crate) time: Mutex<Option<(u64, Duration)>>,
+    pub(crate) clock_reference: Mutex<Option<(u64, Duration)>>,
 }

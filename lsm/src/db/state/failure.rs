@@ -2,14 +2,14 @@
 //! the disk is full.
 
 use crate::base::error::Error;
-use crate::db::state::inner::Engine;
+use crate::db::state::inner::DbInner;
 use crate::file::name;
 use crate::io::OpenMode;
 
-impl Engine {
+impl DbInner {
     /// Creates the ballast file. Errors are ignored, because the database works without it, for
     /// example when the disk is already full.
-    pub(crate) fn make_ballast(&self) {
+    pub(crate) fn create_ballast(&self) {
         let bytes = (self.options.write_buffer_bytes() / 4).clamp(4096, 16 << 20);
         let path = self.directory.join(name::BALLAST);
         let disk = &self.environment.disk;
@@ -21,12 +21,12 @@ impl Engine {
         let zeros = vec![0; 64 << 10];
         let mut offset = 0;
         while offset < bytes {
-            let piece = &zeros[..zeros.len().min((bytes - offset) as usize)];
-            if crate::io::write_full(&*file, offset, piece, false).is_err() {
+            let chunk = &zeros[..zeros.len().min((bytes - offset) as usize)];
+            if crate::io::write_full(&*file, offset, chunk, false).is_err() {
                 let _ = disk.remove(&path);
                 return;
             }
-            offset += piece.len() as u64;
+            offset += chunk.len() as u64;
         }
     }
 
@@ -34,39 +34,39 @@ impl Engine {
     ///
     /// Wakes all threads. After a full disk, a background thread must poll for free space. After
     /// poisoning, callers must stop waiting for work that will never run.
-    pub(crate) fn fail(&self, error: Error) -> Error {
+    pub(crate) fn record_failure(&self, error: Error) -> Error {
         let error = self.health.poison(error);
         if let Error::NoSpace { .. } = error {
-            self.drop_ballast();
+            self.release_ballast();
         }
-        self.tell_trouble();
-        self.schedule.alarm();
+        self.notify_health_error();
+        self.schedule.wake_all();
         error
     }
 
     /// Deletes the ballast file, unless the database is closed or closing.
-    pub(crate) fn drop_ballast(&self) {
-        if let Some(lock) = self.lock.try_lock()
+    pub(crate) fn release_ballast(&self) {
+        if let Some(lock) = self.directory_lock.try_lock()
             && lock.is_some()
         {
-            self.remove_ballast();
+            self.release_ballast_locked();
         }
     }
 
     /// Like `release_ballast`, for a caller that holds the `directory_lock` mutex.
-    pub(crate) fn remove_ballast(&self) {
-        let _there_may_be_none = self.environment.disk.remove(&self.directory.join(name::BALLAST));
+    pub(crate) fn release_ballast_locked(&self) {
+        let _may_not_exist = self.environment.disk.remove(&self.directory.join(name::BALLAST));
     }
 
     /// Records the failure of a flush or compaction. A full disk suspends writes until space is
     /// available. Other errors need no action here, because they are returned to waiting callers.
-    pub(crate) fn note_job_error(&self, error: &Error) {
+    pub(crate) fn record_job_error(&self, error: &Error) {
         if let Error::NoSpace { path } = error {
             self.health.set_no_space(path);
-            self.tell_trouble();
-            self.drop_ballast();
+            self.notify_health_error();
+            self.release_ballast();
             // All background threads may be asleep, and one must poll the disk for free space.
-            self.schedule.alarm();
+            self.schedule.wake_all();
         }
     }
 }

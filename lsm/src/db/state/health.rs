@@ -69,14 +69,14 @@ impl Health {
         self.process.check()?;
         match self.state.load(Ordering::Relaxed) {
             HEALTHY => Ok(()),
-            state => Err(self.refusal(state)),
+            state => Err(self.write_error(state)),
         }
     }
 
     /// Returns the error for a write that observed `state`. Does not reload the state, because a
     /// NoSpace condition may have cleared in the meantime.
     #[cold]
-    fn refusal(&self, state: u8) -> Error {
+    fn write_error(&self, state: u8) -> Error {
         match state {
             CLOSED => Error::Closed,
             READ_ONLY => Error::ReadOnly,
@@ -98,7 +98,7 @@ impl Health {
             }
             // This is not a new failure: the database is closing or is already poisoned.
             Error::Closed | Error::Poisoned { .. } => error,
-            error if planted(Bug::ManifestErrorForgotten) => error,
+            error if planted(Bug::ManifestErrorIgnored) => error,
             error => {
                 let mut cause = self.cause.lock();
                 cause.get_or_insert_with(|| Arc::new(error.clone()));
@@ -145,7 +145,7 @@ impl Health {
         self.state.load(Ordering::Acquire) == POISONED
     }
 
-    pub(crate) fn is_full(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         self.state.load(Ordering::Acquire) == NO_SPACE
     }
 }
@@ -155,13 +155,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_writer_that_meets_the_end_of_a_full_disk_is_not_told_that_the_database_is_closed() {
+    fn write_racing_with_cleared_no_space_gets_no_space_error() {
         let health = Health::default();
         health.set_no_space(Path::new("/db"));
-        let seen = health.state.load(Ordering::Relaxed);
+        let observed = health.state.load(Ordering::Relaxed);
         health.clear_no_space();
         assert!(
-            matches!(health.refusal(seen), Error::NoSpace { path } if path == Path::new("/db"))
+            matches!(health.write_error(observed), Error::NoSpace { path } if path == Path::new("/db"))
         );
         assert!(health.check().is_ok());
     }

@@ -8,25 +8,25 @@ use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::options::Options;
 use crate::base::sync::Mutex;
 use crate::db::async_read::Reactor;
-use crate::db::observability::{Events, Histograms, Timed, WriteCounters};
+use crate::db::observability::{EventQueue, Histograms, Timed, WriteCounters};
 use crate::db::snapshot::Snapshots;
 use crate::db::state::change_log::ChangeLog;
 use crate::db::state::environment::{Background, Environment};
-use crate::db::state::expiry_state::Expiry;
+use crate::db::state::expiry_state::ExpiryState;
 use crate::db::state::health::Health;
-use crate::db::state::schedule::{Caller, Schedule};
-use crate::db::state::wal_handle::Log;
+use crate::db::state::schedule::{FileOperationGuard, Schedule};
+use crate::db::state::wal_handle::WalHandle;
 use crate::io::Lock;
-use crate::job::counters::Counters;
+use crate::job::counters::JobCounters;
 use crate::job::output::JobContext;
-use crate::job::pace::Pacer;
+use crate::job::write_controller::WriteController;
 use crate::job::pool::Pool;
 use crate::mem::arena::ArenaPool;
 use crate::mem::budget::{Charge, MemoryBudget};
 use crate::mem::generation::Generation;
 use crate::version::set::VersionSet;
 use crate::version::table::TableContext;
-use crate::version::view::Current;
+use crate::version::read_state::CurrentReadState;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -34,7 +34,7 @@ use std::time::Duration;
 
 /// The state that the commit lock protects.
 #[derive(Debug)]
-pub(crate) struct Commit {
+pub(crate) struct CommitState {
     /// The last sequence number assigned.
     pub(crate) sequence: SequenceNumber,
     /// The generation (one memtable per keyspace) that receives writes. The current read state
@@ -43,12 +43,12 @@ pub(crate) struct Commit {
     /// All entries in `active` have sequence numbers above this one.
     pub(crate) active_since: SequenceNumber,
     /// Keyspaces that have been dropped. Writes to them are rejected.
-    pub(crate) dropped: BTreeSet<KeyspaceId>,
+    pub(crate) dropped_keyspaces: BTreeSet<KeyspaceId>,
 }
 
 /// The shared state of an open database. The other parts of `db` add methods to this type.
 #[derive(Debug)]
-pub(crate) struct Engine {
+pub(crate) struct DbInner {
     /// A token whose address distinguishes this open database from every other instance.
     pub(crate) identity: Arc<()>,
     pub(crate) directory: PathBuf,
@@ -65,34 +65,34 @@ pub(crate) struct Engine {
     pub(crate) _job_charge: Charge,
     /// The WAL epoch, which increases each time the database is opened for writing.
     pub(crate) epoch: u64,
-    pub(crate) wal: Log,
+    pub(crate) wal: WalHandle,
     /// The recent commits for change feeds, or `None` if the change log is disabled.
-    pub(crate) changes: Option<Arc<ChangeLog>>,
-    pub(crate) commit: Mutex<Commit>,
+    pub(crate) change_log: Option<Arc<ChangeLog>>,
+    pub(crate) commit: Mutex<CommitState>,
     /// The current read state and the last sequence number that is visible to readers.
-    pub(crate) current: Current,
+    pub(crate) current: CurrentReadState,
     /// The manifest and the current set of tables of each keyspace.
     pub(crate) versions: Mutex<VersionSet>,
     pub(crate) snapshots: Arc<Snapshots>,
-    pub(crate) expiry: Expiry,
+    pub(crate) expiry: ExpiryState,
     pub(crate) schedule: Schedule,
-    pub(crate) pacer: Pacer,
-    pub(crate) counters: Counters,
-    pub(crate) writes: WriteCounters,
+    pub(crate) write_controller: WriteController,
+    pub(crate) counters: JobCounters,
+    pub(crate) write_counters: WriteCounters,
     pub(crate) health: Health,
-    pub(crate) events: Events,
+    pub(crate) events: EventQueue,
     pub(crate) histograms: Option<Arc<Histograms>>,
     pub(crate) pool: Pool,
     /// Reads blocks for asynchronous gets.
     pub(crate) reactor: Reactor,
     /// The file lock on the directory, held until the database is closed. `close` holds the mutex
     /// while it runs.
-    pub(crate) lock: Mutex<Option<Box<dyn Lock>>>,
+    pub(crate) directory_lock: Mutex<Option<Box<dyn Lock>>>,
     /// The result of the first `close`, which later calls also return.
     pub(crate) close_result: OnceLock<Result<()>>,
 }
 
-impl Engine {
+impl DbInner {
     /// Returns true if there are no background threads (see [`Background::Manual`]).
     pub(crate) fn is_manual(&self) -> bool {
         self.environment.background == Background::Manual
@@ -124,35 +124,35 @@ impl Engine {
 
     /// Runs `work`, and records its latency if histograms are enabled.
     #[inline]
-    pub(crate) fn timed<T>(&self, what: Timed, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn timed<T>(&self, operation: Timed, work: impl FnOnce() -> T) -> T {
         match &self.histograms {
             None => work(),
-            Some(histograms) => histograms.timed(what, work),
+            Some(histograms) => histograms.timed(operation, work),
         }
     }
 
     /// Records a duration that the caller has already measured, if histograms are enabled.
-    pub(crate) fn note_time(&self, what: Timed, duration: Duration) {
+    pub(crate) fn record_duration(&self, operation: Timed, duration: Duration) {
         if let Some(histograms) = &self.histograms {
-            histograms.of(what).record(duration);
+            histograms.get(operation).record(duration);
         }
     }
 
     /// Registers an operation that creates or removes files on the caller's thread. `close` waits
     /// until the returned guard is dropped. Must not be called under the `commit` or `versions`
     /// lock.
-    pub(crate) fn begin_call(&self) -> Result<Caller<'_>> {
+    pub(crate) fn begin_file_operation(&self) -> Result<FileOperationGuard<'_>> {
         let mut state = self.schedule.state.lock();
         if state.closing {
             return Err(Error::Closed);
         }
-        state.callers += 1;
-        Ok(Caller { schedule: &self.schedule })
+        state.file_operations += 1;
+        Ok(FileOperationGuard { schedule: &self.schedule })
     }
 
     /// Returns the error for an operation on a dropped keyspace.
     #[cold]
-    pub(crate) fn dropped(&self, id: KeyspaceId) -> Error {
+    pub(crate) fn keyspace_dropped_error(&self, id: KeyspaceId) -> Error {
         Error::KeyspaceDropped { name: self.keyspace_name(id) }
     }
 

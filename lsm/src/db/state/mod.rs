@@ -18,9 +18,9 @@ mod wal_handle;
 
 pub use environment::{Background, Environment};
 
-pub(crate) use change_log::{Buffer, ChangeLog, Found, Kept, look_at_files};
-pub(crate) use expiry_state::Expiry;
+pub(crate) use change_log::{ChangeBuffer, ChangeLog, ChangeLookup, ChangeFileInfo, scan_change_files};
+pub(crate) use expiry_state::ExpiryState;
 pub(crate) use health::Health;
-pub(crate) use inner::{Commit, Engine};
-pub(crate) use schedule::{Exclusive, Frozen, LOOK_AGAIN, Schedule, State};
-pub(crate) use wal_handle::Log;
+pub(crate) use inner::{CommitState, DbInner};
+pub(crate) use schedule::{ExclusiveCompactionGuard, FrozenGeneration, RECHECK_INTERVAL, Schedule, ScheduleState};
+pub(crate) use wal_handle::WalHandle;

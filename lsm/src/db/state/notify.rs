@@ -4,11 +4,11 @@ use crate::base::error::{Error, Result};
 use crate::base::perf;
 use crate::db::observability::{
     BackgroundFailed, BackgroundRecovered, CompactionBegun, CompactionEnded, CompactionReason,
-    DiskFull, DiskHasSpace, EventTable, FlushEnded, Ingested, Job, LogReleased, Opened, Pace,
-    PaceChanged, Poisoned, StallBegun, StallEnded, TableCreated, TableDeleted,
+    DiskFull, DiskHasSpace, EventTable, FlushEnded, Ingested, Job, LogReleased, Opened, WriteThrottle,
+    WriteThrottleChanged, Poisoned, StallBegun, StallEnded, TableCreated, TableDeleted,
 };
-use crate::db::state::inner::Engine;
-use crate::db::state::schedule::Frozen;
+use crate::db::state::inner::DbInner;
+use crate::db::state::schedule::FrozenGeneration;
 use crate::format::edit::VersionEdit;
 use crate::job::pick::{Action, Plan};
 use std::time::Duration;
@@ -16,58 +16,58 @@ use std::time::Duration;
 /// A write stall in progress: a writer is waiting for a free memtable. Dropping it records the
 /// duration and emits `StallEnded`.
 pub(crate) struct Stall<'a> {
-    engine: &'a Engine,
+    db: &'a DbInner,
     since: Duration,
 }
 
 impl Drop for Stall<'_> {
     fn drop(&mut self) {
-        let duration = self.engine.environment.clock.now() - self.since;
-        self.engine.writes.stalled(duration);
+        let duration = self.db.environment.clock.now() - self.since;
+        self.db.write_counters.record_stall(duration);
         perf::count(|counts| counts.memtable_time += duration);
-        self.engine.events.raise(|| StallEnded { duration }.into());
+        self.db.events.raise(|| StallEnded { duration }.into());
     }
 }
 
-impl Engine {
+impl DbInner {
     /// Emits `Opened`. `started_at` is the time at which the open started.
-    pub(crate) fn tell_opened(&self, is_new: bool, records_replayed: u64, began: Duration) {
-        let (path, duration) = (self.directory.clone(), self.opened_at - began);
+    pub(crate) fn notify_opened(&self, is_new: bool, records_replayed: u64, started_at: Duration) {
+        let (path, duration) = (self.directory.clone(), self.opened_at - started_at);
         self.events.raise(|| Opened { path, is_new, records_replayed, duration }.into());
     }
 
     /// Emits `TableCreated` for each ingested table, then `Ingested`.
-    pub(crate) fn tell_ingested(&self, edit: &VersionEdit) {
-        if self.events.wanted() {
-            let (tables, sequence) = (added(edit), edit.last_sequence.unwrap_or(0));
-            self.tell_created(&tables);
+    pub(crate) fn notify_ingested(&self, edit: &VersionEdit) {
+        if self.events.has_listener() {
+            let (tables, sequence) = (added_tables(edit), edit.last_sequence.unwrap_or(0));
+            self.notify_tables_created(&tables);
             self.events.raise(|| Ingested { sequence, tables }.into());
         }
     }
 
     /// Emits `TableCreated` for the tables of a large batch, which bypass the memtables.
-    pub(crate) fn tell_written(&self, edit: &VersionEdit) {
-        if self.events.wanted() {
-            self.tell_created(&added(edit));
+    pub(crate) fn notify_large_batch_written(&self, edit: &VersionEdit) {
+        if self.events.has_listener() {
+            self.notify_tables_created(&added_tables(edit));
         }
     }
 
     /// Emits the events for a flush that has succeeded or failed.
-    pub(crate) fn tell_flush(
+    pub(crate) fn notify_flush_ended(
         &self,
-        frozen: &Frozen,
+        frozen: &FrozenGeneration,
         result: &Result<VersionEdit>,
         duration: Duration,
     ) {
-        if !self.events.wanted() {
+        if !self.events.has_listener() {
             return;
         }
-        let tables = result.as_ref().map_or_else(|_| Vec::new(), added);
-        self.tell_created(&tables);
+        let tables = result.as_ref().map_or_else(|_| Vec::new(), added_tables);
+        self.notify_tables_created(&tables);
         self.events.raise(|| {
             FlushEnded {
                 generation: frozen.generation.number(),
-                written_bytes: bytes(&tables),
+                written_bytes: total_bytes(&tables),
                 tables,
                 duration,
                 error: result.as_ref().err().cloned(),
@@ -78,12 +78,12 @@ impl Engine {
             let lsn = frozen.lsn;
             self.events.raise(|| LogReleased { lsn }.into());
         }
-        self.tell_outcome(Job::Flush, result.as_ref().err());
-        self.tell_pace();
+        self.notify_job_outcome(Job::Flush, result.as_ref().err());
+        self.notify_write_throttle();
     }
 
     /// Emits `CompactionBegun`.
-    pub(crate) fn tell_compaction_begun(&self, plan: &Plan, reason: CompactionReason) {
+    pub(crate) fn notify_compaction_begun(&self, plan: &Plan, reason: CompactionReason) {
         let (keyspace, output_level) = (plan.keyspace, plan.output_level);
         self.events.raise(|| {
             let (inputs, is_move) = (inputs(plan), plan.action == Action::Move);
@@ -92,30 +92,30 @@ impl Engine {
     }
 
     /// Emits the events for a compaction that has succeeded or failed.
-    pub(crate) fn tell_compaction(
+    pub(crate) fn notify_compaction_ended(
         &self,
         plan: &Plan,
         reason: CompactionReason,
         result: &Result<VersionEdit>,
         duration: Duration,
     ) {
-        if !self.events.wanted() {
+        if !self.events.has_listener() {
             return;
         }
-        let outputs = result.as_ref().map_or_else(|_| Vec::new(), added);
+        let outputs = result.as_ref().map_or_else(|_| Vec::new(), added_tables);
         if plan.action != Action::Move {
-            self.tell_created(&outputs);
+            self.notify_tables_created(&outputs);
         }
         let inputs = inputs(plan);
-        let cost = |tables: &[EventTable]| {
-            if plan.action == Action::Merge { bytes(tables) } else { 0 }
+        let io_bytes = |tables: &[EventTable]| {
+            if plan.action == Action::Merge { total_bytes(tables) } else { 0 }
         };
         self.events.raise(|| {
             CompactionEnded {
                 keyspace: plan.keyspace,
                 reason,
-                read_bytes: cost(&inputs),
-                written_bytes: cost(&outputs),
+                read_bytes: io_bytes(&inputs),
+                written_bytes: io_bytes(&outputs),
                 inputs,
                 outputs,
                 output_level: plan.output_level,
@@ -125,57 +125,57 @@ impl Engine {
             }
             .into()
         });
-        self.tell_outcome(Job::Compaction, result.as_ref().err());
+        self.notify_job_outcome(Job::Compaction, result.as_ref().err());
     }
 
-    fn tell_created(&self, tables: &[EventTable]) {
+    fn notify_tables_created(&self, tables: &[EventTable]) {
         tables.iter().for_each(|&table| self.events.raise(|| TableCreated { table }.into()));
     }
 
     /// Emits an event when a kind of job starts failing or recovers. A job that was aborted by
     /// `close` counts as neither.
-    fn tell_outcome(&self, job: Job, error: Option<&Error>) {
+    fn notify_job_outcome(&self, job: Job, error: Option<&Error>) {
         if matches!(error, Some(Error::Closed)) {
             return;
         }
-        self.events.raise_if(|told| {
-            let fails = match job {
-                Job::Flush => &mut told.flushes_fail,
-                Job::Compaction => &mut told.compactions_fail,
+        self.events.raise_if(|reported| {
+            let is_failing = match job {
+                Job::Flush => &mut reported.flush_failing,
+                Job::Compaction => &mut reported.compaction_failing,
             };
-            let failed = std::mem::replace(fails, error.is_some());
+            let was_failing = std::mem::replace(is_failing, error.is_some());
             match error {
-                Some(error) if !failed => {
+                Some(error) if !was_failing => {
                     Some(BackgroundFailed { job, error: error.clone() }.into())
                 }
-                None if failed => Some(BackgroundRecovered { job }.into()),
+                None if was_failing => Some(BackgroundRecovered { job }.into()),
                 _ => None,
             }
         });
     }
 
     /// Emits `WriteThrottleChanged` if the write throttle level has changed.
-    pub(crate) fn tell_pace(&self) {
-        let nanos_per_byte = self.pacer.price_nanos();
-        let pace = Pace::at(nanos_per_byte);
-        self.events.raise_if(|told| {
-            let before = std::mem::replace(&mut told.pace, pace);
-            (before != pace).then(|| PaceChanged { pace, nanos_per_byte }.into())
+    pub(crate) fn notify_write_throttle(&self) {
+        let nanos_per_byte = self.write_controller.delay_nanos_per_byte();
+        let throttle = WriteThrottle::from_delay(nanos_per_byte);
+        self.events.raise_if(|reported| {
+            let before = std::mem::replace(&mut reported.throttle, throttle);
+            (before != throttle).then(|| WriteThrottleChanged { pace: throttle, nanos_per_byte }.into())
         });
     }
 
     /// Emits `Poisoned` or `DiskFull` if the database has newly entered that state.
-    pub(crate) fn tell_trouble(&self) {
-        if !self.events.wanted() {
+    pub(crate) fn notify_health_error(&self) {
+        if !self.events.has_listener() {
             return;
         }
         match self.health.check() {
-            Err(Error::NoSpace { path }) => self.events.raise_if(|told| {
-                (!std::mem::replace(&mut told.disk_is_full, true)).then(|| DiskFull { path }.into())
+            Err(Error::NoSpace { path }) => self.events.raise_if(|reported| {
+                (!std::mem::replace(&mut reported.disk_is_full, true)).then(|| DiskFull { path }.into())
             }),
-            Err(Error::Poisoned { cause }) => self.events.raise_if(|told| {
+            Err(Error::Poisoned { cause }) => self.events.raise_if(|reported| {
                 let error = (*cause).clone();
-                let is_new = !std::mem::replace(&mut told.is_poisoned, true);
+                let is_new = !std::mem::replace(&mut reported.is_poisoned, true);
                 is_new.then(|| Poisoned { error }.into())
             }),
             _ => {}
@@ -183,9 +183,9 @@ impl Engine {
     }
 
     /// Emits `DiskHasSpace` if the disk was last reported as full.
-    pub(crate) fn tell_space(&self, free_bytes: u64) {
-        self.events.raise_if(|told| {
-            let was_full = std::mem::replace(&mut told.disk_is_full, false);
+    pub(crate) fn notify_disk_has_space(&self, free_bytes: u64) {
+        self.events.raise_if(|reported| {
+            let was_full = std::mem::replace(&mut reported.disk_is_full, false);
             was_full.then(|| DiskHasSpace { free_bytes }.into())
         });
     }
@@ -194,22 +194,22 @@ impl Engine {
     pub(crate) fn begin_stall(&self) -> Stall<'_> {
         let memtables_waiting = self.schedule.frozen_count() as u64;
         self.events.raise(|| StallBegun { memtables_waiting }.into());
-        Stall { engine: self, since: self.environment.clock.now() }
+        Stall { db: self, since: self.environment.clock.now() }
     }
 
     /// Deletes the obsolete tables that are no longer referenced. Returns true if it deleted any.
-    pub(crate) fn bury_tables(&self) -> bool {
-        let mut buried = false;
-        while let Some(number) = self.tables.bury_one() {
+    pub(crate) fn delete_obsolete_tables(&self) -> bool {
+        let mut deleted_any = false;
+        while let Some(number) = self.tables.delete_next_obsolete() {
             self.events.raise(|| TableDeleted { number: number.0 }.into());
-            buried = true;
+            deleted_any = true;
         }
-        buried
+        deleted_any
     }
 }
 
 /// Returns the tables that an edit adds.
-fn added(edit: &VersionEdit) -> Vec<EventTable> {
+fn added_tables(edit: &VersionEdit) -> Vec<EventTable> {
     let tables = edit.added.iter();
     tables.map(|(id, level, info)| EventTable::new(*id, usize::from(*level), info)).collect()
 }
@@ -219,6 +219,6 @@ fn inputs(plan: &Plan) -> Vec<EventTable> {
     tables.map(|(level, table)| EventTable::new(plan.keyspace, *level, table.info())).collect()
 }
 
-fn bytes(tables: &[EventTable]) -> u64 {
+fn total_bytes(tables: &[EventTable]) -> u64 {
     tables.iter().map(|table| table.file_bytes).sum()
 }

@@ -9,32 +9,32 @@ use crate::base::key::KeyspaceId;
 
 /// Maximum number of compactions to yield to. The limit ensures that a failed compaction is
 /// eventually retried.
-const TURNS_MAX: u32 = 64;
+const SKIPS_MAX: u32 = 64;
 
 #[derive(Clone, Copy, Debug)]
-struct Setback {
+struct KeyspaceBackoff {
     keyspace: KeyspaceId,
     /// The number of compactions to yield to, as set after the last failure.
-    given: u32,
+    skips: u32,
     /// How many of those compactions have not been picked yet.
-    left: u32,
+    skips_left: u32,
 }
 
 /// The backoff state of each keyspace whose last compaction failed. Usually empty.
 #[derive(Debug, Default)]
-pub(crate) struct Setbacks(Vec<Setback>);
+pub(crate) struct RetryBackoff(Vec<KeyspaceBackoff>);
 
-impl Setbacks {
+impl RetryBackoff {
     /// Records the outcome of a compaction in `keyspace`.
-    pub(crate) fn note(&mut self, keyspace: KeyspaceId, is_failed: bool) {
-        let at = self.0.iter().position(|setback| setback.keyspace == keyspace);
-        match (at, is_failed) {
-            (Some(at), false) => drop(self.0.swap_remove(at)),
-            (Some(at), true) => {
-                let turns = (self.0[at].given * 2).min(TURNS_MAX);
-                (self.0[at].given, self.0[at].left) = (turns, turns);
+    pub(crate) fn record_outcome(&mut self, keyspace: KeyspaceId, is_failed: bool) {
+        let index = self.0.iter().position(|entry| entry.keyspace == keyspace);
+        match (index, is_failed) {
+            (Some(index), false) => drop(self.0.swap_remove(index)),
+            (Some(index), true) => {
+                let skips = (self.0[index].skips * 2).min(SKIPS_MAX);
+                (self.0[index].skips, self.0[index].skips_left) = (skips, skips);
             }
-            (None, true) => self.0.push(Setback { keyspace, given: 1, left: 1 }),
+            (None, true) => self.0.push(KeyspaceBackoff { keyspace, skips: 1, skips_left: 1 }),
             (None, false) => {}
         }
     }
@@ -43,14 +43,14 @@ impl Setbacks {
     /// backing off is picked only if there is no other.
     pub(crate) fn choose<P>(
         &mut self,
-        due: impl Iterator<Item = (f64, KeyspaceId, P)>,
+        candidates: impl Iterator<Item = (f64, KeyspaceId, P)>,
     ) -> Option<P> {
-        let waits = |keyspace| self.0.iter().any(|it| it.keyspace == keyspace && it.left > 0);
-        let due = due.map(|(urgency, keyspace, plan)| ((!waits(keyspace), urgency), plan));
-        let ((goes_first, _), plan) =
-            due.max_by(|((a, x), _), ((b, y), _)| a.cmp(b).then(x.total_cmp(y)))?;
-        if goes_first {
-            self.0.iter_mut().for_each(|setback| setback.left = setback.left.saturating_sub(1));
+        let is_backing_off = |keyspace| self.0.iter().any(|entry| entry.keyspace == keyspace && entry.skips_left > 0);
+        let candidates = candidates.map(|(urgency, keyspace, plan)| ((!is_backing_off(keyspace), urgency), plan));
+        let ((is_eligible, _), plan) =
+            candidates.max_by(|((a, x), _), ((b, y), _)| a.cmp(b).then(x.total_cmp(y)))?;
+        if is_eligible {
+            self.0.iter_mut().for_each(|entry| entry.skips_left = entry.skips_left.saturating_sub(1));
         }
         Some(plan)
     }
@@ -61,20 +61,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_compaction_that_always_fails_holds_up_no_other_keyspace() {
-        let [damaged, healthy] = [KeyspaceId(1), KeyspaceId(2)];
-        let mut setbacks = Setbacks::default();
-        let both = || [(9.0, damaged, damaged), (1.5, healthy, healthy)].into_iter();
+    fn failing_compaction_does_not_starve_other_keyspaces() {
+        let [corrupt, healthy] = [KeyspaceId(1), KeyspaceId(2)];
+        let mut backoff = RetryBackoff::default();
+        let both = || [(9.0, corrupt, corrupt), (1.5, healthy, healthy)].into_iter();
         let mut tries = 0;
         for _ in 0..200 {
-            let chosen = setbacks.choose(both()).unwrap();
-            setbacks.note(chosen, chosen == damaged);
-            tries += usize::from(chosen == damaged);
+            let chosen = backoff.choose(both()).unwrap();
+            backoff.record_outcome(chosen, chosen == corrupt);
+            tries += usize::from(chosen == corrupt);
         }
         assert!((5..=10).contains(&tries), "the failing compaction was picked {tries} times out of 200");
         // It is retried when nothing else is pending, and a success restores its priority.
-        assert_eq!(setbacks.choose(both().take(1)), Some(damaged));
-        setbacks.note(damaged, false);
-        assert_eq!(setbacks.choose(both()), Some(damaged));
+        assert_eq!(backoff.choose(both().take(1)), Some(corrupt));
+        backoff.record_outcome(corrupt, false);
+        assert_eq!(backoff.choose(both()), Some(corrupt));
     }
 }

@@ -5,8 +5,8 @@ use crate::base::error::Error;
 use crate::base::key::SequenceNumber;
 use crate::base::sync::atomic::AtomicBool;
 use crate::base::sync::{Condvar, Mutex};
-use crate::db::state::retry_backoff::Setbacks;
-use crate::job::pace::Pacer;
+use crate::db::state::retry_backoff::RetryBackoff;
+use crate::job::write_controller::WriteController;
 use crate::mem::generation::Generation;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use std::time::Duration;
 
 /// Callers that wait for background work are notified when it finishes or fails. As a precaution,
 /// they also recheck at this interval.
-pub(crate) const LOOK_AGAIN: Duration = Duration::from_secs(3);
+pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A frozen generation that is waiting to be flushed. `lsn` is the WAL position just after its last
 /// record.
 #[derive(Clone, Debug)]
-pub(crate) struct Frozen {
+pub(crate) struct FrozenGeneration {
     pub(crate) generation: Arc<Generation>,
     pub(crate) lsn: u64,
     /// All entries in this generation have sequence numbers above this one. All entries up to it
@@ -28,8 +28,8 @@ pub(crate) struct Frozen {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct State {
-    pub(crate) frozen: VecDeque<Frozen>,
+pub(crate) struct ScheduleState {
+    pub(crate) frozen: VecDeque<FrozenGeneration>,
     pub(crate) flushing: bool,
     pub(crate) compacting: usize,
     /// The number of manual compactions that are running or waiting to start. While it is above 0,
@@ -37,7 +37,7 @@ pub(crate) struct State {
     pub(crate) exclusive: usize,
     /// The number of callers that are creating or removing files on their own threads. `close`
     /// waits for them.
-    pub(crate) callers: usize,
+    pub(crate) file_operations: usize,
     /// Incremented by every event that may create work. A background thread sleeps only if it has
     /// not changed since the thread last looked for work.
     pub(crate) events: u64,
@@ -46,20 +46,20 @@ pub(crate) struct State {
     /// The number of consecutive failed flushes.
     pub(crate) flush_failures: u32,
     pub(crate) compaction_error: Option<Error>,
-    pub(crate) setbacks: Setbacks,
+    pub(crate) retry_backoff: RetryBackoff,
     /// True if an L0 compaction has been postponed because no reads are active.
-    pub(crate) is_level0_left: bool,
+    pub(crate) is_level0_postponed: bool,
     /// The number of callers that are waiting for compactions.
-    pub(crate) waiting: usize,
+    pub(crate) compaction_waiters: usize,
     /// The latest sequence number that the compaction picker has observed, and the time at which it
     /// first observed it. Used to detect an idle database.
     pub(crate) last_commit: (SequenceNumber, Duration),
     /// The backoff of idle compactions after a failure: the current delay, and the time at which it
     /// ends.
-    pub(crate) rest: (Duration, Duration),
+    pub(crate) idle_backoff: (Duration, Duration),
 }
 
-impl State {
+impl ScheduleState {
     /// Returns the number of frozen generations. An oversized one counts twice, so that writers of
     /// large values wait for its flush earlier.
     pub(crate) fn frozen_count(&self) -> usize {
@@ -70,7 +70,7 @@ impl State {
 /// The scheduling state and its condition variables.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
-    pub(crate) state: Mutex<State>,
+    pub(crate) state: Mutex<ScheduleState>,
     /// Wakes the flush and compaction threads when there may be new work.
     pub(crate) work: Condvar,
     /// Wakes waiting callers when a job finishes or fails.
@@ -79,7 +79,7 @@ pub(crate) struct Schedule {
     pub(crate) drain: Mutex<bool>,
     /// Wakes the WAL thread to drain the WAL ring buffer.
     pub(crate) drain_work: Condvar,
-    pub(crate) drain_asked: AtomicBool,
+    pub(crate) drain_requested: AtomicBool,
 }
 
 impl Schedule {
@@ -89,13 +89,13 @@ impl Schedule {
     }
 
     /// Queues a frozen generation for flushing.
-    pub(crate) fn add_frozen(&self, frozen: Frozen, pacer: &Pacer) {
+    pub(crate) fn add_frozen(&self, frozen: FrozenGeneration, write_controller: &WriteController) {
         {
             let mut state = self.state.lock();
             state.frozen.push_back(frozen);
             // Update the count under the lock, as a flush does, so that a stale value cannot
             // overwrite a newer one.
-            pacer.set_waiting_memtables(state.frozen.len() as u64);
+            write_controller.set_waiting_memtables(state.frozen.len() as u64);
         }
         self.wake();
     }
@@ -108,7 +108,7 @@ impl Schedule {
 
     /// Wakes the background threads and all waiting callers, because the work that the callers wait
     /// for may never finish.
-    pub(crate) fn alarm(&self) {
+    pub(crate) fn wake_all(&self) {
         self.wake();
         self.done.notify_all();
     }
@@ -125,12 +125,12 @@ impl Schedule {
     /// Registers a caller that waits for compactions, until the returned guard is dropped. Clears
     /// the last compaction error, so that the caller sees only new failures: an earlier failure may
     /// have been transient, and the compaction is retried.
-    pub(crate) fn begin_waiting(&self) -> Waiting<'_> {
+    pub(crate) fn begin_waiting(&self) -> CompactionWaitGuard<'_> {
         let mut state = self.state.lock();
-        state.waiting += 1;
+        state.compaction_waiters += 1;
         state.compaction_error = None;
         drop(state);
-        Waiting { schedule: self }
+        CompactionWaitGuard { schedule: self }
     }
 
     /// Returns the last flush error and the last compaction error.
@@ -141,37 +141,37 @@ impl Schedule {
 }
 
 /// Blocks automatic compactions from starting until it is dropped. A manual compaction holds it.
-pub(crate) struct Exclusive<'a> {
+pub(crate) struct ExclusiveCompactionGuard<'a> {
     pub(crate) schedule: &'a Schedule,
 }
 
-impl Drop for Exclusive<'_> {
+impl Drop for ExclusiveCompactionGuard<'_> {
     fn drop(&mut self) {
         self.schedule.state.lock().exclusive -= 1;
-        self.schedule.alarm();
+        self.schedule.wake_all();
     }
 }
 
 /// Marks a caller as waiting for compactions until it is dropped.
-pub(crate) struct Waiting<'a> {
+pub(crate) struct CompactionWaitGuard<'a> {
     pub(crate) schedule: &'a Schedule,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for CompactionWaitGuard<'_> {
     fn drop(&mut self) {
-        self.schedule.state.lock().waiting -= 1;
+        self.schedule.state.lock().compaction_waiters -= 1;
     }
 }
 
 /// Makes `close` wait until it is dropped. A caller holds it while it creates or removes database
 /// files.
-pub(crate) struct Caller<'a> {
+pub(crate) struct FileOperationGuard<'a> {
     pub(crate) schedule: &'a Schedule,
 }
 
-impl Drop for Caller<'_> {
+impl Drop for FileOperationGuard<'_> {
     fn drop(&mut self) {
-        self.schedule.state.lock().callers -= 1;
+        self.schedule.state.lock().file_operations -= 1;
         self.schedule.done.notify_all();
     }
 }

@@ -7,18 +7,18 @@ use std::sync::OnceLock;
 /// The WAL of an open database. While recovery is deferred, this is an unused in-memory
 /// placeholder.
 #[derive(Debug)]
-pub(crate) struct Log {
+pub(crate) struct WalHandle {
     initial: Wal,
     pub(crate) recovered: OnceLock<Wal>,
 }
 
-impl Log {
-    pub(crate) fn new(initial: Wal) -> Log {
-        Log { initial, recovered: OnceLock::new() }
+impl WalHandle {
+    pub(crate) fn new(initial: Wal) -> WalHandle {
+        WalHandle { initial, recovered: OnceLock::new() }
     }
 }
 
-impl Deref for Log {
+impl Deref for WalHandle {
     type Target = Wal;
 
     #[inline]

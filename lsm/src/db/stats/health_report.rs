@@ -6,7 +6,7 @@
 
 use crate::base::error::Error;
 use crate::base::options::MEMTABLE_COUNT_MAX;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::job::pick;
 use std::fmt;
 use std::path::PathBuf;
@@ -85,7 +85,7 @@ pub struct HealthReport {
 
 impl HealthReport {
     /// Returns `true` if the database currently accepts writes, even if it throttles them.
-    pub fn takes_writes(&self) -> bool {
+    pub fn accepts_writes(&self) -> bool {
         match &self.state {
             HealthState::Healthy => true,
             HealthState::ReadOnly => false,
@@ -97,7 +97,7 @@ impl HealthReport {
     }
 }
 
-impl Engine {
+impl DbInner {
     /// Implements [`Db::health`](crate::Db::health).
     pub(crate) fn health_report(&self) -> HealthReport {
         if let Err(error) = self.check_process() {
@@ -112,11 +112,11 @@ impl Engine {
         let debt_bytes = {
             let versions = self.versions.lock();
             let keyspaces = versions.keyspaces().iter();
-            keyspaces.map(|k| pick::debt(&k.shape, &k.record.options)).sum()
+            keyspaces.map(|k| pick::debt(&k.version, &k.record.options)).sum()
         };
         let memtables_free =
             (MEMTABLE_COUNT_MAX - 1).saturating_sub(self.schedule.frozen_count() as u64);
-        let pace_nanos_per_byte = self.pacer.price_nanos();
+        let pace_nanos_per_byte = self.write_controller.delay_nanos_per_byte();
         let state = self.health_state(memtables_free, pace_nanos_per_byte);
         HealthReport { state, debt_bytes, pace_nanos_per_byte, memtables_free }
     }
@@ -131,10 +131,10 @@ impl Engine {
             Err(error) => return HealthState::Poisoned { error },
         }
         // A full disk also fails flushes and compactions. Report it only once, as `DiskFull`.
-        let other = |error: &Error| !matches!(error, Error::NoSpace { .. });
+        let is_not_disk_full = |error: &Error| !matches!(error, Error::NoSpace { .. });
         let (flush, compaction) = self.schedule.errors();
-        let flush = flush.filter(other).map(|error| Degradation::FlushFailing { error });
-        let compaction = compaction.filter(other);
+        let flush = flush.filter(is_not_disk_full).map(|error| Degradation::FlushFailing { error });
+        let compaction = compaction.filter(is_not_disk_full);
         let compaction = compaction.map(|error| Degradation::CompactionFailing { error });
         reasons.extend(flush.into_iter().chain(compaction));
         if memtables_free == 0 {

@@ -2,7 +2,7 @@
 
 use crate::base::histogram::Latency;
 use crate::db::observability::Timed;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use std::fmt;
 
 /// Latency distributions by operation type, since the database was opened or
@@ -55,8 +55,8 @@ impl fmt::Display for Latencies {
         }
         for (name, row) in self.rows().into_iter().filter(|(_, row)| row.count > 0) {
             write!(f, "\n{name:<10} {:>10}", row.count)?;
-            let shares = [row.p50, row.p90, row.p99, row.p99_9, row.p99_99];
-            for time in [row.min, row.mean].into_iter().chain(shares).chain([row.max]) {
+            let percentiles = [row.p50, row.p90, row.p99, row.p99_9, row.p99_99];
+            for time in [row.min, row.mean].into_iter().chain(percentiles).chain([row.max]) {
                 write!(f, " {:>9.1}", time.as_nanos() as f64 / 1000.0)?;
             }
         }
@@ -64,20 +64,20 @@ impl fmt::Display for Latencies {
     }
 }
 
-impl Engine {
+impl DbInner {
     /// Implements [`Db::histograms`](crate::Db::histograms).
     pub(crate) fn latencies(&self) -> Option<Latencies> {
         let histograms = self.histograms.as_ref()?;
-        let of = |what| histograms.of(what).snapshot();
+        let snapshot_of = |operation| histograms.get(operation).snapshot();
         Some(Latencies {
-            get: of(Timed::Get),
-            multi_get: of(Timed::MultiGet),
-            write: of(Timed::Write),
-            sync_wait: of(Timed::SyncWait),
-            seek: of(Timed::Seek),
-            flush: of(Timed::Flush),
-            compaction: of(Timed::Compaction),
-            wal_sync: of(Timed::WalSync),
+            get: snapshot_of(Timed::Get),
+            multi_get: snapshot_of(Timed::MultiGet),
+            write: snapshot_of(Timed::Write),
+            sync_wait: snapshot_of(Timed::SyncWait),
+            seek: snapshot_of(Timed::Seek),
+            flush: snapshot_of(Timed::Flush),
+            compaction: snapshot_of(Timed::Compaction),
+            wal_sync: snapshot_of(Timed::WalSync),
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::base::key::KeyspaceId;
 use crate::base::limits::LEVEL_COUNT;
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::job::pick;
 use std::fmt;
 
@@ -12,7 +12,7 @@ const BAR_WIDTH: u64 = 24;
 /// One level of a [`LevelSummary`].
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
-pub struct ShapeLevel {
+pub struct LevelInfo {
     /// The level number, from 0 to 6.
     pub level: usize,
     /// The number of tables.
@@ -32,9 +32,9 @@ pub struct ShapeLevel {
     pub tombstones: u64,
 }
 
-impl ShapeLevel {
+impl LevelInfo {
     /// Returns the fraction of entries that are tombstones, from 0 to 1.
-    pub fn tombstone_share(&self) -> f64 {
+    pub fn tombstone_ratio(&self) -> f64 {
         self.tombstones as f64 / self.entries.max(1) as f64
     }
 }
@@ -46,14 +46,14 @@ impl ShapeLevel {
 /// of each.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
-pub struct LevelShape {
+pub struct LevelSummary {
     /// The name of the keyspace.
     pub keyspace: String,
     /// All 7 levels, starting with L0.
-    pub levels: Vec<ShapeLevel>,
+    pub levels: Vec<LevelInfo>,
 }
 
-impl LevelShape {
+impl LevelSummary {
     /// Returns the total size of all tables in bytes.
     pub fn bytes(&self) -> u64 {
         self.levels.iter().map(|level| level.bytes).sum()
@@ -65,16 +65,16 @@ impl LevelShape {
     }
 }
 
-impl Engine {
+impl DbInner {
     /// Implements [`Keyspace::level_summary`](crate::Keyspace::level_summary).
-    pub(crate) fn level_shape(&self, id: KeyspaceId) -> LevelShape {
+    pub(crate) fn level_summary(&self, id: KeyspaceId) -> LevelSummary {
         if self.is_forked() {
-            return LevelShape::default();
+            return LevelSummary::default();
         }
         let (record, shape) = {
             let versions = self.versions.lock();
             let keyspace = &versions.keyspaces()[id.0 as usize];
-            (keyspace.record.clone(), keyspace.shape.clone())
+            (keyspace.record.clone(), keyspace.version.clone())
         };
         let targets = pick::targets(&pick::level_bytes(&shape), &record.options);
         let scores = pick::scores(&shape, &record.options);
@@ -83,7 +83,7 @@ impl Engine {
             let sum = |part: fn(&crate::format::table_info::TableInfo) -> u64| {
                 tables.iter().map(|table| part(table.info())).sum()
             };
-            ShapeLevel {
+            LevelInfo {
                 level,
                 tables: tables.len() as u64,
                 busy_tables: tables.iter().filter(|table| table.is_busy()).count() as u64,
@@ -94,23 +94,23 @@ impl Engine {
                 tombstones: sum(|info| info.tombstone_count),
             }
         };
-        LevelShape { keyspace: record.name, levels: (0..LEVEL_COUNT).map(level).collect() }
+        LevelSummary { keyspace: record.name, levels: (0..LEVEL_COUNT).map(level).collect() }
     }
 }
 
-impl fmt::Display for LevelShape {
+impl fmt::Display for LevelSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
             "keyspace {:?}: {} tables, {}",
             self.keyspace,
             self.tables(),
-            size(self.bytes())
+            format_size(self.bytes())
         )?;
         writeln!(f, "level  tables  compacting       size     target  score  tombstones")?;
         let largest = self.levels.iter().map(|level| level.bytes).max().unwrap_or(0).max(1);
         for level in self.levels.iter().filter(|level| level.tables > 0) {
-            let target = level.target_bytes.map_or("-".to_owned(), size);
+            let target = level.target_bytes.map_or("-".to_owned(), format_size);
             let width = (level.bytes.saturating_mul(BAR_WIDTH) / largest).max(1) as usize;
             writeln!(
                 f,
@@ -118,9 +118,9 @@ impl fmt::Display for LevelShape {
                 level.level,
                 level.tables,
                 level.busy_tables,
-                size(level.bytes),
+                format_size(level.bytes),
                 level.score,
-                level.tombstone_share() * 100.0,
+                level.tombstone_ratio() * 100.0,
                 "#".repeat(width)
             )?;
         }
@@ -129,7 +129,7 @@ impl fmt::Display for LevelShape {
 }
 
 /// Formats a byte count in KiB, MiB or GiB.
-fn size(bytes: u64) -> String {
+fn format_size(bytes: u64) -> String {
     let kib = bytes as f64 / 1024.0;
     match bytes {
         0..0x10_0000 => format!("{kib:.1} KiB"),
@@ -143,8 +143,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shape_is_drawn_for_a_person() {
-        let level = |level, tables, bytes, target_bytes, tombstones| ShapeLevel {
+    fn display_renders_non_empty_levels_with_bars() {
+        let level = |level, tables, bytes, target_bytes, tombstones| LevelInfo {
             level,
             tables,
             bytes,
@@ -159,12 +159,12 @@ mod tests {
             level(5, 0, 0, None, 0),
             level(6, 7, 96 << 20, Some(256 << 20), 25),
         ];
-        let shape = LevelShape { keyspace: "oaks".to_owned(), levels };
-        let drawn = "keyspace \"oaks\": 9 tables, 97.0 MiB\n\
+        let summary = LevelSummary { keyspace: "oaks".to_owned(), levels };
+        let expected = "keyspace \"oaks\": 9 tables, 97.0 MiB\n\
             level  tables  compacting       size     target  score  tombstones\n\
             L0          2           0    1.0 MiB          -   0.50        0.0%  #\n\
             L6          7           0   96.0 MiB  256.0 MiB   0.50       25.0%  \
             ########################\n";
-        assert_eq!(shape.to_string(), drawn);
+        assert_eq!(summary.to_string(), expected);
     }
 }

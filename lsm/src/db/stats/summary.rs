@@ -2,10 +2,10 @@
 
 use crate::base::error::Error;
 use crate::base::limits::LEVEL_COUNT;
-use crate::db::state::Engine;
-use crate::job::counters::LevelWork;
+use crate::db::state::DbInner;
+use crate::job::counters::JobStats;
 use crate::job::pick;
-use crate::mem::budget::Use;
+use crate::mem::budget::MemoryCategory;
 use std::fmt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -144,7 +144,7 @@ pub struct Stats {
     pub keyspaces: Vec<KeyspaceStats>,
 }
 
-impl Engine {
+impl DbInner {
     pub(crate) fn stats(&self) -> Stats {
         if self.is_forked() {
             return Stats::default();
@@ -155,14 +155,14 @@ impl Engine {
             .iter()
             .filter(|keyspace| !keyspace.is_dropped)
             .map(|keyspace| {
-                let work = self.counters.of(keyspace.record.id);
-                let scores = pick::scores(&keyspace.shape, &keyspace.record.options);
+                let work = self.counters.for_keyspace(keyspace.record.id);
+                let scores = pick::scores(&keyspace.version, &keyspace.record.options);
                 let level = |level: usize| {
-                    let held = keyspace.shape.level(level);
+                    let contents = keyspace.version.level(level);
                     level_stats(
                         level,
-                        held.tables().len() as u64,
-                        held.bytes(),
+                        contents.tables().len() as u64,
+                        contents.bytes(),
                         scores[level],
                         &work[level],
                     )
@@ -170,60 +170,60 @@ impl Engine {
                 KeyspaceStats {
                     name: keyspace.record.name.clone(),
                     levels: (0..LEVEL_COUNT).map(level).collect(),
-                    range_deletes: keyspace.shape.ranges().steps().count(),
+                    range_deletes: keyspace.version.ranges().fragments().count(),
                 }
             })
             .collect();
-        let work = versions.keyspaces().iter().flat_map(|k| self.counters.of(k.record.id));
+        let work = versions.keyspaces().iter().flat_map(|k| self.counters.for_keyspace(k.record.id));
         let (filter_failures, filter_redone) = work.fold((0, 0), |sum, level| {
             (sum.0 + level.filter_failures, sum.1 + level.filter_redone)
         });
         let debt_bytes =
-            versions.keyspaces().iter().map(|k| pick::debt(&k.shape, &k.record.options)).sum();
+            versions.keyspaces().iter().map(|k| pick::debt(&k.version, &k.record.options)).sum();
         drop(versions);
         let flushes = keyspaces.iter().map(|keyspace| &keyspace.levels[0]);
         let (flush_bytes, flush_count) = flushes
             .fold((0, 0), |sum, level| (sum.0 + level.write_bytes, sum.1 + level.compactions));
-        let merges = || keyspaces.iter().flat_map(|keyspace| &keyspace.levels[1..]);
+        let compacted_levels = || keyspaces.iter().flat_map(|keyspace| &keyspace.levels[1..]);
         let wal = self.wal.stats();
-        let (paced, pauses) = self.pacer.slept();
-        let stalled = Duration::from_nanos(self.writes.stalled_nanos.load(Ordering::Relaxed));
+        let (throttled, throttle_count) = self.write_controller.sleep_stats();
+        let stalled = Duration::from_nanos(self.write_counters.stalled_nanos.load(Ordering::Relaxed));
         let memtable_bytes = self.arenas.resident_bytes() as u64;
         let (flush_error, compaction_error) = self.schedule.errors();
         let cache = &self.tables.cache;
         Stats {
             io_backend: self.environment.disk_reason.clone(),
             uptime: self.environment.clock.now().saturating_sub(self.opened_at),
-            operations_written: self.writes.operations.load(Ordering::Relaxed),
-            user_bytes_written: self.writes.bytes.load(Ordering::Relaxed),
-            ingested_files: self.writes.ingested_files.load(Ordering::Relaxed),
-            ingested_bytes: self.writes.ingested_bytes.load(Ordering::Relaxed),
+            operations_written: self.write_counters.operations.load(Ordering::Relaxed),
+            user_bytes_written: self.write_counters.bytes.load(Ordering::Relaxed),
+            ingested_files: self.write_counters.ingested_files.load(Ordering::Relaxed),
+            ingested_bytes: self.write_counters.ingested_bytes.load(Ordering::Relaxed),
             wal_bytes: wal.appended_bytes,
             wal_syncs: wal.syncs,
             flush_bytes,
             flush_count,
-            compaction_read_bytes: merges().map(|l| l.read_bytes_upper + l.read_bytes_lower).sum(),
-            compaction_write_bytes: merges().map(|level| level.write_bytes).sum(),
-            compaction_count: merges().map(|level| level.compactions).sum(),
-            change_log_bytes: self.changes.as_ref().map_or(0, |changes| changes.file_bytes()),
+            compaction_read_bytes: compacted_levels().map(|l| l.read_bytes_upper + l.read_bytes_lower).sum(),
+            compaction_write_bytes: compacted_levels().map(|level| level.write_bytes).sum(),
+            compaction_count: compacted_levels().map(|level| level.compactions).sum(),
+            change_log_bytes: self.change_log.as_ref().map_or(0, |changes| changes.file_bytes()),
             filter_failures,
             filter_redone,
-            stall: paced + stalled,
-            stall_count: pauses + self.writes.stalls.load(Ordering::Relaxed),
-            pace_nanos_per_byte: self.pacer.price_nanos(),
+            stall: throttled + stalled,
+            stall_count: throttle_count + self.write_counters.stalls.load(Ordering::Relaxed),
+            pace_nanos_per_byte: self.write_controller.delay_nanos_per_byte(),
             debt_bytes,
             block_cache_hits: cache.hits(),
             block_cache_misses: cache.misses(),
             block_cache_bytes: cache.used_bytes(),
             memtable_bytes,
-            table_metadata_bytes: self.budget.used(Use::TableMetadata),
+            table_metadata_bytes: self.budget.used(MemoryCategory::TableMetadata),
             memory_limit: self.budget.limit(),
             memory_used: cache.used_bytes()
-                + cache.depot_bytes()
+                + cache.shared_pool_bytes()
                 + memtable_bytes
                 + self.memtable_index_bytes()
-                + self.budget.used(Use::TableMetadata)
-                + self.budget.used(Use::Jobs),
+                + self.budget.used(MemoryCategory::TableMetadata)
+                + self.budget.used(MemoryCategory::Jobs),
             snapshot_count: self.snapshots.count(),
             background_error: flush_error.or(compaction_error),
             keyspaces,
@@ -231,14 +231,14 @@ impl Engine {
     }
 
     pub(crate) fn reset_stats(&self) {
-        self.writes.reset();
+        self.write_counters.reset();
         self.counters.reset();
-        self.pacer.reset();
+        self.write_controller.reset();
         self.histograms.iter().for_each(|histograms| histograms.reset());
     }
 }
 
-fn level_stats(level: usize, files: u64, bytes: u64, score: f64, work: &LevelWork) -> LevelStats {
+fn level_stats(level: usize, files: u64, bytes: u64, score: f64, work: &JobStats) -> LevelStats {
     LevelStats {
         level,
         files,
@@ -322,7 +322,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn what_a_snapshot_costs_and_what_compaction_forgets_is_counted() {
+    fn stats_count_versions_kept_for_snapshots_and_dropped_entries() {
         let environment = Environment::manual(Arc::new(SimDisk::new(1)));
         let db = Db::open_in(environment, "/db", Options::default()).unwrap();
         let last = |db: &Db| db.stats().keyspaces[0].levels[LEVEL_COUNT - 1].clone();
@@ -332,14 +332,14 @@ mod tests {
         db.put(b"kept", b"2").unwrap();
         db.delete(b"gone").unwrap();
         db.compact().unwrap();
-        let held = last(&db);
-        assert_eq!((held.versions_kept, held.tombstones_kept, held.keys_dropped), (2, 1, 0));
+        let with_snapshot = last(&db);
+        assert_eq!((with_snapshot.versions_kept, with_snapshot.tombstones_kept, with_snapshot.keys_dropped), (2, 1, 0));
         drop(snapshot);
         db.compact().unwrap();
-        let free = last(&db);
-        assert_eq!((free.versions_kept, free.tombstones_kept), (2, 1));
+        let after_release = last(&db);
+        assert_eq!((after_release.versions_kept, after_release.tombstones_kept), (2, 1));
         // The dropped entries are the old value of each key and the tombstone.
-        assert_eq!((free.keys_dropped, free.tombstones_dropped), (3, 1));
+        assert_eq!((after_release.keys_dropped, after_release.tombstones_dropped), (3, 1));
         db.put(b"other", b"1").unwrap();
         db.flush().unwrap();
         assert_eq!((last(&db).moves, last(&db).compactions), (0, 2));

@@ -12,41 +12,41 @@ use crate::base::cursor::EntryCursor;
 use crate::base::error::Result;
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, SEQUENCE_MAX, SequenceNumber, Tag};
-use crate::db::state::Engine;
+use crate::db::state::DbInner;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
 use crate::version::table::Table;
-use crate::version::view::View;
+use crate::version::read_state::ReadState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Finds writes newer than `since` in one read state. Every key of a dropped keyspace counts as
 /// modified.
-pub(crate) struct Changes {
-    view: Arc<View>,
+pub(crate) struct ConflictChecker {
+    view: Arc<ReadState>,
     since: SequenceNumber,
     /// The tables with entries newer than `since`, computed lazily for each keyspace.
     newer: BTreeMap<KeyspaceId, Vec<Arc<Table>>>,
 }
 
-impl Changes {
+impl ConflictChecker {
     /// Creates a checker over the current read state.
-    pub(crate) fn after(since: SequenceNumber, engine: &Engine) -> Changes {
-        Changes { view: engine.current.view_full(), since, newer: BTreeMap::new() }
+    pub(crate) fn new(since: SequenceNumber, engine: &DbInner) -> ConflictChecker {
+        ConflictChecker { view: engine.current.state_full(), since, newer: BTreeMap::new() }
     }
 
     /// Returns `true` if a commit after `since` wrote or deleted `key`.
     ///
     /// # Errors
     /// Fails if a table cannot be read.
-    pub(crate) fn has_key(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
-        let is_dropped = self.view.shape(keyspace).is_none();
-        if is_dropped || self.view.deleted(keyspace, key, SEQUENCE_MAX) > self.since {
+    pub(crate) fn is_modified(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
+        let is_dropped = self.view.version(keyspace).is_none();
+        if is_dropped || self.view.covering_sequence(keyspace, key, SEQUENCE_MAX) > self.since {
             return Ok(true);
         }
         let hash = key_hash(key);
         for generation in self.view.generations() {
             let memtable = generation.memtable(keyspace);
-            let memtable = memtable.filter(|_| generation.may_hold(keyspace, hash));
+            let memtable = memtable.filter(|_| generation.may_contain(keyspace, hash));
             if let Some((tag, _)) = memtable.and_then(|memtable| memtable.get(key, SEQUENCE_MAX)) {
                 return Ok(tag.sequence() > self.since);
             }
@@ -70,17 +70,17 @@ impl Changes {
     ///
     /// # Errors
     /// Fails if a table cannot be read.
-    pub(crate) fn key_within(
+    pub(crate) fn find_modified_key(
         &mut self,
         keyspace: KeyspaceId,
         lower: Option<&[u8]>,
         upper: Option<&[u8]>,
     ) -> Result<Option<Vec<u8>>> {
         let since = self.since;
-        if self.view.shape(keyspace).is_none() {
+        if self.view.version(keyspace).is_none() {
             return Ok(Some(lower.unwrap_or_default().to_vec()));
         }
-        let deleted = self.view.first_deleted(keyspace, lower, upper, since);
+        let deleted = self.view.find_range_deleted_key(keyspace, lower, upper, since);
         if deleted.is_some() {
             return Ok(deleted);
         }
@@ -110,7 +110,7 @@ impl Changes {
     fn newer_tables(&mut self, keyspace: KeyspaceId) -> &[Arc<Table>] {
         let (view, since) = (&self.view, self.since);
         self.newer.entry(keyspace).or_insert_with(|| {
-            let levels = view.shape(keyspace).into_iter().flat_map(|shape| shape.levels());
+            let levels = view.version(keyspace).into_iter().flat_map(|shape| shape.levels());
             let tables = levels.flat_map(|level| level.tables());
             tables.filter(|table| table.info().sequence_max > since).cloned().collect()
         })

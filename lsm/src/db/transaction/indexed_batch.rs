@@ -6,9 +6,9 @@
 use crate::base::error::{Error, Result};
 use crate::base::key_range::KeyRange;
 use crate::base::slice::PinnedSlice;
-use crate::db::api::{Db, Keyspace, another_database};
+use crate::db::api::{Db, Keyspace, wrong_database_error};
 use crate::db::observability::Timed;
-use crate::db::open::Handle;
+use crate::db::open::DbHandle;
 use crate::db::read::ReadOptions;
 use crate::db::transaction::overlay::{Overlay, OverlayRange};
 use crate::db::write::WriteOptions;
@@ -24,7 +24,7 @@ use std::sync::Arc;
 /// [`WriteBatch`](crate::WriteBatch) if the writes need not be read back.
 #[derive(Clone)]
 pub struct IndexedBatch {
-    handle: Arc<Handle>,
+    handle: Arc<DbHandle>,
     overlay: Overlay,
 }
 
@@ -65,8 +65,8 @@ impl IndexedBatch {
     /// [`Keyspace::get_with`].
     pub fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<PinnedSlice>> {
         self.check_owner(keyspace)?;
-        let decided = self.overlay.decides(keyspace.id(), key);
-        let stored = if decided { None } else { keyspace.get(key)? };
+        let is_shadowed = self.overlay.shadows(keyspace.id(), key);
+        let stored = if is_shadowed { None } else { keyspace.get(key)? };
         self.overlay.value(keyspace, key, stored)
     }
 
@@ -148,16 +148,16 @@ impl IndexedBatch {
     /// [`Error::BatchTooLarge`] if the encoded batch exceeds the size limit, in which case nothing
     /// is written. Otherwise the same as [`Keyspace::put_with`].
     pub fn write(&self, options: &WriteOptions) -> Result<()> {
-        let engine = &self.handle.engine;
+        let engine = &self.handle.inner;
         let operations = self.overlay.operations()?;
         let durability = options.durability.unwrap_or(engine.options.durability);
         engine.timed(Timed::Write, || engine.write_batch(&operations, durability))
     }
 
     fn check_owner(&self, keyspace: &Keyspace) -> Result<()> {
-        self.handle.engine.check_process()?;
-        let same = Arc::ptr_eq(&keyspace.handle.engine, &self.handle.engine);
-        if same { Ok::<(), Error>(()) } else { Err(another_database("batch")) }
+        self.handle.inner.check_process()?;
+        let same = Arc::ptr_eq(&keyspace.handle.inner, &self.handle.inner);
+        if same { Ok::<(), Error>(()) } else { Err(wrong_database_error("batch")) }
     }
 }
 

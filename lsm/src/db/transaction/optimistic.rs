@@ -24,12 +24,12 @@ use crate::base::key::KeyspaceId;
 use crate::base::key_range::{KeyRange, bounds_of};
 use crate::base::planted::{Bug, planted};
 use crate::base::slice::PinnedSlice;
-use crate::db::api::{Db, Keyspace, another_database};
-use crate::db::open::Handle;
+use crate::db::api::{Db, Keyspace, wrong_database_error};
+use crate::db::open::DbHandle;
 use crate::db::read::ReadOptions;
 use crate::db::snapshot::Snapshot;
-use crate::db::state::Engine;
-use crate::db::transaction::conflict::Changes;
+use crate::db::state::DbInner;
+use crate::db::transaction::conflict::ConflictChecker;
 use crate::db::transaction::overlay::{Overlay, OverlayRange};
 use crate::db::write::WriteOptions;
 use std::collections::BTreeSet;
@@ -64,12 +64,12 @@ type Bounds = (Option<Vec<u8>>, Option<Vec<u8>>);
 /// Keep transactions short: they hold a [`Snapshot`], and conflicts become more likely over time.
 /// Dropping a transaction rolls it back. A transaction is used by one thread at a time.
 pub struct Transaction {
-    handle: Arc<Handle>,
+    handle: Arc<DbHandle>,
     isolation: Isolation,
     snapshot: Snapshot,
     writes: Overlay,
     /// Keys read with `get_for_update`. They are validated even if the transaction writes nothing.
-    keys_guarded: BTreeSet<(KeyspaceId, Vec<u8>)>,
+    keys_for_update: BTreeSet<(KeyspaceId, Vec<u8>)>,
     /// Keys read with `get` under serializable isolation. They are validated if the transaction
     /// writes.
     keys_read: BTreeSet<(KeyspaceId, Vec<u8>)>,
@@ -110,7 +110,7 @@ impl Db {
             isolation,
             snapshot: self.snapshot(),
             writes: Overlay::default(),
-            keys_guarded: BTreeSet::new(),
+            keys_for_update: BTreeSet::new(),
             keys_read: BTreeSet::new(),
             ranges_read: BTreeSet::new(),
         }
@@ -133,7 +133,7 @@ impl Transaction {
     /// [`Keyspace::get_with`].
     pub fn get(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<PinnedSlice>> {
         self.check_owner(keyspace)?;
-        if self.writes.decides(keyspace.id(), key) {
+        if self.writes.shadows(keyspace.id(), key) {
             return self.writes.value(keyspace, key, None);
         }
         // Read first, so that a failed read does not add the key to the read set.
@@ -155,11 +155,11 @@ impl Transaction {
         key: &[u8],
     ) -> Result<Option<PinnedSlice>> {
         self.check_owner(keyspace)?;
-        if self.writes.decides(keyspace.id(), key) {
+        if self.writes.shadows(keyspace.id(), key) {
             return self.writes.value(keyspace, key, None);
         }
         let stored = keyspace.get_with(key, &self.read_options())?;
-        self.keys_guarded.insert((keyspace.id(), key.to_vec()));
+        self.keys_for_update.insert((keyspace.id(), key.to_vec()));
         self.writes.value(keyspace, key, stored)
     }
 
@@ -257,50 +257,50 @@ impl Transaction {
     /// by entry. The checks hold the commit lock and block other writers, so keep ranges small.
     /// Tables are read only if they contain entries newer than the transaction's snapshot.
     pub fn commit(self, options: &WriteOptions) -> Result<()> {
-        let engine = &self.handle.engine;
+        let engine = &self.handle.inner;
         if self.is_empty() {
             engine.health.check_open()?;
-            return self.check_guarded(engine).map_err(|refusal| refusal.into_error(engine));
+            return self.validate_read_only(engine).map_err(|error| error.into_error(engine));
         }
         let operations = self.writes.operations()?;
         let durability = options.durability.unwrap_or(engine.options.durability);
-        let written = engine.write_batch_if(&operations, durability, || self.check(engine));
-        written.map_err(|refusal| refusal.into_error(engine))
+        let written = engine.write_batch_if(&operations, durability, || self.validate(engine));
+        written.map_err(|error| error.into_error(engine))
     }
 
     /// Discards the transaction's writes. This is equivalent to dropping it.
     pub fn rollback(self) {}
 
     /// Validates a transaction without writes, for which only the `get_for_update` keys matter.
-    fn check_guarded(&self, engine: &Engine) -> std::result::Result<(), Refusal> {
-        if self.keys_guarded.is_empty() {
+    fn validate_read_only(&self, engine: &DbInner) -> std::result::Result<(), CommitError> {
+        if self.keys_for_update.is_empty() {
             return Ok(());
         }
-        let _no_commit_meanwhile = engine.commit.lock();
-        check_keys(&mut Changes::after(self.snapshot.sequence(), engine), &self.keys_guarded)
+        let _commit = engine.commit.lock();
+        check_keys(&mut ConflictChecker::new(self.snapshot.sequence(), engine), &self.keys_for_update)
     }
 
     /// Validates the read and write sets. The caller must hold the commit lock.
-    fn check(&self, engine: &Engine) -> std::result::Result<(), Refusal> {
+    fn validate(&self, engine: &DbInner) -> std::result::Result<(), CommitError> {
         let since = self.snapshot.sequence();
         // Fast path: nothing was committed since the snapshot. Dropping a keyspace consumes no
         // sequence number, so check for that separately.
-        let no_drops = engine.current.view().shapes.iter().all(Option::is_some);
+        let no_drops = engine.current.state().versions.iter().all(Option::is_some);
         if no_drops && engine.current.visible() == since {
             return Ok(());
         }
-        let mut changes = Changes::after(since, engine);
+        let mut checker = ConflictChecker::new(since, engine);
         for (keyspace, key) in self.writes.keys() {
-            check_key(&mut changes, keyspace, key)?;
+            check_key(&mut checker, keyspace, key)?;
         }
         for (keyspace, start, end) in self.writes.ranges() {
-            check_range(&mut changes, keyspace, Some(start), end)?;
+            check_range(&mut checker, keyspace, Some(start), end)?;
         }
-        check_keys(&mut changes, &self.keys_guarded)?;
-        check_keys(&mut changes, &self.keys_read)?;
-        let unread = planted(Bug::PhantomsIgnored);
-        for (keyspace, (lower, upper)) in self.ranges_read.iter().filter(|_| !unread) {
-            check_range(&mut changes, *keyspace, lower.as_deref(), upper.as_deref())?;
+        check_keys(&mut checker, &self.keys_for_update)?;
+        check_keys(&mut checker, &self.keys_read)?;
+        let skip_ranges = planted(Bug::PhantomsIgnored);
+        for (keyspace, (lower, upper)) in self.ranges_read.iter().filter(|_| !skip_ranges) {
+            check_range(&mut checker, *keyspace, lower.as_deref(), upper.as_deref())?;
         }
         Ok(())
     }
@@ -310,9 +310,9 @@ impl Transaction {
     }
 
     fn check_owner(&self, keyspace: &Keyspace) -> Result<()> {
-        self.handle.engine.check_process()?;
-        let same = Arc::ptr_eq(&keyspace.handle.engine, &self.handle.engine);
-        if same { Ok(()) } else { Err(another_database("transaction")) }
+        self.handle.inner.check_process()?;
+        let same = Arc::ptr_eq(&keyspace.handle.inner, &self.handle.inner);
+        if same { Ok(()) } else { Err(wrong_database_error("transaction")) }
     }
 }
 
@@ -329,58 +329,58 @@ impl fmt::Debug for Transaction {
 }
 
 fn check_keys(
-    changes: &mut Changes,
+    checker: &mut ConflictChecker,
     keys: &BTreeSet<(KeyspaceId, Vec<u8>)>,
-) -> std::result::Result<(), Refusal> {
-    keys.iter().try_for_each(|(keyspace, key)| check_key(changes, *keyspace, key))
+) -> std::result::Result<(), CommitError> {
+    keys.iter().try_for_each(|(keyspace, key)| check_key(checker, *keyspace, key))
 }
 
 fn check_key(
-    changes: &mut Changes,
+    checker: &mut ConflictChecker,
     keyspace: KeyspaceId,
     key: &[u8],
-) -> std::result::Result<(), Refusal> {
-    match changes.has_key(keyspace, key)? {
-        true => Err(Refusal::Changed(keyspace, key.to_vec())),
+) -> std::result::Result<(), CommitError> {
+    match checker.is_modified(keyspace, key)? {
+        true => Err(CommitError::Conflict(keyspace, key.to_vec())),
         false => Ok(()),
     }
 }
 
 fn check_range(
-    changes: &mut Changes,
+    checker: &mut ConflictChecker,
     keyspace: KeyspaceId,
     lower: Option<&[u8]>,
     upper: Option<&[u8]>,
-) -> std::result::Result<(), Refusal> {
-    match changes.key_within(keyspace, lower, upper)? {
-        Some(key) => Err(Refusal::Changed(keyspace, key)),
+) -> std::result::Result<(), CommitError> {
+    match checker.find_modified_key(keyspace, lower, upper)? {
+        Some(key) => Err(CommitError::Conflict(keyspace, key)),
         None => Ok(()),
     }
 }
 
 /// The reason why a commit failed.
-enum Refusal {
+enum CommitError {
     /// This key was modified after the snapshot.
-    Changed(KeyspaceId, Vec<u8>),
-    Failed(Error),
+    Conflict(KeyspaceId, Vec<u8>),
+    Other(Error),
 }
 
-impl From<Error> for Refusal {
-    fn from(error: Error) -> Refusal {
-        Refusal::Failed(error)
+impl From<Error> for CommitError {
+    fn from(error: Error) -> CommitError {
+        CommitError::Other(error)
     }
 }
 
-impl Refusal {
+impl CommitError {
     /// Converts this to a public error. Looking up the keyspace name can wait for a manifest write,
     /// so the caller must not hold the commit lock.
     #[cold]
-    fn into_error(self, engine: &Engine) -> Error {
+    fn into_error(self, engine: &DbInner) -> Error {
         match self {
-            Refusal::Changed(id, key) => {
+            CommitError::Conflict(id, key) => {
                 Error::Conflict { keyspace: engine.keyspace_name(id), key }
             }
-            Refusal::Failed(error) => error,
+            CommitError::Other(error) => error,
         }
     }
 }

@@ -18,7 +18,7 @@
 use crate::base::error::Result;
 use crate::base::key::KeyspaceId;
 use crate::base::key_range::{KeyRange, bounds_of, range_to_delete};
-use crate::base::merge::{MergeOperator, merged};
+use crate::base::merge::{MergeOperator, full_merge};
 use crate::base::slice::PinnedSlice;
 use crate::db::api::{Keyspace, Range};
 use crate::db::read::ReadOptions;
@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 /// The buffered writes to one key.
 #[derive(Clone, Debug, Default)]
-struct OwnKey {
+struct KeyWrites {
     /// The last put (`Some(Some(value))`) or delete (`Some(None)`). `None` if there was neither, in
     /// which case the operands apply to the value in the database.
     base: Option<Option<Vec<u8>>>,
@@ -38,7 +38,7 @@ struct OwnKey {
     operands: Vec<Vec<u8>>,
 }
 
-impl OwnKey {
+impl KeyWrites {
     /// Returns the result of applying these writes to `stored`, the key's value in the database.
     fn value(
         &self,
@@ -47,7 +47,7 @@ impl OwnKey {
         stored: Option<PinnedSlice>,
     ) -> Result<Option<PinnedSlice>> {
         let base = match &self.base {
-            Some(own) => own.clone().map(PinnedSlice::from),
+            Some(buffered) => buffered.clone().map(PinnedSlice::from),
             None => stored,
         };
         if self.operands.is_empty() {
@@ -55,21 +55,21 @@ impl OwnKey {
         }
         let operands: Vec<&[u8]> = self.operands.iter().map(Vec::as_slice).collect();
         let operator = operator.map(|operator| &**operator);
-        merged(operator, key, base.as_deref(), &operands)
+        full_merge(operator, key, base.as_deref(), &operands)
             .map(|value| Some(PinnedSlice::from(value)))
     }
 }
 
 /// The buffered writes to one keyspace.
 #[derive(Clone, Debug, Default)]
-struct OwnKeyspace {
-    keys: BTreeMap<Vec<u8>, OwnKey>,
+struct KeyspaceWrites {
+    keys: BTreeMap<Vec<u8>, KeyWrites>,
     /// Disjoint deleted ranges, as a map from inclusive start to exclusive end. An empty end means
     /// that the range is unbounded.
     ranges: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-impl OwnKeyspace {
+impl KeyspaceWrites {
     /// Returns `true` if a buffered range delete covers `key`.
     fn hides(&self, key: &[u8]) -> bool {
         let mut before = self.ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
@@ -78,9 +78,9 @@ impl OwnKeyspace {
 
     /// Returns the buffered writes for `key`, inserting an entry if necessary. A new entry inside a
     /// deleted range starts as a delete.
-    fn key(&mut self, key: &[u8]) -> &mut OwnKey {
+    fn entry(&mut self, key: &[u8]) -> &mut KeyWrites {
         let base = if self.hides(key) { Some(None) } else { None };
-        self.keys.entry(key.to_vec()).or_insert_with(|| OwnKey { base, operands: Vec::new() })
+        self.keys.entry(key.to_vec()).or_insert_with(|| KeyWrites { base, operands: Vec::new() })
     }
 
     fn delete_range(&mut self, mut start: Vec<u8>, mut end: Vec<u8>) {
@@ -88,12 +88,12 @@ impl OwnKeyspace {
             |key: &[u8], start: &[u8], end: &[u8]| key >= start && (end.is_empty() || key < end);
         self.keys.retain(|key, _| !is_inside(key, &start, &end));
         // Absorb all ranges that overlap or are adjacent to the new one.
-        let meets = |from: &[u8], to: &[u8], start: &[u8], end: &[u8]| {
+        let touches = |from: &[u8], to: &[u8], start: &[u8], end: &[u8]| {
             (end.is_empty() || from <= end) && (to.is_empty() || start <= to)
         };
         self.ranges.retain(|from, to| {
-            let joins = meets(from, to, &start, &end);
-            if joins {
+            let absorbed = touches(from, to, &start, &end);
+            if absorbed {
                 if *from < start {
                     start.clone_from(from);
                 }
@@ -101,7 +101,7 @@ impl OwnKeyspace {
                     end.clone_from(to);
                 }
             }
-            !joins
+            !absorbed
         });
         self.ranges.insert(start, end);
     }
@@ -110,7 +110,7 @@ impl OwnKeyspace {
 /// The uncommitted writes of a transaction or indexed batch, indexed by keyspace and key.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Overlay {
-    keyspaces: BTreeMap<KeyspaceId, OwnKeyspace>,
+    keyspaces: BTreeMap<KeyspaceId, KeyspaceWrites>,
 }
 
 impl Overlay {
@@ -129,16 +129,16 @@ impl Overlay {
     }
 
     fn set(&mut self, keyspace: &Keyspace, key: &[u8], value: Option<Vec<u8>>) {
-        let own = self.keyspaces.entry(keyspace.id()).or_default();
-        own.keys.insert(key.to_vec(), OwnKey { base: Some(value), operands: Vec::new() });
+        let buffered = self.keyspaces.entry(keyspace.id()).or_default();
+        buffered.keys.insert(key.to_vec(), KeyWrites { base: Some(value), operands: Vec::new() });
     }
 
     /// Validates and buffers a merge operand.
     pub(crate) fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
-        keyspace.handle.engine.check_mergeable(keyspace.id())?;
+        keyspace.handle.inner.check_mergeable(keyspace.id())?;
         let _checked = OperationHeader::merge(keyspace.id(), key, operand)?;
-        let own = self.keyspaces.entry(keyspace.id()).or_default();
-        own.key(key).operands.push(operand.to_vec());
+        let buffered = self.keyspaces.entry(keyspace.id()).or_default();
+        buffered.entry(key).operands.push(operand.to_vec());
         Ok(())
     }
 
@@ -156,9 +156,9 @@ impl Overlay {
 
     /// Returns `true` if the buffered writes alone determine the value of `key`, so that the
     /// database need not be read.
-    pub(crate) fn decides(&self, keyspace: KeyspaceId, key: &[u8]) -> bool {
-        let Some(own) = self.keyspaces.get(&keyspace) else { return false };
-        own.keys.get(key).map_or_else(|| own.hides(key), |key| key.base.is_some())
+    pub(crate) fn shadows(&self, keyspace: KeyspaceId, key: &[u8]) -> bool {
+        let Some(buffered) = self.keyspaces.get(&keyspace) else { return false };
+        buffered.keys.get(key).map_or_else(|| buffered.hides(key), |key| key.base.is_some())
     }
 
     /// Returns the result of applying the buffered writes to `stored`, the key's value in the
@@ -169,10 +169,10 @@ impl Overlay {
         key: &[u8],
         stored: Option<PinnedSlice>,
     ) -> Result<Option<PinnedSlice>> {
-        let Some(own) = self.keyspaces.get(&keyspace.id()) else { return Ok(stored) };
-        match own.keys.get(key) {
-            Some(own) => own.value(key, operator_of(keyspace)?.as_ref(), stored),
-            None if own.hides(key) => Ok(None),
+        let Some(buffered) = self.keyspaces.get(&keyspace.id()) else { return Ok(stored) };
+        match buffered.keys.get(key) {
+            Some(buffered) => buffered.value(key, merge_operator(keyspace)?.as_ref(), stored),
+            None if buffered.hides(key) => Ok(None),
             None => Ok(stored),
         }
     }
@@ -187,37 +187,37 @@ impl Overlay {
     ) -> Result<OverlayRange<'_>> {
         let options = options.within(bounds_of(range));
         let (lower, upper) = (options.lower_bound.clone(), options.upper_bound.clone());
-        let stored = Ends::of(Range::new(keyspace, options)?);
+        let stored = PeekableEnds::new(Range::new(keyspace, options)?);
         // `BTreeMap::range` panics if the start is greater than the end.
         let is_empty = lower.as_ref().zip(upper.as_ref()).is_some_and(|(low, high)| low >= high);
         let writes = self.keyspaces.get(&keyspace.id()).filter(|_| !is_empty);
         let from = lower.as_deref().map_or(Bound::Unbounded, Bound::Included);
         let to = upper.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let own = writes.map(|writes| (writes, Ends::of(writes.keys.range::<[u8], _>((from, to)))));
-        let operator = operator_of(keyspace)?;
-        Ok(OverlayRange { stored, own, operator, done: false })
+        let buffered = writes.map(|writes| (writes, PeekableEnds::new(writes.keys.range::<[u8], _>((from, to)))));
+        let operator = merge_operator(keyspace)?;
+        Ok(OverlayRange { stored, buffered, operator, done: false })
     }
 
     /// Returns the number of buffered keys and deleted ranges.
     pub(crate) fn len(&self) -> usize {
-        self.keyspaces.values().map(|own| own.keys.len() + own.ranges.len()).sum()
+        self.keyspaces.values().map(|buffered| buffered.keys.len() + buffered.ranges.len()).sum()
     }
 
     /// Returns `true` if no writes are buffered.
     pub(crate) fn is_empty(&self) -> bool {
-        self.keyspaces.values().all(|own| own.keys.is_empty() && own.ranges.is_empty())
+        self.keyspaces.values().all(|buffered| buffered.keys.is_empty() && buffered.ranges.is_empty())
     }
 
     /// Returns all keys that have buffered writes.
     pub(crate) fn keys(&self) -> impl Iterator<Item = (KeyspaceId, &[u8])> {
         let keyspaces = self.keyspaces.iter();
-        keyspaces.flat_map(|(id, own)| own.keys.keys().map(|key| (*id, &key[..])))
+        keyspaces.flat_map(|(id, buffered)| buffered.keys.keys().map(|key| (*id, &key[..])))
     }
 
     /// Returns all deleted ranges, each with its inclusive start and its exclusive end, if bounded.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = (KeyspaceId, &[u8], Option<&[u8]>)> {
-        self.keyspaces.iter().flat_map(|(id, own)| {
-            own.ranges
+        self.keyspaces.iter().flat_map(|(id, buffered)| {
+            buffered.ranges
                 .iter()
                 .map(|(start, end)| (*id, &start[..], Some(&end[..]).filter(|end| !end.is_empty())))
         })
@@ -229,11 +229,11 @@ impl Overlay {
     /// [`Error::BatchTooLarge`](crate::Error::BatchTooLarge) if the batch exceeds the size limit.
     pub(crate) fn operations(&self) -> Result<BatchBuilder> {
         let mut operations = BatchBuilder::new();
-        for (id, own) in &self.keyspaces {
-            for (start, end) in &own.ranges {
+        for (id, buffered) in &self.keyspaces {
+            for (start, end) in &buffered.ranges {
                 operations.push_delete_range(*id, start, end)?;
             }
-            for (key, OwnKey { base, operands }) in &own.keys {
+            for (key, KeyWrites { base, operands }) in &buffered.keys {
                 match base {
                     Some(Some(value)) => operations.push_put(*id, key, value)?,
                     Some(None) => operations.push_delete(*id, key)?,
@@ -248,43 +248,43 @@ impl Overlay {
     }
 }
 
-fn operator_of(keyspace: &Keyspace) -> Result<Option<Arc<dyn MergeOperator>>> {
-    let engine = &keyspace.handle.engine;
-    let view = engine.current.view();
-    let shape = view.shape(keyspace.id()).ok_or_else(|| engine.dropped(keyspace.id()))?;
+fn merge_operator(keyspace: &Keyspace) -> Result<Option<Arc<dyn MergeOperator>>> {
+    let engine = &keyspace.handle.inner;
+    let view = engine.current.state();
+    let shape = view.version(keyspace.id()).ok_or_else(|| engine.keyspace_dropped_error(keyspace.id()))?;
     Ok(shape.operator().cloned())
 }
 
 /// A double-ended iterator adapter that can peek at both ends.
-struct Ends<I: Iterator> {
+struct PeekableEnds<I: Iterator> {
     inner: I,
     front: Option<I::Item>,
     back: Option<I::Item>,
 }
 
-impl<I: DoubleEndedIterator> Ends<I> {
-    fn of(inner: I) -> Ends<I> {
-        Ends { inner, front: None, back: None }
+impl<I: DoubleEndedIterator> PeekableEnds<I> {
+    fn new(inner: I) -> PeekableEnds<I> {
+        PeekableEnds { inner, front: None, back: None }
     }
 
     /// Returns the next item at one end without consuming it. If the inner iterator is exhausted,
     /// takes over the item that was peeked at the other end.
-    fn peek(&mut self, at: End) -> Option<&I::Item> {
-        let Ends { inner, front, back } = self;
-        match at {
+    fn peek(&mut self, end: End) -> Option<&I::Item> {
+        let PeekableEnds { inner, front, back } = self;
+        match end {
             End::Front if front.is_none() => *front = inner.next().or_else(|| back.take()),
             End::Back if back.is_none() => *back = inner.next_back().or_else(|| front.take()),
             _ => {}
         }
-        match at {
+        match end {
             End::Front => front.as_ref(),
             End::Back => back.as_ref(),
         }
     }
 
-    fn take(&mut self, at: End) -> Option<I::Item> {
-        self.peek(at);
-        match at {
+    fn take(&mut self, end: End) -> Option<I::Item> {
+        self.peek(end);
+        match end {
             End::Front => self.front.take(),
             End::Back => self.back.take(),
         }
@@ -297,7 +297,7 @@ enum End {
     Back,
 }
 
-type OwnKeys<'o> = btree_map::Range<'o, Vec<u8>, OwnKey>;
+type KeyWritesRange<'o> = btree_map::Range<'o, Vec<u8>, KeyWrites>;
 
 /// A [`DoubleEndedIterator`] over a key range as a transaction or indexed batch sees it, with the
 /// uncommitted writes applied. It ends after the first error.
@@ -305,8 +305,8 @@ type OwnKeys<'o> = btree_map::Range<'o, Vec<u8>, OwnKey>;
 /// Returned by [`Transaction::range`](crate::Transaction::range) and
 /// [`IndexedBatch::range`](crate::IndexedBatch::range).
 pub struct OverlayRange<'o> {
-    stored: Ends<Range>,
-    own: Option<(&'o OwnKeyspace, Ends<OwnKeys<'o>>)>,
+    stored: PeekableEnds<Range>,
+    buffered: Option<(&'o KeyspaceWrites, PeekableEnds<KeyWritesRange<'o>>)>,
     operator: Option<Arc<dyn MergeOperator>>,
     done: bool,
 }
@@ -318,32 +318,32 @@ impl fmt::Debug for OverlayRange<'_> {
 }
 
 impl OverlayRange<'_> {
-    fn step(&mut self, at: End) -> Option<Result<(Vec<u8>, PinnedSlice)>> {
+    fn step(&mut self, end: End) -> Option<Result<(Vec<u8>, PinnedSlice)>> {
         loop {
-            let Some((writes, own)) = &mut self.own else { return self.stored.take(at) };
-            let stored = match self.stored.peek(at) {
-                Some(Err(_)) => return self.stored.take(at),
+            let Some((writes, buffered)) = &mut self.buffered else { return self.stored.take(end) };
+            let stored = match self.stored.peek(end) {
+                Some(Err(_)) => return self.stored.take(end),
                 Some(Ok((key, _))) => Some(key),
                 None => None,
             };
-            let order = match (stored, own.peek(at)) {
+            let order = match (stored, buffered.peek(end)) {
                 (None, None) => return None,
                 (Some(_), None) => std::cmp::Ordering::Less,
                 (None, Some(_)) => std::cmp::Ordering::Greater,
-                (Some(stored), Some((key, _))) if at == End::Front => stored.cmp(key),
+                (Some(stored), Some((key, _))) if end == End::Front => stored.cmp(key),
                 (Some(stored), Some((key, _))) => stored.cmp(key).reverse(),
             };
             // The stored entry comes first, so its key has no buffered put, delete or merge.
             if order.is_lt() {
-                match self.stored.take(at) {
+                match self.stored.take(end) {
                     Some(Ok((key, _))) if writes.hides(&key) => continue,
                     other => return other,
                 }
             }
-            let below = if order.is_eq() { self.stored.take(at) } else { None };
-            let (key, own) = own.take(at)?;
-            let below = below.and_then(|entry| entry.ok()).map(|(_, value)| value);
-            match own.value(key, self.operator.as_ref(), below) {
+            let base = if order.is_eq() { self.stored.take(end) } else { None };
+            let (key, buffered) = buffered.take(end)?;
+            let base = base.and_then(|entry| entry.ok()).map(|(_, value)| value);
+            match buffered.value(key, self.operator.as_ref(), base) {
                 Ok(Some(value)) => return Some(Ok((key.clone(), value))),
                 Ok(None) => {}
                 Err(error) => return Some(Err(error)),
@@ -351,11 +351,11 @@ impl OverlayRange<'_> {
         }
     }
 
-    fn next_at(&mut self, at: End) -> Option<Result<(Vec<u8>, PinnedSlice)>> {
+    fn next_at(&mut self, end: End) -> Option<Result<(Vec<u8>, PinnedSlice)>> {
         if self.done {
             return None;
         }
-        let step = self.step(at);
+        let step = self.step(end);
         self.done = !matches!(step, Some(Ok(_)));
         step
     }

@@ -22,13 +22,13 @@ use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::db::install::{apply, apply_batch, apply_range_delete, batch_cost};
 use crate::db::observability::Timed;
-use crate::db::state::{Commit, Engine};
+use crate::db::state::{CommitState, DbInner};
 use crate::db::write::large_batch::is_large;
 use crate::format::batch::{BatchBuilder, BatchReader, OperationHeader};
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
 
-impl Engine {
+impl DbInner {
     /// Writes one put, delete or merge.
     #[inline]
     pub(crate) fn write_one(
@@ -54,7 +54,7 @@ impl Engine {
             1,
             cost,
             durability,
-            |commit| self.check_live(commit, |id| *id == keyspace),
+            |commit| self.check_not_dropped(commit, |id| *id == keyspace),
             |generation, sequence| {
                 apply(generation, keyspace, key, Tag::new(sequence, kind), value)
             },
@@ -63,10 +63,10 @@ impl Engine {
 
     /// Returns `Ok` if the keyspace has a merge operator.
     pub(crate) fn check_mergeable(&self, keyspace: KeyspaceId) -> Result<()> {
-        let view = self.current.view();
-        match view.shape(keyspace) {
-            None => return Err(self.dropped(keyspace)),
-            Some(shape) if shape.operator().is_some() => return Ok(()),
+        let read_state = self.current.state();
+        match read_state.version(keyspace) {
+            None => return Err(self.keyspace_dropped_error(keyspace)),
+            Some(version) if version.operator().is_some() => return Ok(()),
             Some(_) => {}
         }
         let detail = format!(
@@ -86,7 +86,7 @@ impl Engine {
     ) -> Result<()> {
         let header = OperationHeader::delete_range(keyspace, start, end)?;
         let parts = [header.bytes(), start, end];
-        let live = |commit: &Commit| self.check_live(commit, |id| *id == keyspace);
+        let live = |commit: &CommitState| self.check_not_dropped(commit, |id| *id == keyspace);
         self.commit(&parts, 1, 0, durability, live, |generation, sequence| {
             apply_range_delete(generation, keyspace, (start, end), sequence, sequence)
         })
@@ -115,15 +115,15 @@ impl Engine {
         let (bytes, count) = (operations.bytes(), operations.len());
         let cost = batch_cost(bytes, count);
         // The change log records only batches that go through the memtables.
-        let is_followed = self.changes.is_some();
-        if !is_followed && is_large(operations, cost, self.options.write_buffer_bytes()) {
-            return self.write_large(operations, check);
+        let has_change_log = self.change_log.is_some();
+        if !has_change_log && is_large(operations, cost, self.options.write_buffer_bytes()) {
+            return self.write_large_batch(operations, check);
         }
-        let written = |id: &KeyspaceId| {
+        let writes_to = |id: &KeyspaceId| {
             BatchReader::new(bytes, count).any(|item| item.is_ok_and(|op| op.keyspace == *id))
         };
-        let checked = |commit: &Commit| {
-            self.check_live(commit, written)?;
+        let checked = |commit: &CommitState| {
+            self.check_not_dropped(commit, writes_to)?;
             check()
         };
         self.commit(&[bytes], count, cost, durability, checked, |generation, first| {
@@ -133,9 +133,9 @@ impl Engine {
 
     /// Returns an error if the write targets a dropped keyspace.
     #[inline]
-    fn check_live(&self, commit: &Commit, is_written: impl Fn(&KeyspaceId) -> bool) -> Result<()> {
-        let found = commit.dropped.iter().find(|id| is_written(id));
-        found.map_or(Ok(()), |id| Err(self.dropped(*id)))
+    fn check_not_dropped(&self, commit: &CommitState, is_written: impl Fn(&KeyspaceId) -> bool) -> Result<()> {
+        let found = commit.dropped_keyspaces.iter().find(|id| is_written(id));
+        found.map_or(Ok(()), |id| Err(self.keyspace_dropped_error(*id)))
     }
 
     /// Commits `count` operations whose WAL record is the concatenation of `parts` and which need
@@ -148,12 +148,12 @@ impl Engine {
         count: u32,
         cost: usize,
         durability: Durability,
-        check: impl FnOnce(&Commit) -> std::result::Result<(), E>,
+        check: impl FnOnce(&CommitState) -> std::result::Result<(), E>,
         apply: impl FnOnce(&Generation, SequenceNumber) -> Result<()>,
     ) -> std::result::Result<(), E> {
         self.check_writable()?;
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
-        self.pace(bytes);
+        self.throttle_write(bytes);
         let mut commit = self.commit.lock();
         // Check again, because the health may have changed while this thread waited for the lock.
         self.check_writable()?;
@@ -170,11 +170,11 @@ impl Engine {
             Durability::None => None,
             Durability::Sync | Durability::Buffered => {
                 let appended = self.wal.append(first, count, parts);
-                Some(appended.map_err(|error| self.fail(error))?)
+                Some(appended.map_err(|error| self.record_failure(error))?)
             }
         };
         commit.sequence = last;
-        if let Some(changes) = &self.changes {
+        if let Some(changes) = &self.change_log {
             changes.append(first, count, parts);
         }
         if planted(Bug::BatchPublishedEarly) {
@@ -183,19 +183,19 @@ impl Engine {
         let applied = apply(&commit.active, first);
         self.current.publish(last);
         drop(commit);
-        if let Some(changes) = &self.changes {
-            changes.tell();
+        if let Some(changes) = &self.change_log {
+            changes.notify_waiters();
         }
         applied?;
-        self.writes.add(u64::from(count), bytes as u64);
-        if self.wal.wants_drain() {
+        self.write_counters.record_write(u64::from(count), bytes as u64);
+        if self.wal.needs_drain() {
             self.request_drain()?;
         }
         match (durability, lsn) {
             (Durability::Sync, Some(lsn)) => {
                 let wait = || self.timed(Timed::SyncWait, || self.wal.sync(lsn));
                 let synced = perf::timed(|counts, time| counts.sync_time += time, wait);
-                Ok(synced.map_err(|error| self.fail(error))?)
+                Ok(synced.map_err(|error| self.record_failure(error))?)
             }
             _ => Ok(()),
         }
@@ -206,9 +206,9 @@ impl Engine {
     #[cold]
     fn make_room<'a>(
         &'a self,
-        mut commit: MutexGuard<'a, Commit>,
+        mut commit: MutexGuard<'a, CommitState>,
         cost: usize,
-    ) -> Result<MutexGuard<'a, Commit>> {
+    ) -> Result<MutexGuard<'a, CommitState>> {
         let mut stall = None;
         loop {
             self.check_writable()?;

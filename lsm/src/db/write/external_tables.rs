@@ -10,16 +10,16 @@ use crate::base::planted::{Bug, planted};
 use crate::base::range_deletes::RangeDelete;
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
-use crate::db::state::{Commit, Engine, Frozen, LOOK_AGAIN};
+use crate::db::state::{CommitState, DbInner, FrozenGeneration, RECHECK_INTERVAL};
 use crate::file::name;
 use crate::format::change::{FrameKind, put_ingested};
 use crate::format::edit::VersionEdit;
 use crate::format::table_info::TableInfo;
 use crate::job::output::remove_all;
-use crate::job::place::level_for;
+use crate::job::ingest_level::level_for;
 use crate::mem::generation::Generation;
 use crate::version::keyspace::KeyspaceState;
-use crate::version::view::View;
+use crate::version::read_state::ReadState;
 use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,33 +27,33 @@ use std::sync::Arc;
 /// Tables and range tombstones that enter the database without going through the memtables. Their
 /// sequence numbers are assigned at commit.
 #[derive(Default)]
-pub(crate) struct FromOutside {
+pub(crate) struct ExternalTables {
     /// The new tables. Their key ranges are disjoint within each keyspace.
     pub(crate) tables: Vec<(KeyspaceId, TableInfo)>,
     /// Range tombstones, which are ordered before the tables' entries.
     pub(crate) ranges: Vec<(KeyspaceId, RangeDelete)>,
     /// The files to remove if the commit fails.
-    pub(crate) made: Vec<PathBuf>,
+    pub(crate) created_paths: Vec<PathBuf>,
 }
 
-impl FromOutside {
+impl ExternalTables {
     /// Returns true if `generation` has a key within the key range of one of the tables or range
     /// tombstones.
     ///
     /// Any range tombstone in an affected keyspace also counts as an overlap, because all range
     /// tombstones older than a table's newest entry must already be in the manifest.
-    fn meets(&self, generation: &Generation) -> Result<bool> {
+    fn overlaps(&self, generation: &Generation) -> Result<bool> {
         let tables = self.tables.iter();
         let tables = tables.map(|(id, info)| (*id, &info.smallest, Bound::Included(&info.largest)));
         let ranges = self.ranges.iter().map(|(id, range)| {
-            let is_open = range.end.is_empty();
+            let is_unbounded = range.end.is_empty();
             (
                 *id,
                 &range.start,
-                if is_open { Bound::Unbounded } else { Bound::Excluded(&range.end) },
+                if is_unbounded { Bound::Unbounded } else { Bound::Excluded(&range.end) },
             )
         });
-        if planted(Bug::IngestUnderMemtable) {
+        if planted(Bug::IngestSkipsFlush) {
             return Ok(false);
         }
         for (id, from, to) in tables.chain(ranges) {
@@ -79,85 +79,85 @@ impl FromOutside {
     }
 }
 
-impl Engine {
+impl DbInner {
     /// Adds the tables to the database as one commit if `check` succeeds, and returns the edit that
     /// was applied. `check` runs under the commit lock, so no other commit can come between the
     /// check and this one.
     ///
     /// On error, the tables are removed unless the manifest may reference them.
-    pub(crate) fn install_from_outside<E: From<Error>>(
+    pub(crate) fn install_external_tables<E: From<Error>>(
         &self,
-        what: FromOutside,
+        external: ExternalTables,
         check: impl FnOnce() -> std::result::Result<(), E>,
     ) -> std::result::Result<VersionEdit, E> {
-        let FromOutside { tables, ranges, made } = &what;
-        let remove = || remove_all(&*self.environment.disk, made);
-        let ready = self.flush_before(&what).and_then(|commit| {
+        let ExternalTables { tables, ranges, created_paths } = &external;
+        let remove = || remove_all(&*self.environment.disk, created_paths);
+        let ready = self.flush_overlapping(&external).and_then(|commit| {
             let next = self.new_generation(&commit, 0, 0)?;
-            self.wal.sync(self.wal.appended_lsn()).map_err(|error| self.fail(error))?;
+            self.wal.sync(self.wal.appended_lsn()).map_err(|error| self.record_failure(error))?;
             Ok((commit, next))
         });
         let (mut commit, next) = ready.inspect_err(|_| remove())?;
         let mut written = tables.iter().map(|(id, _)| id).chain(ranges.iter().map(|(id, _)| id));
-        if let Some(id) = written.find(|id| commit.dropped.contains(id)) {
+        if let Some(id) = written.find(|id| commit.dropped_keyspaces.contains(id)) {
             remove();
-            return Err(self.dropped(*id).into());
+            return Err(self.keyspace_dropped_error(*id).into());
         }
         check().inspect_err(|_| remove())?;
         // Range tombstones get the sequence number before that of the entries. The numbers are
         // consumed even if the manifest write fails: gaps are allowed, but reuse is not.
-        let ranged = commit.sequence + u64::from(!ranges.is_empty());
-        let sequence = ranged + 1;
+        let range_sequence = commit.sequence + u64::from(!ranges.is_empty());
+        let sequence = range_sequence + 1;
         assert!(sequence <= SEQUENCE_MAX, "the 56-bit sequence number space is exhausted");
         commit.sequence = sequence;
         let mut versions = self.versions.lock();
         let mut edit = VersionEdit {
             last_sequence: Some(sequence),
-            promised: Some(self.wal.durable_lsn()),
+            durable_lsn: Some(self.wal.durable_lsn()),
             next_file: Some(self.jobs.next_file.load(Ordering::Relaxed)),
             ..VersionEdit::default()
         };
         for (id, info) in tables {
             let state = versions.live(*id);
-            let level = state.map_or(0, |KeyspaceState { shape, record, .. }| {
-                level_for(shape, &record.options, &info.smallest, &info.largest)
+            let level = state.map_or(0, |KeyspaceState { version, record, .. }| {
+                level_for(version, &record.options, &info.smallest, &info.largest)
             });
-            edit.added.push((*id, level as u8, info.clone().written_at(sequence)));
+            edit.added.push((*id, level as u8, info.clone().with_global_sequence(sequence)));
         }
-        let at = |range: &RangeDelete| RangeDelete { sequence: ranged, ..range.clone() };
-        edit.range_deletes.extend(ranges.iter().map(|(id, range)| (*id, at(range))));
-        versions.note_outside(next.number());
-        let kept = match &self.changes {
+        let with_sequence = |range: &RangeDelete| RangeDelete { sequence: range_sequence, ..range.clone() };
+        edit.range_deletes.extend(ranges.iter().map(|(id, range)| (*id, with_sequence(range))));
+        versions.record_ingest(next.number());
+        let change_file = match &self.change_log {
             Some(changes) => {
-                let mut told = Vec::new();
+                let mut payload = Vec::new();
                 for (id, info) in tables {
-                    put_ingested(&mut told, *id, &info.smallest, &info.largest);
+                    put_ingested(&mut payload, *id, &info.smallest, &info.largest);
                 }
-                let written = changes.write_apart(FrameKind::Ingest, sequence, &told);
-                let void = || changes.append_void(sequence);
-                Some(written.inspect_err(|_| remove()).inspect_err(|_| void())?)
+                let written = changes.write_standalone(FrameKind::Ingest, sequence, &payload);
+                let mark_void = || changes.append_void(sequence);
+                Some(written.inspect_err(|_| remove()).inspect_err(|_| mark_void())?)
             }
             None => None,
         };
-        let unfollowed = || self.unfollowed(&versions).map(|_| sequence);
-        edit.changes = kept.map(|(_, kept)| kept.last).or_else(unfollowed);
-        let installed = self.install_under(&mut versions, &edit, |view, shapes| View {
+        let disabled_sequence = || self.disabled_change_log_sequence(&versions).map(|_| sequence);
+        edit.changes = change_file.map(|(_, change_file)| change_file.last).or_else(disabled_sequence);
+        let installed = self.install_locked(&mut versions, &edit, |read_state, keyspace_versions| ReadState {
             active: Arc::clone(&next),
-            frozen: view.frozen.clone(),
-            shapes,
+            frozen: read_state.frozen.clone(),
+            versions: keyspace_versions,
         });
         if let Err(error @ Error::NoSpace { .. }) = installed {
             // The manifest does not record this commit, so the change log must not either.
-            let path = kept.map(|(first, _)| name::changes(&self.directory, first));
+            let path = change_file.map(|(first, _)| name::changes(&self.directory, first));
             remove_all(&*self.environment.disk, path.as_slice());
-            self.changes.iter().for_each(|changes| changes.append_void(sequence));
+            self.change_log.iter().for_each(|changes| changes.append_void(sequence));
             return Err(error.into());
         }
         installed?;
-        if let (Some(changes), Some(kept)) = (&self.changes, kept) {
-            changes.written_apart(kept);
+        if let (Some(changes), Some(change_file)) = (&self.change_log, change_file) {
+            changes.finish_standalone(change_file);
         }
-        self.changes.iter().for_each(|changes| changes.replace(next.number()));
+        self.change_log.iter().for_each(|changes| changes.replace(next.number()));
         commit.active = next;
         commit.active_since = sequence;
         self.current.publish(sequence);
@@ -165,26 +165,26 @@ impl Engine {
         // were still invisible would drop the older versions that current readers need.
         drop(versions);
         drop(commit);
-        self.changes.iter().for_each(|changes| changes.tell());
+        self.change_log.iter().for_each(|changes| changes.notify_waiters());
         // The new tables may require a compaction.
         self.schedule.wake();
         Ok(edit)
     }
 
-    fn is_met(&self, what: &FromOutside) -> Result<bool> {
-        let view = self.current.view_full();
-        let mut generations = view.generations();
-        generations.try_fold(false, |found, held| Ok(found || what.meets(held)?))
+    fn overlaps_memtables(&self, external: &ExternalTables) -> Result<bool> {
+        let read_state = self.current.state_full();
+        let mut generations = read_state.generations();
+        generations.try_fold(false, |found, generation| Ok(found || external.overlaps(generation)?))
     }
 
     /// Freezes the active generation and waits until no memtable overlaps `external`. Returns with
     /// the commit lock held.
-    pub(crate) fn flush_before(&self, what: &FromOutside) -> Result<MutexGuard<'_, Commit>> {
+    pub(crate) fn flush_overlapping(&self, external: &ExternalTables) -> Result<MutexGuard<'_, CommitState>> {
         // Do most of the flushing before taking the commit lock, so that other writes can continue.
         // With a change log, flush everything: the manifest marks change files as live by a single
         // sequence number, so all older changes must already be in files.
-        let flushes_all = self.changes.is_some();
-        if flushes_all || self.is_met(what)? {
+        let flushes_all = self.change_log.is_some();
+        if flushes_all || self.overlaps_memtables(external)? {
             self.flush_all()?;
         }
         let mut commit = self.commit.lock();
@@ -200,8 +200,8 @@ impl Engine {
             }
             let mut state = self.schedule.state.lock();
             let mut frozen = state.frozen.iter();
-            let is_met = |held: &Frozen| Ok(flushes_all || what.meets(&held.generation)?);
-            if !frozen.try_fold(false, |found, held| Ok::<_, Error>(found || is_met(held)?))? {
+            let overlaps_memtables = |frozen_generation: &FrozenGeneration| Ok(flushes_all || external.overlaps(&frozen_generation.generation)?);
+            if !frozen.try_fold(false, |found, frozen_generation| Ok::<_, Error>(found || overlaps_memtables(frozen_generation)?))? {
                 drop(state);
                 return Ok(commit);
             }
@@ -220,8 +220,8 @@ impl Engine {
             if let Some(error) = &state.flush_error {
                 return Err(error.clone());
             }
-            let _hurry = self.jobs.headroom.hurry();
-            self.schedule.done.wait_for(&mut state, LOOK_AGAIN);
+            let _bypass = self.jobs.cpu_throttle.bypass();
+            self.schedule.done.wait_for(&mut state, RECHECK_INTERVAL);
         }
     }
 }

@@ -20,8 +20,8 @@ use crate::base::key::{FileNumber, KeyspaceId, Kind, SequenceNumber, Tag};
 use crate::base::planted::{Bug, planted};
 use crate::base::range_deletes::{RangeDelete, RangeDeletes};
 use crate::db::observability::span;
-use crate::db::state::Engine;
-use crate::db::write::external_tables::FromOutside;
+use crate::db::state::DbInner;
+use crate::db::write::external_tables::ExternalTables;
 use crate::file::name;
 use crate::format::batch::{BatchBuilder, BatchReader, Operation};
 use crate::format::table_info::TableInfo;
@@ -35,10 +35,10 @@ use std::path::PathBuf;
 type Ranges = BTreeMap<KeyspaceId, RangeDeletes>;
 
 /// An operation and its 1-based position in the batch.
-struct Numbered<'b> {
+struct NumberedOperation<'b> {
     keyspace: KeyspaceId,
     key: &'b [u8],
-    number: SequenceNumber,
+    position: SequenceNumber,
     kind: Kind,
     value: &'b [u8],
 }
@@ -47,51 +47,51 @@ struct Numbered<'b> {
 /// need.
 pub(crate) fn is_large(operations: &BatchBuilder, cost: usize, write_buffer_bytes: u64) -> bool {
     cost as u64 > write_buffer_bytes
-        && !read(operations).any(|operation| operation.kind == Kind::Merge)
+        && !read_operations(operations).any(|operation| operation.kind == Kind::Merge)
 }
 
-fn read(operations: &BatchBuilder) -> impl Iterator<Item = Operation<'_>> {
+fn read_operations(operations: &BatchBuilder) -> impl Iterator<Item = Operation<'_>> {
     let items = BatchReader::new(operations.bytes(), operations.len());
     items.map(|item| item.expect("batch was validated when it was built"))
 }
 
-impl Engine {
+impl DbInner {
     /// Writes a batch to tables and commits them if `check` succeeds.
     #[cold]
-    pub(crate) fn write_large<E: From<Error>>(
+    pub(crate) fn write_large_batch<E: From<Error>>(
         &self,
         operations: &BatchBuilder,
         check: impl FnOnce() -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
         let _span = span!("large batch", bytes = operations.bytes().len());
         self.check_writable()?;
-        let _caller = self.begin_call()?;
-        self.pace(operations.bytes().len());
+        let _caller = self.begin_file_operation()?;
+        self.throttle_write(operations.bytes().len());
         let (last, ranges) = last_operations(operations);
-        let written = self.write_last(&last).inspect_err(|error| self.note_job_error(error))?;
+        let written = self.write_batch_tables(&last).inspect_err(|error| self.record_job_error(error))?;
         drop(last);
-        let made = self.paths(&written);
-        let tables = written.into_iter().map(|(id, info)| (id, own(info))).collect();
+        let created_paths = self.table_paths(&written);
+        let tables = written.into_iter().map(|(id, info)| (id, mark_as_ingested(info))).collect();
         let ranges =
             ranges.iter().flat_map(|(id, ranges)| ranges.ranges().map(|range| (*id, range)));
         let ranges: Vec<(KeyspaceId, RangeDelete)> = ranges.collect();
-        let edit = self.install_from_outside(FromOutside { tables, ranges, made }, check)?;
-        self.writes.add(u64::from(operations.len()), operations.bytes().len() as u64);
-        self.tell_written(&edit);
-        self.events.tell();
+        let edit = self.install_external_tables(ExternalTables { tables, ranges, created_paths }, check)?;
+        self.write_counters.record_write(u64::from(operations.len()), operations.bytes().len() as u64);
+        self.notify_large_batch_written(&edit);
+        self.events.dispatch_pending();
         Ok(())
     }
 
     /// Writes the entries to tables. On error, removes the tables already written.
-    fn write_last(&self, last: &[Numbered<'_>]) -> Result<Vec<(KeyspaceId, TableInfo)>> {
+    fn write_batch_tables(&self, last: &[NumberedOperation<'_>]) -> Result<Vec<(KeyspaceId, TableInfo)>> {
         let keyspaces = self.versions.lock().keyspaces().to_vec();
         let mut tables: Vec<(KeyspaceId, TableInfo)> = Vec::new();
         for entries in last.chunk_by(|a, b| a.keyspace == b.keyspace) {
             let id = entries[0].keyspace;
-            match self.write_keyspace(&keyspaces[id.0 as usize], entries) {
+            match self.write_keyspace_tables(&keyspaces[id.0 as usize], entries) {
                 Ok(infos) => tables.extend(infos.into_iter().map(|info| (id, info))),
                 Err(error) => {
-                    remove_all(&*self.environment.disk, &self.paths(&tables));
+                    remove_all(&*self.environment.disk, &self.table_paths(&tables));
                     return Err(error);
                 }
             }
@@ -99,17 +99,17 @@ impl Engine {
         Ok(tables)
     }
 
-    fn write_keyspace(
+    fn write_keyspace_tables(
         &self,
         keyspace: &KeyspaceState,
-        entries: &[Numbered<'_>],
+        entries: &[NumberedOperation<'_>],
     ) -> Result<Vec<TableInfo>> {
         let options = &keyspace.record.options;
         let mut output = Output::new(&self.jobs, keyspace.record.id, 0, options);
-        let mut guards = keyspace.shape.guards().walk();
+        let mut guards = keyspace.version.guards().tracker();
         for entry in entries {
-            if guards.passes(entry.key) || output.table_bytes() >= options.table_bytes {
-                output.cut()?;
+            if guards.crosses_guard(entry.key) || output.table_bytes() >= options.table_bytes {
+                output.finish_table()?;
                 self.jobs.check_open()?;
             }
             output.add(entry.key, Tag::new(0, entry.kind), entry.value)?;
@@ -117,7 +117,7 @@ impl Engine {
         output.finish()
     }
 
-    fn paths(&self, tables: &[(KeyspaceId, TableInfo)]) -> Vec<PathBuf> {
+    fn table_paths(&self, tables: &[(KeyspaceId, TableInfo)]) -> Vec<PathBuf> {
         let path = |info: &TableInfo| name::table(&self.directory, FileNumber(info.table_id));
         tables.iter().map(|(_, info)| path(info)).collect()
     }
@@ -125,37 +125,37 @@ impl Engine {
 
 /// Marks a table that was written here as ingested, so that its entries get their sequence number
 /// at commit.
-fn own(info: TableInfo) -> TableInfo {
+fn mark_as_ingested(info: TableInfo) -> TableInfo {
     let number = info.table_id;
     info.ingested_as(number, 0)
 }
 
 /// Returns the last operation on each key, sorted by keyspace and key, and the batch's range
 /// deletes. Omits operations that a later range delete in the batch covers.
-fn last_operations(operations: &BatchBuilder) -> (Vec<Numbered<'_>>, Ranges) {
+fn last_operations(operations: &BatchBuilder) -> (Vec<NumberedOperation<'_>>, Ranges) {
     let mut ranges = Ranges::new();
-    let mut last: Vec<Numbered<'_>> = Vec::with_capacity(operations.len() as usize);
-    for (index, Operation { kind, keyspace, key, value }) in read(operations).enumerate() {
-        let number = index as SequenceNumber + 1;
+    let mut last: Vec<NumberedOperation<'_>> = Vec::with_capacity(operations.len() as usize);
+    for (index, Operation { kind, keyspace, key, value }) in read_operations(operations).enumerate() {
+        let position = index as SequenceNumber + 1;
         match kind {
             // No reader sees a partial batch, so keep only the newest range delete over each key.
             Kind::DeleteRange => {
-                ranges.entry(keyspace).or_default().add_superseding(key, value, number, 0);
+                ranges.entry(keyspace).or_default().add_superseding(key, value, position, 0);
             }
-            _ => last.push(Numbered { keyspace, key, number, kind, value }),
+            _ => last.push(NumberedOperation { keyspace, key, position, kind, value }),
         }
     }
     last.sort_unstable_by(|a, b| {
-        let (older, newer) = match planted(Bug::LostUnderLargeBatch) {
-            false => (a.number, b.number),
-            true => (b.number, a.number),
+        let (older, newer) = match planted(Bug::LargeBatchKeepsFirstWrite) {
+            false => (a.position, b.position),
+            true => (b.position, a.position),
         };
         (a.keyspace, a.key, newer).cmp(&(b.keyspace, b.key, older))
     });
     last.dedup_by(|later, first| (later.keyspace, later.key) == (first.keyspace, first.key));
     last.retain(|entry| {
-        let over = ranges.get(&entry.keyspace).map(|ranges| ranges.at(entry.key));
-        over.is_none_or(|step| step.newest(SequenceNumber::MAX) < entry.number)
+        let covering = ranges.get(&entry.keyspace).map(|ranges| ranges.fragment_at(entry.key));
+        covering.is_none_or(|step| step.newest(SequenceNumber::MAX) < entry.position)
     });
     (last, ranges)
 }

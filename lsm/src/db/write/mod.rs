@@ -8,4 +8,4 @@ mod options;
 
 pub use options::WriteOptions;
 
-pub(crate) use external_tables::FromOutside;
+pub(crate) use external_tables::ExternalTables;

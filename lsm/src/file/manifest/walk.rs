@@ -32,7 +32,7 @@ pub struct WalkedRecord {
 
 /// The readable contents of a manifest.
 #[derive(Clone, Debug)]
-pub struct Walked {
+pub struct WalkResult {
     /// The records, oldest first.
     pub records: Vec<WalkedRecord>,
     /// End offset of the last record.
@@ -40,7 +40,7 @@ pub struct Walked {
     /// Size of the file.
     pub file_bytes: u64,
     /// The corruption that was found. `None` if the manifest is intact or only has a torn tail.
-    pub damage: Option<Error>,
+    pub corruption: Option<Error>,
 }
 
 /// Reads the valid records of manifest `number` in `directory`. `durable` is the durable length
@@ -54,14 +54,14 @@ pub fn walk(
     directory: &Path,
     number: FileNumber,
     durable: u64,
-) -> Result<Walked> {
+) -> Result<WalkResult> {
     let path = name::manifest(directory, number);
     let bytes = read_file(disk, &path, MANIFEST_BYTES_MAX)?
         .ok_or_else(|| Error::corruption(&path, 0, "the manifest does not exist"))?;
     check_header(&path, number, &bytes)?;
     let mut records = Vec::new();
     let mut offset = HEADER_BYTES;
-    let mut damage = None;
+    let mut corruption = None;
     while let Some(Record { kind, durable, payload }) = decode_record(number, offset, &bytes) {
         let edit = match kind {
             TYPE_EDIT => VersionEdit::decode(payload).map(Some),
@@ -71,23 +71,23 @@ pub fn walk(
         match edit {
             Ok(edit) => records.push(WalkedRecord { offset: offset as u64, durable, edit }),
             Err(detail) => {
-                damage = Some(Error::corruption(&path, offset as u64, detail));
+                corruption = Some(Error::corruption(&path, offset as u64, detail));
                 break;
             }
         }
         offset += RECORD_HEADER_BYTES + payload.len();
     }
     let end = offset as u64;
-    let behind = (offset + 1..bytes.len()).filter_map(|at| decode_record(number, at, &bytes));
-    let promised = behind.map(|record| record.durable).max().unwrap_or(0).max(durable);
-    if damage.is_none() && promised > end {
-        let detail = format!("the records end here, but the manifest was durable up to offset {promised}");
-        damage = Some(Error::corruption(&path, end, detail));
+    let later_records = (offset + 1..bytes.len()).filter_map(|at| decode_record(number, at, &bytes));
+    let durable_end = later_records.map(|record| record.durable).max().unwrap_or(0).max(durable);
+    if corruption.is_none() && durable_end > end {
+        let detail = format!("the records end here, but the manifest was durable up to offset {durable_end}");
+        corruption = Some(Error::corruption(&path, end, detail));
     }
-    if damage.is_none() && records.iter().all(|record| record.edit.is_none()) {
-        damage = Some(Error::corruption(&path, end, "the manifest has no readable edit"));
+    if corruption.is_none() && records.iter().all(|record| record.edit.is_none()) {
+        corruption = Some(Error::corruption(&path, end, "the manifest has no readable edit"));
     }
-    Ok(Walked { records, end, file_bytes: bytes.len() as u64, damage })
+    Ok(WalkResult { records, end, file_bytes: bytes.len() as u64, corruption })
 }
 
 /// Returns the manifest number and durable length stored in `CURRENT`, or `None` if `CURRENT` does
@@ -95,7 +95,7 @@ pub fn walk(
 ///
 /// # Errors
 /// [`Error::Corruption`] if `CURRENT` is corrupt, [`Error::Io`].
-pub fn named(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<(FileNumber, u64)>> {
+pub fn read_current(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<(FileNumber, u64)>> {
     let found = current(disk, directory)?;
     Ok(found.map(|Current { number, durable }| (number, durable)))
 }

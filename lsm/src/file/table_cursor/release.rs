@@ -7,7 +7,7 @@
 //! A seek to either end of a table reads nothing at first, because the table's properties give the
 //! key. A table that holds a single large value is thus read once, and only if it is reached.
 
-use super::{ReadAhead, Span, TableCursor};
+use super::{ReadAhead, ReadAheadBuffer, TableCursor};
 use crate::base::cursor::{EntryCursor, Target};
 use crate::base::error::Result;
 use crate::base::key::{Kind, SEQUENCE_MAX, Tag};
@@ -33,13 +33,13 @@ impl TableCursor {
     /// Replaces [`finish_seek`](Self::finish_seek) if the target is at either end of a table with
     /// large blocks. Returns true if it did; the cursor is then valid and released.
     #[inline]
-    pub(crate) fn land_released(&mut self, target: Target<'_>) -> bool {
-        self.has_large_blocks && self.aimed && self.land_on_bound(target)
+    pub(crate) fn finish_seek_released(&mut self, target: Target<'_>) -> bool {
+        self.has_large_blocks && self.seek_pending && self.seek_to_table_edge(target)
     }
 
     #[cold]
-    fn land_on_bound(&mut self, target: Target<'_>) -> bool {
-        let handle = self.index().handle(self.at_block);
+    fn seek_to_table_edge(&mut self, target: Target<'_>) -> bool {
+        let handle = self.index().handle(self.block_index);
         let table = Arc::clone(&self.table);
         let info = &table.properties().info;
         let is_loaded = matches!(&self.block, Some((current, _)) if *current == handle);
@@ -58,17 +58,17 @@ impl TableCursor {
             Target::Before(key) if key > &info.largest[..] => last,
             Target::At(..) | Target::Before(_) => return false,
         };
-        self.aimed = !self.stand_on_placeholder(key, tag, entry);
-        !self.aimed
+        self.seek_pending = !self.set_placeholder(key, tag, entry);
+        !self.seek_pending
     }
 
     /// Replaces the current block with a placeholder. Returns false, and changes nothing, if
     /// corrupt properties have supplied an invalid key.
-    fn stand_on_placeholder(&mut self, key: &[u8], tag: Tag, entry: Released) -> bool {
+    fn set_placeholder(&mut self, key: &[u8], tag: Tag, entry: Released) -> bool {
         let mut builder = BlockBuilder::new();
         builder.add(key, 0, tag, &[]);
         let Ok(block) = Block::parse(builder.finish(key, key).to_vec()) else { return false };
-        self.walk.set(&block, 0);
+        self.position.set(&block, 0);
         self.block = Some((PLACEHOLDER, Arc::new(block)));
         (self.released, self.valid) = (Some(entry), true);
         true
@@ -101,11 +101,11 @@ impl TableCursor {
         if self.releasable_bytes() == 0 {
             return;
         }
-        let handle = self.index().handle(self.at_block);
+        let handle = self.index().handle(self.block_index);
         self.releases = (handle.offset, self.release_count(handle) + 1);
-        self.span = Span::default();
+        self.read_ahead_buffer = ReadAheadBuffer::default();
         let key = self.key().to_vec();
-        self.stand_on_placeholder(&key, self.tag(), Released::At(self.walk.index()));
+        self.set_placeholder(&key, self.tag(), Released::At(self.position.index()));
     }
 
     /// See [`EntryCursor::load_value`].
@@ -120,10 +120,10 @@ impl TableCursor {
             Released::At(index) => index.min(last),
             Released::Last => last,
         };
-        self.walk.set(block, index);
-        if self.walk.key(block) != key {
+        self.position.set(block, index);
+        if self.position.key(block) != key {
             let detail = "the keys of this block do not match the key range of the table";
-            return Err(self.table.damaged(*handle, detail.to_owned()));
+            return Err(self.table.corruption(*handle, detail.to_owned()));
         }
         self.valid = true;
         Ok(())
@@ -134,10 +134,10 @@ impl TableCursor {
     #[cold]
     pub(super) fn load_large(&mut self, handle: BlockHandle) -> Result<Arc<Block>> {
         if matches!(self.options.read_ahead, ReadAhead::Full { .. }) {
-            self.table.streamed_to(u64::from(handle.offset));
+            self.table.drop_pages_before(u64::from(handle.offset));
             return self.table.fetch(handle, false);
         }
-        self.span.note(false);
+        self.read_ahead_buffer.record_move(false);
         self.table.block(handle, self.options.fill_cache)
     }
 }

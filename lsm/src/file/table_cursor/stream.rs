@@ -74,7 +74,7 @@ impl Stream {
         handle: BlockHandle,
     ) -> Result<&[u8]> {
         let start = u64::from(handle.offset);
-        table.streamed_to(start);
+        table.drop_pages_before(start);
         while self.chunks.front().is_some_and(|chunk| chunk.end() <= start) {
             match self.chunks.pop_front() {
                 Some(Chunk { buffer: Some(buffer), .. }) => self.spare.push(buffer),
@@ -86,11 +86,11 @@ impl Stream {
                 None => break,
             }
         }
-        let follows = match self.chunks.front() {
+        let is_sequential = match self.chunks.front() {
             Some(chunk) => chunk.offset <= start,
             None => start == self.next && start < self.end,
         };
-        if !follows {
+        if !is_sequential {
             while self.queue.in_flight() > 0 {
                 self.wait(table)?;
             }
@@ -113,7 +113,7 @@ impl Stream {
                 // The whole range was requested and is still not covered, so the file was
                 // truncated.
                 if self.next >= self.end.min(handle.end()) {
-                    return Err(table.ends_early(handle));
+                    return Err(table.truncation_error(handle));
                 }
                 self.request_more(handle.end());
                 continue;
@@ -137,15 +137,15 @@ impl Stream {
                 }
             }
             if self.joined.len() != handle.bytes as usize {
-                return Err(table.ends_early(handle));
+                return Err(table.truncation_error(handle));
             }
             return Ok(&self.joined);
         }
         let chunk =
             self.chunks.front().and_then(|chunk| Some((chunk.offset, chunk.buffer.as_ref()?)));
-        let Some((offset, buffer)) = chunk else { return Err(table.ends_early(handle)) };
+        let Some((offset, buffer)) = chunk else { return Err(table.truncation_error(handle)) };
         let at = (start - offset) as usize;
-        buffer.get(at..at + handle.bytes as usize).ok_or_else(|| table.ends_early(handle))
+        buffer.get(at..at + handle.bytes as usize).ok_or_else(|| table.truncation_error(handle))
     }
 
     /// Submits requests up to offset `needed`, plus read-ahead.
@@ -209,7 +209,7 @@ mod tests {
     use crate::base::options::{Compression, FilterPolicy};
     use treering_random::Random;
     use crate::file::table_reader::tests::{Fixture, random_model, spec};
-    use crate::io::{Completion, OpenMode, carry_out};
+    use crate::io::{Completion, OpenMode, execute_blocking};
 
     /// Completes the newest request first, as if the older ones were waiting for the disk.
     #[derive(Debug, Default)]
@@ -224,8 +224,8 @@ mod tests {
 
         fn wait(&mut self) -> Option<Completion> {
             let mut request = self.0.pop()?;
-            let result = carry_out(&mut request, 0);
-            Some(Completion::of(request, result))
+            let result = execute_blocking(&mut request, 0);
+            Some(Completion::from_request(request, result))
         }
 
         fn in_flight(&self) -> usize {
@@ -234,15 +234,15 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_out_of_order_does_not_pile_up() {
+    fn out_of_order_completions_do_not_accumulate_buffers() {
         let model = random_model(&mut Random::new(2), 2000);
         let fixture = Fixture::new(&model, spec(Compression::None, FilterPolicy::None), usize::MAX);
         let table = fixture.open(true).expect("opens");
         for chunk_bytes in [4 << 10, 16 << 10] {
             let mut stream = Stream::open(&table, chunk_bytes).expect("opens");
             stream.queue = Box::<NewestFirst>::default();
-            for block in 0..table.top().count() {
-                let handle = table.top().handle(block);
+            for block in 0..table.top_index().count() {
+                let handle = table.top_index().handle(block);
                 assert_eq!(stream.read(&table, handle).expect("read").len(), handle.bytes as usize);
                 let held = stream.chunks.len() + stream.spare.len();
                 assert!(held <= DEPTH + 2, "{held} buffers at block {block}");
@@ -251,14 +251,14 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_became_shorter_in_the_middle_of_a_long_block_is_an_error() {
+    fn truncation_within_a_long_block_is_an_error() {
         let mut model = random_model(&mut Random::new(3), 10);
         let incompressible =
             (0..200_000u32).map(|index| (index.wrapping_mul(index) >> 7) as u8).collect();
         model.insert((b"zz".to_vec(), std::cmp::Reverse(Tag::new(1, Kind::Put))), incompressible);
         let fixture = Fixture::new(&model, spec(Compression::None, FilterPolicy::None), usize::MAX);
         let table = fixture.open(true).expect("opens");
-        let last = table.top().handle(table.top().count() - 1);
+        let last = table.top_index().handle(table.top_index().count() - 1);
         let file = fixture
             .disk
             .open(table.file().path(), OpenMode { exclusive: false, ..OpenMode::CREATE })

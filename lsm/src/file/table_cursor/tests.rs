@@ -2,7 +2,7 @@ use super::*;
 use crate::base::key::SEQUENCE_MAX;
 use crate::base::options::{Compression, FilterPolicy};
 use treering_random::Random;
-use crate::file::table_reader::tests::{DENSE, Fixture, Model, random_model, spec};
+use crate::file::table_reader::tests::{STRONGEST_COMPRESSION, Fixture, Model, random_model, spec};
 use std::cmp::Reverse;
 
 type Entry = (Vec<u8>, Tag, Vec<u8>);
@@ -11,7 +11,7 @@ fn entries(model: &Model) -> Vec<Entry> {
     model.iter().map(|((key, tag), value)| (key.clone(), tag.0, value.clone())).collect()
 }
 
-fn here(cursor: &TableCursor) -> Option<Entry> {
+fn current_entry(cursor: &TableCursor) -> Option<Entry> {
     cursor.valid().then(|| {
         let value = cursor.value().to_vec();
         assert_eq!(cursor.pin_value(), value);
@@ -23,7 +23,7 @@ fn fixtures() -> Vec<(Model, Fixture, bool)> {
     let mut all = Vec::new();
     for seed in 0..6u64 {
         let model = random_model(&mut Random::new(seed), 1500);
-        let compression = [Compression::None, Compression::Lz4, DENSE][seed as usize % 3];
+        let compression = [Compression::None, Compression::Lz4, STRONGEST_COMPRESSION][seed as usize % 3];
         let flat_index_max = if seed % 2 == 0 { usize::MAX } else { 400 };
         let fixture = Fixture::new(&model, spec(compression, FilterPolicy::None), flat_index_max);
         all.push((model, fixture, seed % 4 < 2));
@@ -40,7 +40,7 @@ const READ_AHEADS: [ReadAhead; 4] = [
 ];
 
 #[test]
-fn reverse_is_forward_reversed() {
+fn forward_and_reverse_scans_match_the_model() {
     for (model, fixture, direct) in fixtures() {
         let expected = entries(&model);
         let table = fixture.open(direct).expect("opens");
@@ -49,14 +49,14 @@ fn reverse_is_forward_reversed() {
                 let mut cursor = table.cursor(TableCursorOptions { fill_cache, read_ahead });
                 let mut forward = Vec::new();
                 cursor.seek_to_first().expect("intact");
-                while let Some(entry) = here(&cursor) {
+                while let Some(entry) = current_entry(&cursor) {
                     forward.push(entry);
                     cursor.next().expect("intact");
                 }
                 assert!(forward == expected, "{read_ahead:?}");
                 let mut backward = Vec::new();
                 cursor.seek_to_last().expect("intact");
-                while let Some(entry) = here(&cursor) {
+                while let Some(entry) = current_entry(&cursor) {
                     backward.push(entry);
                     cursor.prev().expect("intact");
                 }
@@ -68,7 +68,7 @@ fn reverse_is_forward_reversed() {
 }
 
 #[test]
-fn seeks_agree_with_a_map() {
+fn seeks_match_the_model() {
     for (seed, (model, fixture, direct)) in fixtures().into_iter().enumerate() {
         let expected = entries(&model);
         let table = fixture.open(direct).expect("opens");
@@ -100,7 +100,7 @@ fn seeks_agree_with_a_map() {
                 };
                 // Follow the seek with random steps in both directions.
                 for _ in 0..random.below(30) {
-                    assert_eq!(here(&cursor).as_ref(), at.map(|at| &expected[at]), "seed {seed}");
+                    assert_eq!(current_entry(&cursor).as_ref(), at.map(|at| &expected[at]), "seed {seed}");
                     let Some(now) = at else { break };
                     if random.below(3) > 0 {
                         cursor.next().expect("intact");
@@ -110,14 +110,14 @@ fn seeks_agree_with_a_map() {
                         at = now.checked_sub(1);
                     }
                 }
-                assert_eq!(here(&cursor).as_ref(), at.map(|at| &expected[at]), "seed {seed}");
+                assert_eq!(current_entry(&cursor).as_ref(), at.map(|at| &expected[at]), "seed {seed}");
             }
         }
     }
 }
 
 #[test]
-fn a_pinned_value_outlives_cursor_and_table() {
+fn pinned_value_outlives_its_cursor() {
     let model = random_model(&mut Random::new(1), 500);
     let fixture = Fixture::new(&model, spec(Compression::Lz4, FilterPolicy::None), usize::MAX);
     let table = fixture.open(false).expect("opens");
@@ -137,7 +137,7 @@ fn a_pinned_value_outlives_cursor_and_table() {
 }
 
 #[test]
-fn a_cursor_may_move_between_threads() {
+fn cursor_and_writer_are_send() {
     fn is_send<T: Send>() {}
     is_send::<TableCursor>();
     is_send::<crate::file::table_writer::TableWriter>();

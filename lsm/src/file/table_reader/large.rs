@@ -10,7 +10,7 @@ use crate::base::options::Compression;
 use crate::format::block::{Block, frame};
 use crate::format::compression::{decompress, stated_bytes};
 use crate::io::{AlignedBuffer, read_full};
-use crate::mem::budget::{Charge, Use};
+use crate::mem::budget::{Charge, MemoryCategory};
 use crate::mem::large::{Lease, free};
 
 /// Direct reads pass through an aligned buffer of this size, a multiple of any read unit.
@@ -51,19 +51,19 @@ impl TableReader {
             stored.truncate(count);
         } else {
             stored = Vec::with_capacity(length);
-            let (start, span_bytes) = self.span(handle);
+            let (start, span_bytes) = self.aligned_range(handle);
             let mut buffer = AlignedBuffer::zeroed(DIRECT_READ_BYTES.min(span_bytes));
             for at in (0..span_bytes).step_by(DIRECT_READ_BYTES) {
                 let wanted = DIRECT_READ_BYTES.min(span_bytes - at);
                 let count = read(start + at as u64, &mut buffer[..wanted])?;
-                let skew = if at == 0 { self.skew(handle).min(count) } else { 0 };
+                let skew = if at == 0 { self.offset_in_read(handle).min(count) } else { 0 };
                 stored.extend_from_slice(&buffer[skew..count.min(skew + length - stored.len())]);
                 if count < wanted {
                     break;
                 }
             }
         }
-        if stored.len() < length { Err(self.ends_early(handle)) } else { Ok(stored) }
+        if stored.len() < length { Err(self.truncation_error(handle)) } else { Ok(stored) }
     }
 
     fn open_frame<'a>(
@@ -71,8 +71,8 @@ impl TableReader {
         handle: BlockHandle,
         stored: &'a [u8],
     ) -> Result<(Compression, &'a [u8])> {
-        frame::open(self.context, u64::from(handle.offset), stored)
-            .map_err(|detail| self.damaged(handle, detail))
+        frame::open(self.checksum_context, u64::from(handle.offset), stored)
+            .map_err(|detail| self.corruption(handle, detail))
     }
 
     /// Decompresses or copies a verified payload into a block of its own.
@@ -83,7 +83,7 @@ impl TableReader {
         match kind {
             Compression::None => bytes.extend_from_slice(payload),
             _ => decompress(kind, payload, bytes_max, &mut bytes)
-                .map_err(|detail| self.damaged(handle, detail))?,
+                .map_err(|detail| self.corruption(handle, detail))?,
         }
         self.parse_large(handle, bytes, charge)
     }
@@ -94,17 +94,17 @@ impl TableReader {
         bytes: Vec<u8>,
         mut charge: Charge,
     ) -> Result<Block> {
-        let block = self.parse(bytes).map_err(|detail| self.damaged(handle, detail))?;
+        let block = self.parse(bytes).map_err(|detail| self.corruption(handle, detail))?;
         if self.cache.budget().is_cacheable(block.byte_length()) {
             // The charge was estimated from the stored size, which can be slightly larger.
             charge.set(0);
         }
-        Ok(block.reclaimed_by(Lease::new(charge)))
+        Ok(block.with_reclaim(Lease::new(charge)))
     }
 
     /// Charges a block that is about to be allocated, unless the cache can account for it.
     fn charge_block(&self, bytes: usize) -> Charge {
         let budget = self.cache.budget();
-        budget.charge(Use::Jobs, if budget.is_cacheable(bytes) { 0 } else { bytes as u64 })
+        budget.charge(MemoryCategory::Jobs, if budget.is_cacheable(bytes) { 0 } else { bytes as u64 })
     }
 }

@@ -38,8 +38,8 @@ impl Tail {
         let offset = self.size - FOOTER_BYTES as u64;
         let bytes = &self.bytes[(offset - self.origin) as usize..];
         Footer::decode(bytes, offset).map_err(|error| match error {
-            FooterError::Damaged(detail) => Error::corruption(path, offset, detail),
-            FooterError::Newer(found) => {
+            FooterError::Corrupt(detail) => Error::corruption(path, offset, detail),
+            FooterError::NewerFormat(found) => {
                 Error::NewerFormat { path: path.to_owned(), found, supported: FORMAT_VERSION }
             }
         })
@@ -53,16 +53,16 @@ impl Tail {
         part: &Range<u64>,
         path: &Path,
     ) -> Result<Range<usize>> {
-        let wrong = |detail: String| Error::corruption(path, part.start, detail);
+        let corrupt = |detail: String| Error::corruption(path, part.start, detail);
         let start = part.start.checked_sub(self.origin).map(|start| start as usize);
         let range = start.map(|start| start..start + (part.end - part.start) as usize);
         let stored = range.clone().and_then(|range| self.bytes.get(range));
         let (Some(range), Some(stored)) = (range, stored) else {
-            return Err(wrong("a metadata block is outside the table's tail".into()));
+            return Err(corrupt("a metadata block is outside the table's tail".into()));
         };
-        match frame::open(footer.table_id, part.start, stored).map_err(wrong)? {
+        match frame::open(footer.table_id, part.start, stored).map_err(corrupt)? {
             (Compression::None, payload) => Ok(range.start..range.start + payload.len()),
-            (kind, _) => Err(wrong(format!("a metadata block is unexpectedly compressed with {kind:?}"))),
+            (kind, _) => Err(corrupt(format!("a metadata block is unexpectedly compressed with {kind:?}"))),
         }
     }
 }

@@ -48,10 +48,10 @@ impl Fixture {
             writer.add(key, tag.0, value).expect("added");
         }
         let info = writer.finish().expect("finished");
-        Fixture::over(disk, info)
+        Fixture::from_disk(disk, info)
     }
 
-    fn over(disk: Arc<dyn Disk>, info: TableInfo) -> Fixture {
+    fn from_disk(disk: Arc<dyn Disk>, info: TableInfo) -> Fixture {
         let budget = MemoryBudget::new(8 << 20);
         let cache = BlockCache::new(Arc::clone(&budget));
         Fixture { disk, info, budget, cache }
@@ -68,7 +68,7 @@ impl Fixture {
         disk.create_directory(Path::new("db")).expect("fresh disk");
         let file = disk.open(path(), OpenMode::CREATE).expect("created");
         write_full(&*file, 0, bytes, false).expect("written");
-        Fixture::over(disk, self.info.clone())
+        Fixture::from_disk(disk, self.info.clone())
     }
 
     fn bytes(&self) -> Vec<u8> {
@@ -107,18 +107,18 @@ fn model_get(model: &Model, key: &[u8], sequence: u64) -> Option<(Tag, Vec<u8>)>
 }
 
 /// The strongest compression codec in this build.
-pub(crate) const DENSE: Compression =
+pub(crate) const STRONGEST_COMPRESSION: Compression =
     if cfg!(feature = "zstd") { Compression::Zstd } else { Compression::Lz4 };
 
 const ALL: [(Compression, FilterPolicy); 4] = [
     (Compression::None, FilterPolicy::None),
     (Compression::None, FilterPolicy::Blocked { bits: 10 }),
     (Compression::Lz4, FilterPolicy::Blocked { bits: 10 }),
-    (DENSE, FilterPolicy::Standard { bits: 10 }),
+    (STRONGEST_COMPRESSION, FilterPolicy::Standard { bits: 10 }),
 ];
 
 #[test]
-fn every_point_read_agrees_with_a_map() {
+fn point_reads_match_the_model() {
     for (seed, (compression, filter)) in ALL.into_iter().enumerate() {
         let mut random = Random::new(seed as u64);
         let model = random_model(&mut random, 3000);
@@ -155,9 +155,9 @@ fn every_point_read_agrees_with_a_map() {
                 let answer = table.locate(&key).expect("intact").and_then(|handle| {
                     let block = table.cached(handle).unwrap_or_else(|| {
                         let mut queue = fixture.disk.queue(1);
-                        queue.push(table.request(handle, 3));
+                        queue.push(table.read_request(handle, 3));
                         let completion = queue.wait().expect("one request is in flight");
-                        table.admit(handle, completion, random.one_in(2)).expect("intact")
+                        table.complete_read(handle, completion, random.one_in(2)).expect("intact")
                     });
                     TableReader::find(&block, &key, hash, sequence).expect("intact")
                 });
@@ -166,7 +166,7 @@ fn every_point_read_agrees_with_a_map() {
             assert!(found > 200, "only {found} keys were found");
             assert!(fixture.cache.hits() > 0 && fixture.cache.misses() > 0);
             drop(table);
-            assert_eq!(fixture.budget.used(Use::TableMetadata), 0);
+            assert_eq!(fixture.budget.used(MemoryCategory::TableMetadata), 0);
         }
     }
 }
@@ -175,7 +175,7 @@ fn every_point_read_agrees_with_a_map() {
 /// result.
 fn read_all(fixture: &Fixture, model: &Model, sample: usize) -> Result<()> {
     let table = fixture.open(false)?;
-    let mut wrong = Ok(());
+    let mut result = Ok(());
     for ((key, _), _) in model.iter().step_by(sample) {
         let hash = key_hash(key);
         match table.get(key, hash, SEQUENCE_MAX, true) {
@@ -184,7 +184,7 @@ fn read_all(fixture: &Fixture, model: &Model, sample: usize) -> Result<()> {
                 assert_eq!(answer, model_get(model, key, SEQUENCE_MAX));
                 assert!(table.may_contain(hash));
             }
-            Err(error) => wrong = Err(error),
+            Err(error) => result = Err(error),
         }
     }
     let options = TableCursorOptions { fill_cache: false, read_ahead: ReadAhead::Off };
@@ -198,11 +198,11 @@ fn read_all(fixture: &Fixture, model: &Model, sample: usize) -> Result<()> {
     }
     assert!(expected.next().is_none(), "entries were lost without an error");
     table.verify()?;
-    wrong
+    result
 }
 
 #[test]
-fn every_flipped_bit_is_an_error_or_changes_nothing() {
+fn bit_flips_are_detected_or_harmless() {
     let mut detected = 0;
     for (seed, (compression, filter)) in ALL.into_iter().enumerate() {
         let mut random = Random::new(seed as u64);
@@ -232,7 +232,7 @@ fn every_flipped_bit_is_an_error_or_changes_nothing() {
 }
 
 #[test]
-fn a_table_cut_at_any_byte_is_refused() {
+fn table_truncated_at_any_offset_is_rejected() {
     let model = random_model(&mut Random::new(9), 20);
     let blocked = FilterPolicy::Blocked { bits: 10 };
     let fixture = Fixture::new(&model, spec(Compression::Lz4, blocked), usize::MAX);
@@ -250,7 +250,7 @@ fn a_table_cut_at_any_byte_is_refused() {
 }
 
 #[test]
-fn a_block_in_another_place_or_file_is_refused() {
+fn block_from_another_offset_or_file_is_rejected() {
     // An intact block must be rejected at another offset of its table, and at the same offset of
     // another table.
     let model: Model = (0..64u32)
@@ -262,7 +262,7 @@ fn a_block_in_another_place_or_file_is_refused() {
     let spec = spec(Compression::None, FilterPolicy::None);
     let fixture = Fixture::new(&model, spec.clone(), usize::MAX);
     let table = fixture.open(false).expect("opens");
-    let (first, second) = (table.top().handle(0), table.top().handle(1));
+    let (first, second) = (table.top_index().handle(0), table.top_index().handle(1));
     assert_eq!(first.bytes, second.bytes);
     let mut bytes = fixture.bytes();
     let (left, right) = bytes.split_at_mut(second.offset as usize);
@@ -280,7 +280,7 @@ fn a_block_in_another_place_or_file_is_refused() {
 }
 
 #[test]
-fn versions_of_one_key_are_never_split_and_huge_entries_come_back() {
+fn key_versions_stay_in_one_block_and_huge_entries_round_trip() {
     let mut model = Model::new();
     let mut put = |key: &[u8], sequence: u64, value: Vec<u8>| {
         model.insert((key.to_vec(), std::cmp::Reverse(Tag::new(sequence, Kind::Put))), value);
@@ -291,7 +291,7 @@ fn versions_of_one_key_are_never_split_and_huge_entries_come_back() {
     put(&[b'k'; crate::base::limits::KEY_BYTES_MAX], 5, b"long key".to_vec());
     put(b"large", 6, (0..5_000_000u32).map(|i| (i / 3) as u8).collect());
     put(b"small", 7, b"v".to_vec());
-    for compression in [Compression::None, Compression::Lz4, DENSE] {
+    for compression in [Compression::None, Compression::Lz4, STRONGEST_COMPRESSION] {
         let blocked = FilterPolicy::Blocked { bits: 10 };
         let fixture = Fixture::new(&model, spec(compression, blocked), usize::MAX);
         for direct in [false, true] {
@@ -318,7 +318,7 @@ fn versions_of_one_key_are_never_split_and_huge_entries_come_back() {
 }
 
 #[test]
-fn an_empty_table_is_refused_and_a_failed_write_is_an_error() {
+fn empty_table_and_failed_write_are_errors() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     disk.create_directory(Path::new("db")).expect("fresh disk");
     let spec = spec(Compression::Lz4, FilterPolicy::None);
@@ -344,7 +344,7 @@ fn an_empty_table_is_refused_and_a_failed_write_is_an_error() {
 }
 
 #[test]
-fn entries_out_of_order_are_damage_and_no_panic() {
+fn out_of_order_entries_are_reported_as_corruption() {
     // A compaction whose input has two blocks in the wrong order must fail without crashing the
     // process.
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
@@ -360,7 +360,7 @@ fn entries_out_of_order_are_damage_and_no_panic() {
 }
 
 #[test]
-fn a_finished_table_survives_the_loss_of_power() {
+fn finished_table_survives_power_loss() {
     let model = random_model(&mut Random::new(11), 2000);
     let sim = SimDisk::new(3);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
@@ -377,17 +377,17 @@ fn a_finished_table_survives_the_loss_of_power() {
         [LossModel::DropAll, LossModel::Tear512, LossModel::NamesOnly].into_iter().enumerate()
     {
         let after = sim.after_power_cut(seed as u64, loss);
-        let fixture = Fixture::over(Arc::new(after), info.clone());
+        let fixture = Fixture::from_disk(Arc::new(after), info.clone());
         read_all(&fixture, &model, 50).expect("the whole table is durable");
     }
 }
 
 #[test]
-fn blocks_out_of_order_under_right_checksums_send_no_cursor_back() {
+fn cursor_detects_out_of_order_blocks_with_valid_checksums() {
     let entry = |key: u8| ((vec![key], std::cmp::Reverse(Tag::new(1, Kind::Put))), vec![0; 1000]);
     let model: Model = [b'a', b'm'].map(entry).into();
     let fixture = Fixture::new(&model, spec(Compression::None, FilterPolicy::None), usize::MAX);
-    let length = fixture.open(false).expect("opens").top().handle(0).bytes as usize;
+    let length = fixture.open(false).expect("opens").top_index().handle(0).bytes as usize;
     let mut bytes = fixture.bytes();
     bytes[..2 * length].rotate_left(length);
     for offset in [0, length] {

@@ -6,7 +6,7 @@ use crate::base::error::Result;
 use crate::base::hash::{key_hash, prefix_hash};
 use crate::base::key::{Kind, SEQUENCE_MAX, SequenceNumber, Tag};
 use crate::file::table_cursor::stream::Stream;
-use crate::format::block::{Walk, fingerprint};
+use crate::format::block::{BlockPosition, fingerprint};
 use crate::format::index::Index;
 
 /// Size of each read.
@@ -26,7 +26,7 @@ pub struct TableCheck {
 }
 
 /// Verification state that is carried from one block to the next.
-struct Progress<'a> {
+struct Verifier<'a> {
     table: &'a TableReader,
     stream: Stream,
     /// The previous block's buffer, kept for reuse.
@@ -42,12 +42,12 @@ struct Progress<'a> {
     key_bytes: u64,
     value_bytes: u64,
     /// Separator of the previous block.
-    above: Option<Vec<u8>>,
+    last_separator: Option<Vec<u8>>,
     end: u64,
 }
 
 pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
-    let mut progress = Progress {
+    let mut verifier = Verifier {
         table,
         stream: Stream::open(table, CHUNK_BYTES)?,
         spare: Vec::new(),
@@ -58,45 +58,45 @@ pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
         sequences: (SEQUENCE_MAX, 0),
         key_bytes: 0,
         value_bytes: 0,
-        above: None,
+        last_separator: None,
         end: 0,
     };
     if table.partitioned {
-        for number in 0..table.top.count() {
+        for number in 0..table.top_index.count() {
             let partition = table.partition(number)?;
-            progress.index(&partition)?;
-            if progress.above.as_ref() != Some(&table.top.separator_key(number)) {
+            verifier.verify_index(&partition)?;
+            if verifier.last_separator.as_ref() != Some(&table.top_index.separator_key(number)) {
                 let detail = format!("the last separator of index partition {number} does not match the top-level index");
-                return Err(table.damaged(table.top.handle(number), detail));
+                return Err(table.corruption(table.top_index.handle(number), detail));
             }
         }
     } else {
-        progress.index(&table.top)?;
+        verifier.verify_index(&table.top_index)?;
     }
     let info = &table.properties.info;
-    let found = &progress.check;
+    let found = &verifier.check;
     if found.entries != info.entry_count
         || found.tombstones != info.tombstone_count
         || found.blocks != table.properties.block_count
-        || progress.last_key != info.largest
-        || progress.sequences != (info.sequence_min, info.sequence_max)
-        || progress.key_bytes != info.raw_key_bytes
-        || progress.value_bytes != info.raw_value_bytes
-        || progress.end != table.data_end
+        || verifier.last_key != info.largest
+        || verifier.sequences != (info.sequence_min, info.sequence_max)
+        || verifier.key_bytes != info.raw_key_bytes
+        || verifier.value_bytes != info.raw_value_bytes
+        || verifier.end != table.data_end
     {
         let detail = format!("the blocks contain {found:?}, but the properties record {info:?}");
-        return Err(table.damaged(BlockHandle { offset: 0, bytes: 0 }, detail));
+        return Err(table.corruption(BlockHandle { offset: 0, bytes: 0 }, detail));
     }
     verify_padding(table)?;
-    Ok(progress.check)
+    Ok(verifier.check)
 }
 
 /// Checks that the padding before the tail is all zeros. No checksum covers it. Other bytes there
 /// are harmless, but show that the file was modified.
 fn verify_padding(table: &TableReader) -> Result<()> {
-    let last = table.top.handle(table.top.count() - 1);
+    let last = table.top_index.handle(table.top_index.count() - 1);
     let Some(bytes) = table.properties.info.tail_offset.checked_sub(last.end()) else {
-        return Err(table.damaged(last, "the last block overlaps the table's tail".to_owned()));
+        return Err(table.corruption(last, "the last block overlaps the table's tail".to_owned()));
     };
     let padding = BlockHandle { offset: last.end() as u32, bytes: bytes as u32 };
     if bytes == 0 {
@@ -104,59 +104,59 @@ fn verify_padding(table: &TableReader) -> Result<()> {
     }
     table.with_stored(padding, |stored| match stored.iter().all(|&byte| byte == 0) {
         true => Ok(()),
-        false => Err(table.damaged(padding, "the padding before the tail contains nonzero bytes".to_owned())),
+        false => Err(table.corruption(padding, "the padding before the tail contains nonzero bytes".to_owned())),
     })
 }
 
-impl Progress<'_> {
-    fn index(&mut self, index: &Index) -> Result<()> {
+impl Verifier<'_> {
+    fn verify_index(&mut self, index: &Index) -> Result<()> {
         for i in 0..index.count() {
             let handle = index.handle(i);
             if u64::from(handle.offset) != self.end {
                 let detail = format!("block is not contiguous with the previous block, which ends at offset {}", self.end);
-                return Err(self.table.damaged(handle, detail));
+                return Err(self.table.corruption(handle, detail));
             }
             let separator = index.separator_key(i);
-            self.block(handle, &separator)?;
-            self.above = Some(separator);
+            self.verify_block(handle, &separator)?;
+            self.last_separator = Some(separator);
             self.end = handle.end();
         }
         Ok(())
     }
 
-    fn block(&mut self, handle: BlockHandle, separator: &[u8]) -> Result<()> {
+    fn verify_block(&mut self, handle: BlockHandle, separator: &[u8]) -> Result<()> {
         let table = self.table;
         let memory = std::mem::take(&mut self.spare);
         let block = table.decode(handle, self.stream.read(table, handle)?, memory)?;
-        let mut walk = Walk::default();
+        let mut walk = BlockPosition::default();
         walk.set(&block, 0);
         loop {
             let (key, tag) = (walk.key(&block), walk.tag());
-            let wrong = |what: &str| {
+            let corrupt = |what: &str| {
                 let detail =
                     format!("entry {} (key {:?}): {what}", walk.index(), key.escape_ascii());
-                Err(table.damaged(handle, detail))
+                Err(table.corruption(handle, detail))
             };
             let first = self.check.entries == 0;
             let same = !first && key == self.last_key;
             if first && key != table.properties.info.smallest {
-                return wrong("first key differs from the smallest key in the properties");
+                return corrupt("first key differs from the smallest key in the properties");
             }
             if !first && (key < &self.last_key[..] || same && tag >= self.last_tag) {
-                return wrong("out of order");
+                return corrupt("out of order");
             }
             if same && walk.index() == 0 {
-                return wrong("versions of the key span two blocks");
+                return corrupt("versions of the key span two blocks");
             }
-            if key > separator || self.above.as_ref().is_some_and(|above| key <= above) {
-                return wrong("key is outside the block's range in the index");
+            if key > separator || self.last_separator.as_ref().is_some_and(|above| key <= above) {
+                return corrupt("key is outside the block's range in the index");
             }
             let prefix = table.properties.prefix_bytes.and_then(|n| key.get(..usize::from(n)));
             if let Some(prefix) = prefix
                 && !self.last_key.starts_with(prefix)
                 && !table.may_contain(prefix_hash(prefix))
             {
-                return wrong("key prefix is missing from the filter");
+                return corrupt("key prefix is missing from the filter");
             }
             let hash = key_hash(key);
             table.prefetch_filter(hash);
@@ -177,14 +177,14 @@ impl Progress<'_> {
         self.check.blocks += 1;
         // Query the filter last, so that the prefetches above have had time to complete.
         for (index, hash) in self.hashes.drain(..).enumerate() {
-            let wrong = |what: &str| Err(table.damaged(handle, format!("entry {index}: {what}")));
+            let corrupt = |what: &str| Err(table.corruption(handle, format!("entry {index}: {what}")));
             if !table.may_contain(hash) {
-                return wrong("key is missing from the filter");
+                return corrupt("key is missing from the filter");
             }
             // The block is known to be sorted, so only a wrong fingerprint could still make a point
             // read miss the key.
             if block.fingerprint_of(index) != fingerprint(hash) {
-                return wrong("fingerprint does not match the key");
+                return corrupt("fingerprint does not match the key");
             }
         }
         self.check.bytes += u64::from(handle.bytes);

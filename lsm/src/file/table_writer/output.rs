@@ -78,7 +78,7 @@ impl Output {
             }
             let (now, later) = bytes.split_at(room);
             self.current.extend(now);
-            self.send()?;
+            self.submit_buffer()?;
             bytes = later;
         }
     }
@@ -93,7 +93,7 @@ impl Output {
     }
 
     /// Submits the current buffer and replaces it with an empty one.
-    fn send(&mut self) -> Result<()> {
+    fn submit_buffer(&mut self) -> Result<()> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
@@ -153,7 +153,7 @@ impl Output {
         // accepts it.
         self.pad(IO_ALIGN)?;
         if !self.current.is_empty() {
-            self.send()?;
+            self.submit_buffer()?;
         }
         while self.wait()?.is_some() {}
         let path = self.file.path();

@@ -2,7 +2,7 @@
 
 use super::log::{
     FRAGMENT_HEADER_BYTES, FragmentKind, Lsn, RECORD_BYTES_MAX, SYNC_MARK_BYTES,
-    encode_record_header, frame_left, framed_bytes_max, seal_fragment,
+    encode_record_header, frame_remaining, framed_bytes_max, write_fragment_header,
 };
 use super::{Wal, WalOptions};
 use crate::base::error::{Error, Result};
@@ -26,12 +26,12 @@ pub(super) struct Appender {
 }
 
 /// Reads the slices of a record as one contiguous byte sequence.
-struct Gather<'a> {
+struct RecordParts<'a> {
     part: &'a [u8],
     rest: std::slice::Iter<'a, &'a [u8]>,
 }
 
-impl Gather<'_> {
+impl RecordParts<'_> {
     #[inline]
     fn copy_to(&mut self, mut out: &mut [u8]) {
         while !out.is_empty() {
@@ -82,18 +82,18 @@ impl Wal {
         }
         let mut appender = self.appender.lock();
         let appender = &mut *appender;
-        self.check()?;
+        self.check_usable()?;
         let room = framed_bytes_max(length) as u64;
         let fits = room <= self.ring.capacity() / 2;
         if fits {
             self.make_room(appender, room)?;
         }
-        self.mark(appender, fits)?;
-        let gather = Gather { part: &head, rest: parts.iter() };
-        let result = self.put_record(appender, length, gather, fits);
+        self.append_sync_mark(appender, fits)?;
+        let record_parts = RecordParts { part: &head, rest: parts.iter() };
+        let result = self.put_record(appender, length, record_parts, fits);
         self.publish(appender);
         result?;
-        if !self.ring.is_shared()
+        if !self.ring.is_mapped()
             && let Err(error) = self.write_unmapped(appender)
         {
             if error.is_retry_safe() {
@@ -111,7 +111,7 @@ impl Wal {
         let from = appender.written.max(self.drained.0.load(Ordering::Acquire));
         // SAFETY: we hold the appender lock, and never append beyond `drained + capacity`.
         let mirrored = unsafe { self.ring.write_mirror(from..appender.lsn) };
-        if !mirrored.map_err(|error| self.judge(error))? {
+        if !mirrored.map_err(|error| self.handle_write_error(error))? {
             self.write_through(appender.lsn)?;
         }
         appender.written = appender.lsn;
@@ -127,24 +127,24 @@ impl Wal {
     pub fn rotate(&self) -> Result<Lsn> {
         let mut appender = self.appender.lock();
         let appender = &mut *appender;
-        self.check()?;
+        self.check_usable()?;
         if appender.lsn == self.layout.newest_base() {
             return Ok(appender.lsn);
         }
         self.make_room(appender, super::FRAME_BYTES as u64)?;
-        let left = frame_left(appender.lsn);
+        let left = frame_remaining(appender.lsn);
         if (FRAGMENT_HEADER_BYTES..super::FRAME_BYTES).contains(&left) {
             self.put_fragment(appender, FragmentKind::Seal, 0, |_| {});
         }
         self.pad_frame(appender);
-        appender.segment_end = self.layout.open(appender.lsn);
+        appender.segment_end = self.layout.start_segment(appender.lsn);
         self.publish(appender);
         Ok(appender.lsn)
     }
 
     /// Appends a sync mark if the durable LSN has advanced. If the frame has no room for it, the
     /// next append tries again.
-    fn mark(&self, appender: &mut Appender, has_room: bool) -> Result<()> {
+    fn append_sync_mark(&self, appender: &mut Appender, has_room: bool) -> Result<()> {
         const BYTES: usize = FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
         let durable = self.durable.load(Ordering::Relaxed);
         if durable <= appender.marked {
@@ -153,13 +153,13 @@ impl Wal {
         if !has_room {
             self.make_room(appender, (BYTES + FRAGMENT_HEADER_BYTES) as u64)?;
         }
-        if frame_left(appender.lsn) < FRAGMENT_HEADER_BYTES {
+        if frame_remaining(appender.lsn) < FRAGMENT_HEADER_BYTES {
             self.pad_frame(appender);
         }
-        if frame_left(appender.lsn) >= BYTES {
-            let promise = durable.to_le_bytes();
+        if frame_remaining(appender.lsn) >= BYTES {
+            let encoded_lsn = durable.to_le_bytes();
             self.put_fragment(appender, FragmentKind::SyncMark, SYNC_MARK_BYTES, |payload| {
-                payload.copy_from_slice(&promise);
+                payload.copy_from_slice(&encoded_lsn);
             });
             appender.marked = durable;
         }
@@ -174,7 +174,7 @@ impl Wal {
         &self,
         appender: &mut Appender,
         length: usize,
-        mut gather: Gather<'_>,
+        mut record_parts: RecordParts<'_>,
         fits: bool,
     ) -> Result<()> {
         let mut left = length;
@@ -185,17 +185,17 @@ impl Wal {
                 let room = left.min(super::FRAME_BYTES) + 4 * FRAGMENT_HEADER_BYTES;
                 self.make_room(appender, room as u64)?;
             }
-            if frame_left(appender.lsn) < FRAGMENT_HEADER_BYTES {
+            if frame_remaining(appender.lsn) < FRAGMENT_HEADER_BYTES {
                 self.pad_frame(appender);
             }
-            let count = left.min(frame_left(appender.lsn) - FRAGMENT_HEADER_BYTES);
+            let count = left.min(frame_remaining(appender.lsn) - FRAGMENT_HEADER_BYTES);
             let kind = match (left == length, left == count) {
                 (true, true) => FragmentKind::Full,
                 (true, false) => FragmentKind::First,
                 (false, false) => FragmentKind::Middle,
                 (false, true) => FragmentKind::Last,
             };
-            self.put_fragment(appender, kind, count, |payload| gather.copy_to(payload));
+            self.put_fragment(appender, kind, count, |payload| record_parts.copy_to(payload));
             left -= count;
             if left == 0 {
                 return Ok(());
@@ -213,7 +213,7 @@ impl Wal {
         length: usize,
         fill: impl FnOnce(&mut [u8]),
     ) {
-        if frame_left(appender.lsn) < FRAGMENT_HEADER_BYTES {
+        if frame_remaining(appender.lsn) < FRAGMENT_HEADER_BYTES {
             self.pad_frame(appender);
         }
         let total = FRAGMENT_HEADER_BYTES + length;
@@ -223,14 +223,14 @@ impl Wal {
         // `drained + capacity`. Test: `random_workloads_survive_power_loss_and_kills`.
         let bytes = unsafe { self.ring.bytes_mut(appender.lsn, total) };
         fill(&mut bytes[FRAGMENT_HEADER_BYTES..]);
-        seal_fragment(self.start.epoch, appender.lsn, kind, bytes);
+        write_fragment_header(self.start.epoch, appender.lsn, kind, bytes);
         appender.lsn += total as u64;
     }
 
     /// Fills the rest of the frame with zeros. Does nothing at a frame boundary.
     #[cold]
     fn pad_frame(&self, appender: &mut Appender) {
-        let left = frame_left(appender.lsn);
+        let left = frame_remaining(appender.lsn);
         if left < super::FRAME_BYTES {
             assert!(appender.lsn + left as u64 <= appender.limit, "the caller reserved room in the ring buffer");
             // SAFETY: as in `put_fragment`.
@@ -243,7 +243,7 @@ impl Wal {
     #[inline]
     fn enter_segment(&self, appender: &mut Appender) {
         if appender.lsn == appender.segment_end {
-            appender.segment_end = self.layout.open(appender.lsn);
+            appender.segment_end = self.layout.start_segment(appender.lsn);
         }
     }
 
@@ -260,11 +260,11 @@ impl Wal {
         if appender.lsn + bytes <= appender.limit {
             return Ok(());
         }
-        self.make_room_slowly(appender, bytes)
+        self.make_room_slow(appender, bytes)
     }
 
     #[cold]
-    fn make_room_slowly(&self, appender: &mut Appender, bytes: u64) -> Result<()> {
+    fn make_room_slow(&self, appender: &mut Appender, bytes: u64) -> Result<()> {
         debug_assert!(bytes + IO_ALIGN as u64 <= self.ring.capacity());
         self.publish(appender);
         let needed = appender.lsn + bytes;
@@ -273,7 +273,7 @@ impl Wal {
             if needed <= appender.limit {
                 return Ok(());
             }
-            self.drain_piece(needed - self.ring.capacity())?;
+            self.drain_chunk(needed - self.ring.capacity())?;
         }
     }
 }

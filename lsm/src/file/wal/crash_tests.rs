@@ -1,7 +1,7 @@
 //! Tests the WAL against power loss, process kills, corruption and I/O errors on the simulated
 //! disk. All tests are seeded, so failures can be replayed.
 
-use super::log::LOG_HEADER_BYTES;
+use super::log::WAL_HEADER_BYTES;
 use super::*;
 use crate::base::clock::ManualClock;
 use treering_random::Random;
@@ -13,8 +13,8 @@ const SEGMENT_BYTES: u64 = 160 << 10;
 
 /// The oracle: tracks which records a correct WAL must recover, and which it may.
 #[derive(Clone, Debug)]
-struct World {
-    start: LogStart,
+struct Oracle {
+    start: WalStart,
     /// Sequence number of the first record at or after `start`.
     first: u64,
     /// `append` has acknowledged all records below this sequence number.
@@ -25,13 +25,13 @@ struct World {
     synced: u64,
     slots: Vec<u64>,
     /// Number of rejected appends. The next record reuses the rejected sequence number.
-    refused: u64,
+    rejected: u64,
 }
 
-impl World {
-    fn new() -> World {
-        let start = LogStart { epoch: 1, lsn: 0 };
-        World { start, first: 1, appended: 1, attempted: 1, synced: 1, slots: vec![], refused: 0 }
+impl Oracle {
+    fn new() -> Oracle {
+        let start = WalStart { epoch: 1, lsn: 0 };
+        Oracle { start, first: 1, appended: 1, attempted: 1, synced: 1, slots: vec![], rejected: 0 }
     }
 }
 
@@ -54,7 +54,7 @@ fn new_disk(seed: u64) -> SimDisk {
     disk
 }
 
-fn door(disk: &SimDisk) -> Arc<dyn Disk> {
+fn as_dyn_disk(disk: &SimDisk) -> Arc<dyn Disk> {
     Arc::new(disk.clone())
 }
 
@@ -80,48 +80,48 @@ fn length(random: &mut Random) -> usize {
 }
 
 /// Runs up to `steps` random WAL operations. Stops at the first error other than a full disk.
-fn run(disk: &SimDisk, world: &mut World, random: &mut Random, steps: u32) -> Result<()> {
-    let mut rotated = (world.start.lsn, world.first);
-    let wal = Wal::create(&door(disk), directory(), options(), world.start, &world.slots)?;
-    let mut end = world.start.lsn;
-    let pass = |result: Result<()>| match result {
+fn run(disk: &SimDisk, oracle: &mut Oracle, random: &mut Random, steps: u32) -> Result<()> {
+    let mut rotated = (oracle.start.lsn, oracle.first);
+    let wal = Wal::create(&as_dyn_disk(disk), directory(), options(), oracle.start, &oracle.slots)?;
+    let mut end = oracle.start.lsn;
+    let ignore_no_space = |result: Result<()>| match result {
         Err(error) if !error.is_retry_safe() => Err(error),
         _ => Ok(()),
     };
     for _ in 0..steps {
         match random.below(100) {
             0..70 => {
-                let sequence = world.appended;
+                let sequence = oracle.appended;
                 let bytes = content(sequence, length(random));
                 let middle = random.below(bytes.len() as u64 + 1) as usize;
-                world.attempted = sequence + 1;
+                oracle.attempted = sequence + 1;
                 let parts = [&bytes[..middle], &bytes[middle..]];
                 match wal.append(sequence, bytes.len() as u32, &parts) {
                     Ok(lsn) => {
                         assert!(lsn > end);
-                        (end, world.appended) = (lsn, sequence + 1);
+                        (end, oracle.appended) = (lsn, sequence + 1);
                     }
-                    Err(error) if error.is_retry_safe() => world.refused += 1,
+                    Err(error) if error.is_retry_safe() => oracle.rejected += 1,
                     Err(error) => return Err(error),
                 }
             }
             70..80 => {
                 let result = wal.sync(end);
                 if result.is_ok() {
-                    world.synced = world.appended;
+                    oracle.synced = oracle.appended;
                 }
-                pass(result)?;
+                ignore_no_space(result)?;
             }
-            80..92 => pass(wal.drain())?,
+            80..92 => ignore_no_space(wal.drain())?,
             92..96 => match wal.rotate() {
-                Ok(lsn) => rotated = (lsn, world.appended),
-                Err(error) => pass(Err(error))?,
+                Ok(lsn) => rotated = (lsn, oracle.appended),
+                Err(error) => ignore_no_space(Err(error))?,
             },
             _ => {
                 // Simulate a durable manifest edit: everything before the last rotation is now in
                 // tables.
-                (world.start.lsn, world.first) = rotated;
-                world.synced = world.synced.max(rotated.1);
+                (oracle.start.lsn, oracle.first) = rotated;
+                oracle.synced = oracle.synced.max(rotated.1);
                 wal.release(rotated.0);
             }
         }
@@ -131,45 +131,45 @@ fn run(disk: &SimDisk, world: &mut World, random: &mut Random, steps: u32) -> Re
 
 /// Recovers the WAL and compares it with the oracle. The records must have the expected contents
 /// and be consecutive from `first`, including all those below `least`.
-fn check(disk: &SimDisk, world: &World, least: u64) -> Result<(u64, Recovered)> {
-    let mut next = world.first;
+fn check(disk: &SimDisk, oracle: &Oracle, least: u64) -> Result<(u64, Recovered)> {
+    let mut next = oracle.first;
     let found =
-        recover(&door(disk), directory(), world.start, 0, &mut |sequence, count, batch| {
+        recover(&as_dyn_disk(disk), directory(), oracle.start, 0, &mut |sequence, count, batch| {
             assert_eq!(sequence, next, "a record is missing or duplicated");
             assert_eq!(count as usize, batch.len());
             assert!(batch == content(sequence, batch.len()), "wrong contents in record {sequence}");
             next += 1;
             Ok(())
         })?;
-    assert!(next >= least, "acknowledged records {next}..{least} were lost: {world:?}");
-    assert!(next <= world.attempted.max(world.first), "record {next} was never written");
+    assert!(next >= least, "acknowledged records {next}..{least} were lost: {oracle:?}");
+    assert!(next <= oracle.attempted.max(oracle.first), "record {next} was never written");
     assert!(found.end_lsn <= found.max_lsn);
     Ok((next, found))
 }
 
 /// Returns the oracle after a recovery: the recovered records are in tables, and a new epoch
 /// starts.
-fn reborn(world: &World, next: u64, found: &Recovered) -> World {
-    World {
-        start: LogStart { epoch: world.start.epoch + 1, lsn: found.max_lsn },
+fn after_recovery(oracle: &Oracle, next: u64, found: &Recovered) -> Oracle {
+    Oracle {
+        start: WalStart { epoch: oracle.start.epoch + 1, lsn: found.max_lsn },
         first: next,
         appended: next,
         attempted: next,
         synced: next,
         slots: found.slots.clone(),
-        refused: 0,
+        rejected: 0,
     }
 }
 
 #[test]
-fn random_worlds_survive_power_cuts_and_kills() {
+fn random_workloads_survive_power_loss_and_kills() {
     // A synced record survives power loss, an appended record survives kill -9, and the survivors
     // are a prefix of the appends.
     let (mut images, mut lost, mut torn, mut cuts) = (0, 0, 0, 0);
     for seed in 0..140 {
         let mut random = Random::new(seed);
         let mut disk = new_disk(seed);
-        let mut world = World::new();
+        let mut oracle = Oracle::new();
         for generation in 0..3 {
             if random.one_in(4) {
                 forbid_maps(&disk, seed % 2 == 0);
@@ -179,7 +179,7 @@ fn random_worlds_survive_power_cuts_and_kills() {
                 disk.cut_power_at(disk.io_count() + random.below(60));
             }
             let steps = 20 + random.below(60) as u32;
-            let result = run(&disk, &mut world, &mut random, steps);
+            let result = run(&disk, &mut oracle, &mut random, steps);
             // `run` can succeed despite power loss, if that hits a final call whose result is
             // ignored (an unlink).
             assert!(result.is_ok() || disk.power_is_cut(), "seed {seed}: {result:?}");
@@ -188,14 +188,14 @@ fn random_worlds_survive_power_cuts_and_kills() {
             for model in LossModel::ALL {
                 for _ in 0..2 {
                     let image = disk.after_power_cut(random.next_u64(), model);
-                    let checked = check(&image, &world, world.synced.max(world.first));
+                    let checked = check(&image, &oracle, oracle.synced.max(oracle.first));
                     let (next, found) = checked.unwrap_or_else(|error| {
                         panic!("seed {seed} generation {generation} {model:?}: {error}")
                     });
-                    let again = check(&image, &world, next).unwrap();
+                    let again = check(&image, &oracle, next).unwrap();
                     assert_eq!(again, (next, found.clone()), "a second recovery gave a different result");
                     images += 1;
-                    lost += u32::from(next < world.appended);
+                    lost += u32::from(next < oracle.appended);
                     torn += u32::from(found.torn_tail);
                     if survivor.is_none() || random.one_in(4) {
                         survivor = Some((image, next, found));
@@ -204,14 +204,14 @@ fn random_worlds_survive_power_cuts_and_kills() {
             }
             if !power {
                 let image = disk.after_kill();
-                let (next, found) = check(&image, &world, world.appended).unwrap();
+                let (next, found) = check(&image, &oracle, oracle.appended).unwrap();
                 images += 1;
                 if random.one_in(2) {
                     survivor = Some((image, next, found));
                 }
             }
             let (image, next, found) = survivor.unwrap();
-            world = reborn(&world, next, &found);
+            oracle = after_recovery(&oracle, next, &found);
             disk = image;
         }
     }
@@ -220,26 +220,26 @@ fn random_worlds_survive_power_cuts_and_kills() {
 }
 
 #[test]
-fn a_full_disk_loses_nothing_and_passes() {
+fn full_disk_neither_poisons_nor_loses_records() {
     // `NoSpace` never poisons the WAL, never loses an acknowledged record, and leaves no trace of a
     // rejected one.
     let (mut refused, mut fired) = (0, 0);
     for seed in 0..150 {
         let mut random = Random::new(seed);
         let disk = new_disk(seed);
-        let mut world = World::new();
+        let mut oracle = Oracle::new();
         if random.one_in(3) {
             forbid_maps(&disk, seed % 2 == 0);
         }
         disk.set_free_bytes(Some(RING_BYTES + random.below(900_000)));
-        let wal_run = run(&disk, &mut world, &mut random, 120);
+        let wal_run = run(&disk, &mut oracle, &mut random, 120);
         wal_run.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        refused += world.refused;
+        refused += oracle.rejected;
         fired += disk.fired();
-        check(&disk.after_kill(), &world, world.appended).unwrap();
+        check(&disk.after_kill(), &oracle, oracle.appended).unwrap();
         for model in LossModel::ALL {
             let image = disk.after_power_cut(random.next_u64(), model);
-            check(&image, &world, world.synced).unwrap();
+            check(&image, &oracle, oracle.synced).unwrap();
         }
     }
     assert!(refused > 100 && fired > 100, "{refused} appends rejected, {fired} faults fired");
@@ -248,30 +248,30 @@ fn a_full_disk_loses_nothing_and_passes() {
 #[test]
 fn writing_resumes_when_space_returns() {
     let disk = new_disk(3);
-    let mut world = World::new();
-    let wal = Wal::create(&door(&disk), directory(), options(), world.start, &[]).unwrap();
+    let mut oracle = Oracle::new();
+    let wal = Wal::create(&as_dyn_disk(&disk), directory(), options(), oracle.start, &[]).unwrap();
     disk.set_free_bytes(Some(10_000));
-    let put = |world: &mut World, length| {
-        let bytes = content(world.appended, length);
-        world.attempted = world.appended + 1;
-        let end = wal.append(world.appended, bytes.len() as u32, &[&bytes])?;
-        world.appended += 1;
+    let put = |oracle: &mut Oracle, length| {
+        let bytes = content(oracle.appended, length);
+        oracle.attempted = oracle.appended + 1;
+        let end = wal.append(oracle.appended, bytes.len() as u32, &[&bytes])?;
+        oracle.appended += 1;
         Ok::<Lsn, Error>(end)
     };
-    while put(&mut world, 5000).is_ok() {}
-    assert!(world.appended > 20, "the ring buffer should accept appends while the disk is full");
-    assert!(matches!(put(&mut world, 300_000), Err(Error::NoSpace { .. })));
+    while put(&mut oracle, 5000).is_ok() {}
+    assert!(oracle.appended > 20, "the ring buffer should accept appends while the disk is full");
+    assert!(matches!(put(&mut oracle, 300_000), Err(Error::NoSpace { .. })));
     assert!(matches!(wal.sync(wal.appended_lsn()), Err(Error::NoSpace { .. })));
     assert!(matches!(wal.drain(), Err(Error::NoSpace { .. })));
     disk.set_free_bytes(None);
-    let end = put(&mut world, 300_000).unwrap();
+    let end = put(&mut oracle, 300_000).unwrap();
     wal.sync(end).unwrap();
     let image = disk.after_power_cut(1, LossModel::DropAll);
-    check(&image, &world, world.appended).unwrap();
+    check(&image, &oracle, oracle.appended).unwrap();
 }
 
 #[test]
-fn every_failing_call_is_reported_and_nothing_acknowledged_is_lost() {
+fn io_errors_never_lose_acknowledged_records() {
     // Injects errors at calls throughout a run. Every acknowledged record must still be recovered.
     let faults = [
         Fault::Error(libc::EIO),
@@ -283,23 +283,23 @@ fn every_failing_call_is_reported_and_nothing_acknowledged_is_lost() {
     for seed in 0..3 {
         let calls = {
             let disk = new_disk(seed);
-            run(&disk, &mut World::new(), &mut Random::new(seed), 100).unwrap();
+            run(&disk, &mut Oracle::new(), &mut Random::new(seed), 100).unwrap();
             disk.io_count()
         };
         for index in (1..calls).step_by(4) {
             for (fault, once) in faults.iter().flat_map(|&fault| [(fault, true), (fault, false)]) {
                 let disk = new_disk(seed);
                 disk.fail_at(index, fault, once);
-                let mut world = World::new();
-                let result = run(&disk, &mut world, &mut Random::new(seed), 100);
+                let mut oracle = Oracle::new();
+                let result = run(&disk, &mut oracle, &mut Random::new(seed), 100);
                 runs += 1;
                 fired += u32::from(disk.fired() > 0);
                 reported += u32::from(result.is_err());
-                check(&disk.after_kill(), &world, world.appended)
+                check(&disk.after_kill(), &oracle, oracle.appended)
                     .unwrap_or_else(|error| panic!("seed {seed} call {index} {fault:?}: {error}"));
                 for model in [LossModel::DropAll, LossModel::Random] {
                     let image = disk.after_power_cut(index, model);
-                    check(&image, &world, world.synced).unwrap_or_else(|error| {
+                    check(&image, &oracle, oracle.synced).unwrap_or_else(|error| {
                         panic!("seed {seed} call {index} {fault:?} {model:?}: {error}")
                     });
                 }
@@ -311,10 +311,10 @@ fn every_failing_call_is_reported_and_nothing_acknowledged_is_lost() {
 }
 
 #[test]
-fn a_poisoned_log_repeats_its_error_and_never_syncs_again() {
+fn poisoned_wal_repeats_its_error_and_never_syncs_again() {
     let disk = new_disk(9);
-    let start = LogStart { epoch: 1, lsn: 0 };
-    let wal = Wal::create(&door(&disk), directory(), options(), start, &[]).unwrap();
+    let start = WalStart { epoch: 1, lsn: 0 };
+    let wal = Wal::create(&as_dyn_disk(&disk), directory(), options(), start, &[]).unwrap();
     // ENOSPC from a sync is not retryable, because the kernel may have dropped the dirty pages.
     disk.fail_matching(|call, _| call == Call::Sync, libc::ENOSPC, true);
     let end = wal.append(1, 1, &[b"x"]).unwrap();
@@ -337,44 +337,44 @@ fn a_poisoned_log_repeats_its_error_and_never_syncs_again() {
 
 /// Builds a disk with records of about 2 KB and no ring buffer file. Records below `synced` are
 /// durable, and a few more are only drained. Also returns the durable LSN and the end LSN.
-fn at_rest(seed: u64) -> (SimDisk, World, Lsn, Lsn) {
+fn disk_without_ring_buffer(seed: u64) -> (SimDisk, Oracle, Lsn, Lsn) {
     let disk = new_disk(seed);
-    let mut world = World::new();
-    let wal = Wal::create(&door(&disk), directory(), options(), world.start, &[]).unwrap();
-    let put = |world: &mut World| {
-        let bytes = content(world.appended, 2000 + world.appended as usize % 2000);
-        world.appended += 1;
-        world.attempted = world.appended;
-        wal.append(world.appended - 1, bytes.len() as u32, &[&bytes]).unwrap()
+    let mut oracle = Oracle::new();
+    let wal = Wal::create(&as_dyn_disk(&disk), directory(), options(), oracle.start, &[]).unwrap();
+    let put = |oracle: &mut Oracle| {
+        let bytes = content(oracle.appended, 2000 + oracle.appended as usize % 2000);
+        oracle.appended += 1;
+        oracle.attempted = oracle.appended;
+        wal.append(oracle.appended - 1, bytes.len() as u32, &[&bytes]).unwrap()
     };
     for _ in 0..100 {
-        let end = put(&mut world);
-        if world.appended.is_multiple_of(7) {
+        let end = put(&mut oracle);
+        if oracle.appended.is_multiple_of(7) {
             wal.sync(end).unwrap();
         }
     }
-    let durable = put(&mut world);
+    let durable = put(&mut oracle);
     wal.sync(durable).unwrap();
-    world.synced = world.appended;
+    oracle.synced = oracle.appended;
     for _ in 0..8 {
-        put(&mut world);
+        put(&mut oracle);
     }
     wal.drain().unwrap();
     let end = wal.appended_lsn();
     drop(wal);
     disk.remove(&directory().join(name::RING)).unwrap();
-    (disk.after_kill(), world, durable, end)
+    (disk.after_kill(), oracle, durable, end)
 }
 
 /// Returns the file and offset of an LSN, assuming that all earlier segments are full.
-fn at(lsn: Lsn) -> (PathBuf, u64) {
+fn file_position(lsn: Lsn) -> (PathBuf, u64) {
     let slot = 1 + lsn / SEGMENT_BYTES;
-    (name::wal(directory(), slot), LOG_HEADER_BYTES as u64 + lsn % SEGMENT_BYTES)
+    (name::wal(directory(), slot), WAL_HEADER_BYTES as u64 + lsn % SEGMENT_BYTES)
 }
 
 #[test]
-fn damage_before_the_promised_point_is_an_error_and_after_it_a_tail() {
-    let (disk, world, durable, end) = at_rest(11);
+fn bit_flip_is_corruption_below_durable_lsn_and_torn_tail_above() {
+    let (disk, oracle, durable, end) = disk_without_ring_buffer(11);
     let mut random = Random::new(12);
     let (mut errors, mut tails, mut padding) = (0, 0, 0);
     for round in 0..1500 {
@@ -384,13 +384,13 @@ fn damage_before_the_promised_point_is_an_error_and_after_it_a_tail() {
         } else {
             random.below(durable)
         };
-        let (path, offset) = at(lsn);
+        let (path, offset) = file_position(lsn);
         image.flip_bit(&path, offset * 8 + random.below(8)).unwrap();
-        match check(&image, &world, world.synced) {
+        match check(&image, &oracle, oracle.synced) {
             Ok(_) if lsn >= durable => tails += 1,
             // The flipped bit was in the padding at the end of a frame.
             Ok((next, _)) => {
-                assert!(next >= world.appended - 2, "corruption at {lsn} was treated as a torn tail");
+                assert!(next >= oracle.appended - 2, "corruption at {lsn} was treated as a torn tail");
                 padding += 1;
             }
             Err(Error::Corruption { path: named, offset: place, .. }) => {
@@ -407,15 +407,15 @@ fn damage_before_the_promised_point_is_an_error_and_after_it_a_tail() {
 }
 
 #[test]
-fn a_lost_header_or_segment_below_a_promise_is_an_error() {
-    let (disk, world, durable, _) = at_rest(21);
+fn lost_header_or_segment_below_durable_lsn_is_an_error() {
+    let (disk, oracle, durable, _) = disk_without_ring_buffer(21);
     for slot in 1..=1 + durable / SEGMENT_BYTES {
         let path = name::wal(directory(), slot);
         for bit in (0..72 * 8).step_by(5) {
             let image = disk.after_kill();
             image.flip_bit(&path, bit).unwrap();
             let found =
-                recover(&door(&image), directory(), world.start, durable, &mut |_, _, _| Ok(()));
+                recover(&as_dyn_disk(&image), directory(), oracle.start, durable, &mut |_, _, _| Ok(()));
             assert!(
                 matches!(found, Err(Error::Corruption { .. } | Error::NewerFormat { .. })),
                 "slot {slot} bit {bit}: {found:?}"
@@ -424,34 +424,34 @@ fn a_lost_header_or_segment_below_a_promise_is_an_error() {
         let image = disk.after_kill();
         image.remove(&path).unwrap();
         let found =
-            recover(&door(&image), directory(), world.start, durable, &mut |_, _, _| Ok(()));
+            recover(&as_dyn_disk(&image), directory(), oracle.start, durable, &mut |_, _, _| Ok(()));
         assert!(matches!(found, Err(Error::Corruption { .. })), "slot {slot}: {found:?}");
     }
 }
 
 #[test]
-fn the_ring_repairs_a_segment_and_the_segment_a_ring() {
+fn recovery_uses_intact_copy_from_ring_buffer_or_segment() {
     let disk = new_disk(31);
-    let mut world = World::new();
-    let wal = Wal::create(&door(&disk), directory(), options(), world.start, &[]).unwrap();
+    let mut oracle = Oracle::new();
+    let wal = Wal::create(&as_dyn_disk(&disk), directory(), options(), oracle.start, &[]).unwrap();
     for sequence in 1..=40 {
         let bytes = content(sequence, 2000);
         wal.append(sequence, 2000, &[&bytes]).unwrap();
     }
-    (world.appended, world.attempted) = (41, 41);
+    (oracle.appended, oracle.attempted) = (41, 41);
     wal.sync(wal.appended_lsn()).unwrap();
     let end = wal.appended_lsn();
     let mut random = Random::new(32);
     for _ in 0..200 {
         let image = disk.after_kill();
         let lsn = random.below(end);
-        let (path, offset) = at(lsn);
+        let (path, offset) = file_position(lsn);
         image.flip_bit(&path, offset * 8).unwrap();
-        check(&image, &world, 41).unwrap();
+        check(&image, &oracle, 41).unwrap();
         let image = disk.after_kill();
         let ring = directory().join(name::RING);
-        image.flip_bit(&ring, (LOG_HEADER_BYTES as u64 + lsn) * 8).unwrap();
-        check(&image, &world, 41).unwrap();
+        image.flip_bit(&ring, (WAL_HEADER_BYTES as u64 + lsn) * 8).unwrap();
+        check(&image, &oracle, 41).unwrap();
     }
 }
 

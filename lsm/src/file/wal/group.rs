@@ -21,7 +21,7 @@
 
 use crate::base::clock::Clock;
 use crate::base::sync::atomic::{AtomicU32, Ordering};
-use crate::base::sync::{Mutex, Word, thread};
+use crate::base::sync::{Mutex, Futex, thread};
 use std::time::Duration;
 
 /// Maximum time that a leader waits for its group to fill.
@@ -34,9 +34,9 @@ struct Queue {
     /// Size of the open group.
     members: u32,
     /// A leader is active, or the next leader has been woken.
-    led: bool,
+    has_leader: bool,
     /// Size of the last finished group.
-    last: u32,
+    last_size: u32,
 }
 
 #[derive(Debug)]
@@ -47,24 +47,24 @@ pub(super) struct SyncGroup {
     /// Futex words, indexed by the parity of the group id. Each holds the last finished group of
     /// that parity. At most two groups exist (one being written, one open), so a wakeup reaches
     /// only one group.
-    finished: [Word; 2],
+    finished: [Futex; 2],
     /// Futex word: id of the group whose leader may start.
-    turn: Word,
+    next_to_lead: Futex,
 }
 
 enum Role {
     Leader,
-    Heir,
+    NextLeader,
     Follower,
 }
 
 impl SyncGroup {
     pub(super) fn new() -> SyncGroup {
         SyncGroup {
-            queue: Mutex::new(Queue { open: 2, members: 0, led: false, last: 0 }),
+            queue: Mutex::new(Queue { open: 2, members: 0, has_leader: false, last_size: 0 }),
             members: AtomicU32::new(0),
-            finished: [Word::new(0), Word::new(1)],
-            turn: Word::new(0),
+            finished: [Futex::new(0), Futex::new(1)],
+            next_to_lead: Futex::new(0),
         }
     }
 
@@ -77,8 +77,8 @@ impl SyncGroup {
                 let word = &self.finished[(group & 1) as usize];
                 wait_until(word, |seen| seen.wrapping_sub(group) as i32 >= 0);
             }
-            Role::Heir => {
-                wait_until(&self.turn, |seen| seen == group);
+            Role::NextLeader => {
+                wait_until(&self.next_to_lead, |seen| seen == group);
                 self.lead(group, clock, write);
             }
             Role::Leader => self.lead(group, clock, write),
@@ -89,17 +89,17 @@ impl SyncGroup {
         let mut queue = self.queue.lock();
         queue.members += 1;
         self.members.store(queue.members, Ordering::Relaxed);
-        let role = match (queue.led, queue.members) {
+        let role = match (queue.has_leader, queue.members) {
             (false, _) => Role::Leader,
-            (true, 1) => Role::Heir,
+            (true, 1) => Role::NextLeader,
             (true, _) => Role::Follower,
         };
-        queue.led = true;
+        queue.has_leader = true;
         (queue.open, role)
     }
 
     fn lead(&self, group: u32, clock: &dyn Clock, write: impl FnOnce()) {
-        let last = self.queue.lock().last;
+        let last = self.queue.lock().last_size;
         if last > 1 {
             let deadline = clock.now() + REGROUP_WAIT;
             while self.members.load(Ordering::Relaxed) < last && clock.now() < deadline {
@@ -113,15 +113,15 @@ impl SyncGroup {
             std::mem::take(&mut queue.members)
         };
         write();
-        let has_heir = {
+        let has_next_leader = {
             let mut queue = self.queue.lock();
-            queue.last = size;
-            queue.led = queue.members > 0;
-            queue.led
+            queue.last_size = size;
+            queue.has_leader = queue.members > 0;
+            queue.has_leader
         };
-        if has_heir {
-            self.turn.store(group.wrapping_add(1), Ordering::Release);
-            self.turn.wake_all();
+        if has_next_leader {
+            self.next_to_lead.store(group.wrapping_add(1), Ordering::Release);
+            self.next_to_lead.wake_all();
         }
         self.finished[(group & 1) as usize].store(group, Ordering::Release);
         if size > 1 {
@@ -130,10 +130,10 @@ impl SyncGroup {
     }
 }
 
-fn wait_until(word: &Word, good: impl Fn(u32) -> bool) {
+fn wait_until(word: &Futex, condition: impl Fn(u32) -> bool) {
     loop {
         let seen = word.load(Ordering::Acquire);
-        if good(seen) {
+        if condition(seen) {
             return;
         }
         word.sleep_while(seen);
@@ -147,7 +147,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, AtomicU64};
 
     #[test]
-    fn nobody_returns_before_a_write_that_began_after_the_call() {
+    fn run_waits_for_a_write_started_after_the_call() {
         const THREADS: u64 = 12;
         const ROUNDS: u64 = 500;
         let (group, clock) = (SyncGroup::new(), SystemClock::new());

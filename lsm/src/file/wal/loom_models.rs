@@ -23,7 +23,7 @@ impl Clock for FastClock {
     fn sleep(&self, _: Duration) {}
 }
 
-struct Device {
+struct DiskError {
     group: SyncGroup,
     clock: FastClock,
     appended: AtomicU64,
@@ -31,7 +31,7 @@ struct Device {
     busy: AtomicBool,
 }
 
-impl Device {
+impl DiskError {
     /// Simulates a commit: appends, then syncs.
     fn commit(&self) {
         let mine = self.appended.fetch_add(1, Ordering::Relaxed) + 1;
@@ -52,7 +52,7 @@ impl Device {
 #[test]
 fn loom_group_sync_waits_for_a_write_started_after_the_call() {
     check("group", 3, || {
-        let device = Arc::new(Device {
+        let device = Arc::new(DiskError {
             group: SyncGroup::new(),
             clock: FastClock::default(),
             appended: AtomicU64::new(0),
@@ -73,7 +73,7 @@ fn loom_group_sync_waits_for_a_write_started_after_the_call() {
 /// About a third of the ring buffer.
 const RECORD_BYTES: usize = 10 << 10;
 
-const START: LogStart = LogStart { epoch: 1, lsn: 0 };
+const START: WalStart = WalStart { epoch: 1, lsn: 0 };
 const DIRECTORY: &str = "/log";
 
 /// Creates a WAL with the smallest ring buffer.

@@ -85,8 +85,8 @@ use crate::io::Disk;
 use appender::Appender;
 use group::SyncGroup;
 use log::{FRAME_BYTES, frame_ceil};
-use ring::Ring;
-use segment::Layout;
+use ring::RingBuffer;
+use segment::SegmentLayout;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use writer::Writer;
@@ -132,7 +132,7 @@ impl WalOptions {
 
 /// The position at which the live part of the WAL starts. Stored in the manifest.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct LogStart {
+pub struct WalStart {
     /// Identifies one open of the database. It is durably incremented before a WAL is created with
     /// it, and never reused.
     pub epoch: u64,
@@ -158,7 +158,7 @@ pub struct WalStats {
 /// Gives a value its own cache lines, to avoid false sharing.
 #[derive(Debug)]
 #[repr(align(128))]
-struct Padded<T>(T);
+struct CachePadded<T>(T);
 
 /// The write-ahead log of an open database.
 #[derive(Debug)]
@@ -166,24 +166,24 @@ pub struct Wal {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
     options: WalOptions,
-    start: LogStart,
-    ring: Ring,
-    layout: Layout,
+    start: WalStart,
+    ring: RingBuffer,
+    layout: SegmentLayout,
     appender: Mutex<Appender>,
     writer: Mutex<Writer>,
     group: SyncGroup,
     /// End LSN of the appended data.
-    appended: Padded<AtomicU64>,
+    appended: CachePadded<AtomicU64>,
     /// Everything below this block-aligned LSN has been written to segments, so its ring buffer
     /// space can be reused.
-    drained: Padded<AtomicU64>,
+    drained: CachePadded<AtomicU64>,
     /// Everything below this LSN is on stable storage.
     durable: AtomicU64,
     /// The error that poisoned the WAL, or `Closed`.
     failure: OnceLock<Error>,
-    sync_seen: AtomicBool,
+    sync_requested: AtomicBool,
     /// Set when `drain` should preallocate space for future syncs.
-    chores: AtomicBool,
+    needs_preallocation: AtomicBool,
     syncs: AtomicU64,
     /// Histogram of sync latencies, if enabled.
     sync_times: OnceLock<Arc<Histogram>>,
@@ -201,7 +201,7 @@ impl Wal {
         disk: &Arc<dyn Disk>,
         directory: &Path,
         options: WalOptions,
-        start: LogStart,
+        start: WalStart,
         reusable: &[u64],
     ) -> Result<Wal> {
         let check = |bytes: u64, min: u64, name: &'static str| {
@@ -213,24 +213,24 @@ impl Wal {
         };
         check(options.ring_bytes, RING_BYTES_MIN, "ring_bytes")?;
         check(options.segment_bytes, FRAME_BYTES as u64, "segment_bytes")?;
-        let start = LogStart { lsn: frame_ceil(start.lsn), ..start };
+        let start = WalStart { lsn: frame_ceil(start.lsn), ..start };
         let writer = Writer::open(&**disk, directory, &options, reusable)?;
-        let ring = Ring::new(&**disk, directory, start.epoch, options.ring_bytes as usize);
+        let ring = RingBuffer::new(&**disk, directory, start.epoch, options.ring_bytes as usize);
         Ok(Wal {
             disk: disk.clone(),
             directory: directory.to_owned(),
             start,
             ring,
-            layout: Layout::new(start.lsn, options.segment_bytes),
+            layout: SegmentLayout::new(start.lsn, options.segment_bytes),
             appender: Mutex::new(Appender::new(start.lsn, &options)),
             writer: Mutex::new(writer),
             group: SyncGroup::new(),
-            appended: Padded(AtomicU64::new(start.lsn)),
-            drained: Padded(AtomicU64::new(start.lsn)),
+            appended: CachePadded(AtomicU64::new(start.lsn)),
+            drained: CachePadded(AtomicU64::new(start.lsn)),
             durable: AtomicU64::new(start.lsn),
             failure: OnceLock::new(),
-            sync_seen: AtomicBool::new(false),
-            chores: AtomicBool::new(false),
+            sync_requested: AtomicBool::new(false),
+            needs_preallocation: AtomicBool::new(false),
             syncs: AtomicU64::new(0),
             sync_times: OnceLock::new(),
             options,
@@ -248,13 +248,13 @@ impl Wal {
         if self.durable_lsn() >= upto {
             return Ok(());
         }
-        self.sync_seen.store(true, Ordering::Relaxed);
+        self.sync_requested.store(true, Ordering::Relaxed);
         let mut outcome = Ok(());
         self.group.run(&*self.options.clock, || outcome = self.make_durable_timed());
         if self.durable_lsn() >= upto {
             return Ok(());
         }
-        self.check()?;
+        self.check_usable()?;
         outcome?;
         // This thread was a follower, and its leader hit a full disk.
         Err(Error::NoSpace { path: self.directory.clone() })
@@ -276,10 +276,10 @@ impl Wal {
     /// Returns true if [`drain`](Wal::drain) has enough work to justify waking a background thread.
     /// Costs only a few atomic loads.
     #[inline]
-    pub fn wants_drain(&self) -> bool {
+    pub fn needs_drain(&self) -> bool {
         let undrained = self.appended_lsn().saturating_sub(self.drained.0.load(Ordering::Relaxed));
         undrained >= DRAIN_BYTES.min(self.ring.capacity() / 4)
-            || self.chores.load(Ordering::Relaxed)
+            || self.needs_preallocation.load(Ordering::Relaxed)
     }
 
     /// Returns the end LSN of the appended records.
@@ -305,7 +305,7 @@ impl Wal {
         }
         let result = self.sync(self.appended_lsn());
         if result.is_ok() {
-            self.give_back_space();
+            self.free_preallocated_space();
         }
         self.abandon();
         result
@@ -316,8 +316,8 @@ impl Wal {
     pub fn abandon(&self) {
         // Take the writer lock: another thread may have finished the last sync but not yet stored
         // the durable LSN in the ring buffer's header.
-        let _nobody_writes = self.writer.lock();
-        let _an_earlier_failure_stays = self.failure.set(Error::Closed);
+        let _writer_guard = self.writer.lock();
+        let _keeps_first_error = self.failure.set(Error::Closed);
     }
 
     /// Returns the current statistics.
@@ -327,13 +327,13 @@ impl Wal {
             durable_bytes: self.durable_lsn() - self.start.lsn,
             syncs: self.syncs.load(Ordering::Relaxed),
             segments: self.layout.len() as u64,
-            shared_ring: self.ring.is_shared(),
+            shared_ring: self.ring.is_mapped(),
         }
     }
 
     /// Fails if the WAL is poisoned or closed.
     #[inline]
-    fn check(&self) -> Result<()> {
+    fn check_usable(&self) -> Result<()> {
         self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
@@ -343,8 +343,8 @@ impl Wal {
     }
 
     /// Poisons the WAL after a failed write, unless the error is a full disk, which is retryable.
-    fn judge(&self, error: Error) -> Error {
-        let passes = error.is_retry_safe() || planted(Bug::WalErrorForgotten);
-        if passes { error } else { self.poison(error) }
+    fn handle_write_error(&self, error: Error) -> Error {
+        let is_retryable = error.is_retry_safe() || planted(Bug::WalErrorIgnored);
+        if is_retryable { error } else { self.poison(error) }
     }
 }

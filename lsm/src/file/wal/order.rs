@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_rise_and_may_leave_some_out() {
+    fn sequence_numbers_must_increase_but_may_have_gaps() {
         let mut order = RecordOrder::default();
         assert_eq!(order.next(5, 3), Ok(()));
         for (sequence, count) in [(7, 1), (5, 3), (0, 1), (8, 0), (SEQUENCE_MAX, 1)] {

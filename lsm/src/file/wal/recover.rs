@@ -23,11 +23,11 @@
 
 pub mod walk;
 
-use super::LogStart;
+use super::WalStart;
 use super::log::{
     Assembler, FRAGMENT_HEADER_BYTES, FRAME_BYTES, Fragment, FragmentKind, HeaderError,
-    LOG_HEADER_BYTES, Lsn, Record, RingHeader, SegmentHeader, decode_fragment, decode_promise,
-    find_promise, frame_ceil, frame_left,
+    WAL_HEADER_BYTES, Lsn, Record, RingHeader, SegmentHeader, decode_fragment, decode_durable_lsn,
+    find_durable_lsn, frame_ceil, frame_remaining,
 };
 use crate::base::error::{Error, Result};
 use crate::base::limits::{FORMAT_VERSION, IO_ALIGN};
@@ -83,20 +83,20 @@ pub struct Recovered {
 pub fn recover(
     disk: &Arc<dyn Disk>,
     directory: &Path,
-    start: LogStart,
-    promised: Lsn,
+    start: WalStart,
+    durable_lsn: Lsn,
     apply: &mut Apply<'_>,
 ) -> Result<Recovered> {
-    let mut source = Source::open(&**disk, directory, start.epoch, OpenMode::READ_DIRECT)?;
+    let mut source = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ_DIRECT)?;
     let mut lsn = frame_ceil(start.lsn);
     let mut found = Recovered { end_lsn: lsn, slots: source.slots.clone(), ..Default::default() };
-    let mut promised = promised.max(source.promise);
+    let mut durable_lsn = durable_lsn.max(source.durable_lsn);
     let mut assembler = Assembler::default();
     // A segment starts at the start of the WAL and after each Seal.
-    let mut begins = true;
+    let mut starts_segment = true;
     let mut read_again_at = None;
     loop {
-        if frame_left(lsn) < FRAGMENT_HEADER_BYTES {
+        if frame_remaining(lsn) < FRAGMENT_HEADER_BYTES {
             lsn = frame_ceil(lsn);
         }
         let hit = match source.find(lsn)? {
@@ -106,44 +106,44 @@ pub fn recover(
                 read_again_at = Some(lsn);
                 drop(source);
                 // Reread through the page cache, which may still hold pages whose writeback failed.
-                source = Source::open(&**disk, directory, start.epoch, OpenMode::READ)?;
-                promised = promised.max(source.promise);
+                source = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ)?;
+                durable_lsn = durable_lsn.max(source.durable_lsn);
                 continue;
             }
         };
         let fragment = source.fragment(&hit);
-        promised = promised.max(fragment.promise().unwrap_or(0));
+        durable_lsn = durable_lsn.max(fragment.durable_lsn().unwrap_or(0));
         let next = Some(fragment.kind);
-        let damaged = |detail| source.place(lsn, false).damaged(detail);
-        settle(assembler.settle(next).map_err(damaged)?, &mut found, apply)?;
-        assembler.push(fragment).map_err(damaged)?;
+        let corrupt = |detail| source.file_position(lsn, false).corruption(detail);
+        apply_record(assembler.take_record(next).map_err(corrupt)?, &mut found, apply)?;
+        assembler.push(fragment).map_err(corrupt)?;
         lsn += fragment.total_bytes() as u64;
-        begins = fragment.kind == FragmentKind::Seal;
-        if begins {
+        starts_segment = fragment.kind == FragmentKind::Seal;
+        if starts_segment {
             lsn = frame_ceil(lsn);
         }
-        if !assembler.is_open() {
+        if !assembler.has_partial_record() {
             found.end_lsn = lsn;
         }
     }
-    let place = source.place(lsn, begins);
-    let last = assembler.settle(None).map_err(|detail| place.damaged(detail))?;
-    settle(last, &mut found, apply)?;
+    let position = source.file_position(lsn, starts_segment);
+    let last = assembler.take_record(None).map_err(|detail| position.corruption(detail))?;
+    apply_record(last, &mut found, apply)?;
 
-    found.max_lsn = source.bound(lsn.max(promised));
-    let behind = source.search_behind(lsn, found.max_lsn)?;
-    promised = promised.max(behind.promise);
-    if promised > lsn && !planted(Bug::PromiseIgnored) {
+    found.max_lsn = source.lsn_upper_bound(lsn.max(durable_lsn));
+    let tail = source.search_past_end(lsn, found.max_lsn)?;
+    durable_lsn = durable_lsn.max(tail.durable_lsn);
+    if durable_lsn > lsn && !planted(Bug::DurableLsnIgnored) {
         let detail = format!(
-            "the WAL ends at LSN {lsn}, but everything below LSN {promised} was acknowledged as durable"
+            "the WAL ends at LSN {lsn}, but everything below LSN {durable_lsn} was acknowledged as durable"
         );
-        return Err(place.damaged(detail));
+        return Err(position.corruption(detail));
     }
-    found.torn_tail = assembler.is_open() || behind.fragments;
+    found.torn_tail = assembler.has_partial_record() || tail.has_fragments;
     Ok(found)
 }
 
-fn settle(record: Option<Record<'_>>, found: &mut Recovered, apply: &mut Apply<'_>) -> Result<()> {
+fn apply_record(record: Option<Record<'_>>, found: &mut Recovered, apply: &mut Apply<'_>) -> Result<()> {
     if let Some(Record { sequence, count, batch }) = record {
         found.records += 1;
         found.bytes += batch.len() as u64;
@@ -153,27 +153,27 @@ fn settle(record: Option<Record<'_>>, found: &mut Recovered, apply: &mut Apply<'
 }
 
 /// A file and offset, for error reports.
-struct Place {
+struct FilePosition {
     path: PathBuf,
     offset: u64,
 }
 
-impl Place {
-    fn damaged(&self, detail: impl Into<String>) -> Error {
+impl FilePosition {
+    fn corruption(&self, detail: impl Into<String>) -> Error {
         Error::corruption(&self.path, self.offset, detail)
     }
 }
 
 /// The result of searching past the end of the chain: the largest durable LSN, and whether any
 /// valid fragment exists.
-struct Behind {
-    promise: Lsn,
-    fragments: bool,
+struct TailScan {
+    durable_lsn: Lsn,
+    has_fragments: bool,
 }
 
 /// Identifies one copy of a frame.
 #[derive(Clone, Copy, Debug)]
-enum Held {
+enum FrameCopy {
     Segment,
     Ring,
     /// The first blocks come from the segment, and the rest from the ring buffer.
@@ -181,8 +181,8 @@ enum Held {
 }
 
 /// The location of a valid fragment.
-struct Hit {
-    held: Held,
+struct FragmentLocation {
+    copy: FrameCopy,
     frame: Lsn,
     kind: FragmentKind,
     /// Range of the payload within the frame.
@@ -201,7 +201,7 @@ impl Segment {
 }
 
 /// Reads fragments from all files that can hold WAL data: the segments and the ring buffer.
-struct Source {
+struct FragmentReader {
     epoch: u64,
     directory: PathBuf,
     slots: Vec<u64>,
@@ -212,7 +212,7 @@ struct Source {
     /// Contents of the ring buffer. Empty if it is missing or belongs to another epoch.
     ring: Vec<u8>,
     /// Durable LSN from the ring buffer's header, or 0.
-    promise: Lsn,
+    durable_lsn: Lsn,
     /// Read buffer for segments. `window_at` holds the segment's index and the LSN of the first
     /// byte.
     window: AlignedBuffer,
@@ -221,17 +221,17 @@ struct Source {
     mixed: Vec<u8>,
 }
 
-impl Source {
-    fn open(disk: &dyn Disk, directory: &Path, epoch: u64, mode: OpenMode) -> Result<Source> {
+impl FragmentReader {
+    fn open(disk: &dyn Disk, directory: &Path, epoch: u64, mode: OpenMode) -> Result<FragmentReader> {
         let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
-        let mut source = Source {
+        let mut source = FragmentReader {
             epoch,
             directory: directory.to_owned(),
             slots: Vec::new(),
             segments: Vec::new(),
             unreadable: None,
             ring: Vec::new(),
-            promise: 0,
+            durable_lsn: 0,
             window: AlignedBuffer::zeroed(0),
             window_at: None,
             mixed: Vec::new(),
@@ -255,17 +255,17 @@ impl Source {
         let path = name::wal(&self.directory, slot);
         let file = disk.open(&path, mode);
         let file = file.map_err(|error| Error::io("open", &path, error))?;
-        let mut block = AlignedBuffer::zeroed(LOG_HEADER_BYTES);
+        let mut block = AlignedBuffer::zeroed(WAL_HEADER_BYTES);
         let count = read_full(&*file, 0, &mut block);
         let count = count.map_err(|error| Error::io("read", &path, error))?;
         match SegmentHeader::decode(slot, &block[..count]) {
             Ok(header) if header.epoch > self.epoch => {
-                return Err(self.too_new(&path, header.epoch));
+                return Err(self.future_epoch_error(&path, header.epoch));
             }
             Ok(header) if header.epoch == self.epoch => {
                 self.segments.push(Segment { header, file });
             }
-            Err(HeaderError::Newer(version)) => return Err(newer(path, version)),
+            Err(HeaderError::NewerFormat(version)) => return Err(newer_format_error(path, version)),
             Err(HeaderError::Invalid) if !is_zero(&block) => self.unreadable = Some(path),
             Ok(_) | Err(HeaderError::Invalid) => {}
         }
@@ -277,32 +277,32 @@ impl Source {
         let failed = |error| Error::io("read", &path, error);
         // Read through the page cache, which holds the mapped writes of a killed process.
         let file = disk.open(&path, OpenMode::READ).map_err(failed)?;
-        let mut block = vec![0; LOG_HEADER_BYTES];
+        let mut block = vec![0; WAL_HEADER_BYTES];
         let count = read_full(&*file, 0, &mut block).map_err(failed)?;
         let header = match RingHeader::decode(&block[..count]) {
             Ok(header) => header,
-            Err(HeaderError::Newer(version)) => return Err(newer(path, version)),
+            Err(HeaderError::NewerFormat(version)) => return Err(newer_format_error(path, version)),
             Err(HeaderError::Invalid) => return Ok(()),
         };
         if header.epoch > self.epoch {
-            return Err(self.too_new(&path, header.epoch));
+            return Err(self.future_epoch_error(&path, header.epoch));
         }
-        let size = file.size().map_err(failed)?.saturating_sub(LOG_HEADER_BYTES as u64);
-        if planted(Bug::RingNotRead) {
+        let size = file.size().map_err(failed)?.saturating_sub(WAL_HEADER_BYTES as u64);
+        if planted(Bug::WalRingNotReplayed) {
             return Ok(());
         }
         if header.epoch == self.epoch && header.capacity <= size.min(RING_BYTES_MAX) {
             self.ring = vec![0; header.capacity as usize];
-            let count = read_full(&*file, LOG_HEADER_BYTES as u64, &mut self.ring);
+            let count = read_full(&*file, WAL_HEADER_BYTES as u64, &mut self.ring);
             count.map_err(failed)?;
-            self.promise = decode_promise(self.epoch, &block).unwrap_or(0);
+            self.durable_lsn = decode_durable_lsn(self.epoch, &block).unwrap_or(0);
         }
         Ok(())
     }
 
     /// Builds the error for a file from a later epoch. An epoch is durable in the manifest before
     /// any file uses it, so the manifest must be stale.
-    fn too_new(&self, path: &Path, epoch: u64) -> Error {
+    fn future_epoch_error(&self, path: &Path, epoch: u64) -> Error {
         let detail = format!(
             "{} belongs to WAL epoch {epoch}, but the current manifest only reaches epoch {}",
             path.display(),
@@ -320,36 +320,36 @@ impl Source {
 
     /// Returns the file and offset at which `lsn` is expected. If `starts_segment`, only a segment
     /// whose base is `lsn` qualifies.
-    fn place(&self, lsn: Lsn, begins: bool) -> Place {
+    fn file_position(&self, lsn: Lsn, starts_segment: bool) -> FilePosition {
         let covering = self.covering(lsn);
-        let right = |index: &usize| !begins || self.segments[*index].header.base == lsn;
-        if let Some(index) = covering.filter(right) {
+        let qualifies = |index: &usize| !starts_segment || self.segments[*index].header.base == lsn;
+        if let Some(index) = covering.filter(qualifies) {
             let Segment { header, file } = &self.segments[index];
-            let offset = LOG_HEADER_BYTES as u64 + (lsn - header.base);
-            Place { path: file.path().to_owned(), offset }
+            let offset = WAL_HEADER_BYTES as u64 + (lsn - header.base);
+            FilePosition { path: file.path().to_owned(), offset }
         } else if let Some(path) = &self.unreadable {
             // A guess: this is the only file that is known to be corrupt.
-            Place { path: path.clone(), offset: 0 }
+            FilePosition { path: path.clone(), offset: 0 }
         } else if let Some(lap) = lsn.checked_rem(self.ring.len() as u64) {
-            let offset = LOG_HEADER_BYTES as u64 + lap;
-            Place { path: self.directory.join(name::RING), offset }
+            let offset = WAL_HEADER_BYTES as u64 + lap;
+            FilePosition { path: self.directory.join(name::RING), offset }
         } else {
-            Place { path: self.directory.clone(), offset: 0 }
+            FilePosition { path: self.directory.clone(), offset: 0 }
         }
     }
 
     /// Returns an upper bound on the LSNs of this epoch. The WAL can extend at most one ring buffer
     /// lap past `seen` and the last segment.
-    fn bound(&self, seen: Lsn) -> Lsn {
+    fn lsn_upper_bound(&self, seen: Lsn) -> Lsn {
         let end = self.segments.iter().map(Segment::end).fold(seen, Lsn::max);
         frame_ceil(end + self.ring.len() as u64)
     }
 
     /// Returns the valid fragment at `lsn`, if any copy has one.
-    fn find(&mut self, lsn: Lsn) -> Result<Option<Hit>> {
+    fn find(&mut self, lsn: Lsn) -> Result<Option<FragmentLocation>> {
         let frame = lsn - lsn % FRAME;
         self.load(frame)?;
-        let whole = self.look(Held::Segment, lsn).or_else(|| self.look(Held::Ring, lsn));
+        let whole = self.decode_from(FrameCopy::Segment, lsn).or_else(|| self.decode_from(FrameCopy::Ring, lsn));
         if whole.is_some() || self.ring.is_empty() {
             return Ok(whole);
         }
@@ -360,7 +360,7 @@ impl Source {
             let taken = self.loaded(frame).get(block..block + IO_ALIGN);
             let taken = taken.map(|bytes| mixed[block..block + IO_ALIGN].copy_from_slice(bytes));
             self.mixed = mixed;
-            let hit = taken.and_then(|()| self.look(Held::Mixed, lsn));
+            let hit = taken.and_then(|()| self.decode_from(FrameCopy::Mixed, lsn));
             if taken.is_none() || hit.is_some() {
                 return Ok(hit);
             }
@@ -368,29 +368,29 @@ impl Source {
         Ok(None)
     }
 
-    fn look(&self, held: Held, lsn: Lsn) -> Option<Hit> {
+    fn decode_from(&self, copy: FrameCopy, lsn: Lsn) -> Option<FragmentLocation> {
         let start = (lsn % FRAME) as usize;
         let frame = lsn - lsn % FRAME;
-        let bytes = self.bytes(held, frame).get(start..)?;
+        let bytes = self.bytes(copy, frame).get(start..)?;
         let fragment = decode_fragment(self.epoch, lsn, bytes)?;
         let start = start + FRAGMENT_HEADER_BYTES;
         let payload = start..start + fragment.payload.len();
-        Some(Hit { held, frame, kind: fragment.kind, payload })
+        Some(FragmentLocation { copy, frame, kind: fragment.kind, payload })
     }
 
     /// Returns the available bytes of one copy of a frame.
-    fn bytes(&self, held: Held, frame: Lsn) -> &[u8] {
-        match held {
-            Held::Segment => self.loaded(frame),
-            Held::Ring => self.ring_frame(frame),
-            Held::Mixed => &self.mixed,
+    fn bytes(&self, copy: FrameCopy, frame: Lsn) -> &[u8] {
+        match copy {
+            FrameCopy::Segment => self.loaded(frame),
+            FrameCopy::Ring => self.ring_frame(frame),
+            FrameCopy::Mixed => &self.mixed,
         }
     }
 
     /// Returns the fragment that [`find`](FragmentReader::find) located. `hit` is valid until the
     /// next `find`.
-    fn fragment(&self, hit: &Hit) -> Fragment<'_> {
-        let bytes = self.bytes(hit.held, hit.frame);
+    fn fragment(&self, hit: &FragmentLocation) -> Fragment<'_> {
+        let bytes = self.bytes(hit.copy, hit.frame);
         Fragment { kind: hit.kind, payload: &bytes[hit.payload.clone()] }
     }
 
@@ -408,7 +408,7 @@ impl Source {
         }
         let Segment { header, file } = &self.segments[index];
         self.window.set_length(WINDOW_BYTES.min((header.base + header.capacity - frame) as usize));
-        let offset = LOG_HEADER_BYTES as u64 + (frame - header.base);
+        let offset = WAL_HEADER_BYTES as u64 + (frame - header.base);
         let count = read_full(&**file, offset, &mut self.window);
         let count = count.map_err(|error| Error::io("read", file.path(), error))?;
         self.window.set_length(count);
@@ -432,8 +432,8 @@ impl Source {
     }
 
     /// Searches from `end` up to `bound` for sync marks and other valid fragments.
-    fn search_behind(&mut self, end: Lsn, bound: Lsn) -> Result<Behind> {
-        let mut behind = Behind { promise: 0, fragments: false };
+    fn search_past_end(&mut self, end: Lsn, bound: Lsn) -> Result<TailScan> {
+        let mut tail = TailScan { durable_lsn: 0, has_fragments: false };
         let first = end - end % FRAME;
         for index in 0..self.segments.len() {
             let mut frame = first.max(self.segments[index].header.base);
@@ -443,7 +443,7 @@ impl Source {
                 if self.loaded(frame).is_empty() {
                     break;
                 }
-                self.search_frame(self.loaded(frame), &[frame], end, &mut behind);
+                self.search_frame(self.loaded(frame), &[frame], end, &mut tail);
                 frame += FRAME;
             }
         }
@@ -452,13 +452,13 @@ impl Source {
             let start = first + (offset + lap - first % lap) % lap;
             let frames = (0..LAPS_MAX).map(|n| start + n * lap).take_while(|&at| at < bound);
             let frames: Vec<Lsn> = frames.collect();
-            self.search_frame(self.ring_frame(offset), &frames, end, &mut behind);
+            self.search_frame(self.ring_frame(offset), &frames, end, &mut tail);
         }
-        Ok(behind)
+        Ok(tail)
     }
 
     /// Searches the bytes of one frame, whose LSN may be any of those in `frames`.
-    fn search_frame(&self, bytes: &[u8], frames: &[Lsn], end: Lsn, behind: &mut Behind) {
+    fn search_frame(&self, bytes: &[u8], frames: &[Lsn], end: Lsn, tail: &mut TailScan) {
         if is_zero(bytes) {
             return;
         }
@@ -467,11 +467,11 @@ impl Source {
             let bytes = if lsn >= end { &bytes[at..] } else { &[] };
             decode_fragment(self.epoch, lsn, bytes)
         };
-        behind.fragments |= frames.iter().any(|&frame| fragment(frame, 0).is_some());
-        let promise = |at| frames.iter().find_map(|&frame| fragment(frame, at)?.promise());
-        let promise = find_promise(bytes, promise);
-        behind.fragments |= promise.is_some();
-        behind.promise = behind.promise.max(promise.unwrap_or(0));
+        tail.has_fragments |= frames.iter().any(|&frame| fragment(frame, 0).is_some());
+        let mark = |at| frames.iter().find_map(|&frame| fragment(frame, at)?.durable_lsn());
+        let mark = find_durable_lsn(bytes, mark);
+        tail.has_fragments |= mark.is_some();
+        tail.durable_lsn = tail.durable_lsn.max(mark.unwrap_or(0));
     }
 }
 
@@ -480,6 +480,6 @@ fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(64).all(|line| line.iter().fold(0, |any, byte| any | byte) == 0)
 }
 
-fn newer(path: PathBuf, found: u32) -> Error {
+fn newer_format_error(path: PathBuf, found: u32) -> Error {
     Error::NewerFormat { path, found, supported: FORMAT_VERSION }
 }

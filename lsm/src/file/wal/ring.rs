@@ -12,7 +12,7 @@
 //! returns.
 
 use super::log::{
-    FRAME_BYTES, LOG_HEADER_BYTES, Lsn, PROMISE_BYTES, PROMISE_OFFSET, RingHeader, encode_promise,
+    FRAME_BYTES, WAL_HEADER_BYTES, Lsn, DURABLE_LSN_BYTES, DURABLE_LSN_OFFSET, RingHeader, encode_durable_lsn,
 };
 use crate::base::error::{Error, Result};
 use crate::base::sync::RangeAccess;
@@ -24,14 +24,14 @@ use std::sync::Arc;
 #[derive(Debug)]
 enum Memory {
     /// A mapped file: the header block, followed by the data.
-    Shared(Box<dyn SharedMap>),
+    Mapped(Box<dyn SharedMap>),
     /// Ordinary memory without a header block. Accessed only through `RingBuffer::data`.
     #[expect(dead_code, reason = "keeps the memory alive")]
     Plain(AlignedBuffer),
 }
 
 #[derive(Debug)]
-pub(super) struct Ring {
+pub(super) struct RingBuffer {
     memory: Memory,
     /// The ring buffer file, if it is updated by writes instead of a mapping.
     mirror: Option<Arc<dyn File>>,
@@ -39,21 +39,21 @@ pub(super) struct Ring {
     capacity: u64,
     epoch: u64,
     access: RangeAccess,
-    promise_access: RangeAccess,
+    durable_lsn_access: RangeAccess,
 }
 
 // SAFETY: the memory is owned by the ring buffer and never moves. Callers of the unsafe methods
 // follow the access rules in the module documentation. Test:
 // `concurrent_appends_are_all_recovered`.
-unsafe impl Send for Ring {}
+unsafe impl Send for RingBuffer {}
 // SAFETY: as above.
-unsafe impl Sync for Ring {}
+unsafe impl Sync for RingBuffer {}
 
-impl Ring {
+impl RingBuffer {
     /// Maps the ring buffer file. Falls back to ordinary memory if that fails for any reason.
-    pub(super) fn new(disk: &dyn Disk, directory: &Path, epoch: u64, capacity: usize) -> Ring {
+    pub(super) fn new(disk: &dyn Disk, directory: &Path, epoch: u64, capacity: usize) -> RingBuffer {
         assert!(capacity.is_multiple_of(FRAME_BYTES) && capacity > 0, "the capacity must be a positive multiple of the frame size");
-        let length = LOG_HEADER_BYTES + capacity;
+        let length = WAL_HEADER_BYTES + capacity;
         let path = directory.join(name::RING);
         let header = RingHeader { epoch, capacity: capacity as u64 }.encode();
         let (memory, data, mirror) = match disk.map_shared(&path, length) {
@@ -61,9 +61,9 @@ impl Ring {
                 // SAFETY: the mapping has at least `length` bytes and is not shared yet.
                 let data = unsafe {
                     map.pointer().copy_from_nonoverlapping(header.as_ptr(), header.len());
-                    map.pointer().add(LOG_HEADER_BYTES)
+                    map.pointer().add(WAL_HEADER_BYTES)
                 };
-                (Memory::Shared(map), data, None)
+                (Memory::Mapped(map), data, None)
             }
             _ => {
                 let mut buffer = AlignedBuffer::zeroed(capacity);
@@ -74,8 +74,8 @@ impl Ring {
                 (Memory::Plain(buffer), data, mirror)
             }
         };
-        let (access, promise_access) = (RangeAccess::default(), RangeAccess::default());
-        Ring { memory, mirror, data, capacity: capacity as u64, epoch, access, promise_access }
+        let (access, durable_lsn_access) = (RangeAccess::default(), RangeAccess::default());
+        RingBuffer { memory, mirror, data, capacity: capacity as u64, epoch, access, durable_lsn_access }
     }
 
     /// Writes the bytes of `range` to the ring buffer file. Returns false if there is no mirror.
@@ -94,7 +94,7 @@ impl Ring {
             let bytes = unsafe {
                 std::slice::from_raw_parts(self.data.add(offset as usize), length as usize)
             };
-            write_full(&**file, LOG_HEADER_BYTES as u64 + offset, bytes, false)
+            write_full(&**file, WAL_HEADER_BYTES as u64 + offset, bytes, false)
                 .map_err(|error| Error::io("write", file.path(), error))?;
             lsn += length;
         }
@@ -106,8 +106,8 @@ impl Ring {
     }
 
     /// Returns true if the buffer is mapped, so that its contents survive a process crash.
-    pub(super) fn is_shared(&self) -> bool {
-        matches!(self.memory, Memory::Shared(_))
+    pub(super) fn is_mapped(&self) -> bool {
+        matches!(self.memory, Memory::Mapped(_))
     }
 
     /// Returns the bytes of `[lsn, lsn + length)`, which must be within one frame.
@@ -150,22 +150,22 @@ impl Ring {
     ///
     /// # Safety
     /// The caller must hold the writer lock.
-    pub(super) unsafe fn promise(&self, durable: Lsn) {
-        if let Memory::Shared(map) = &self.memory {
-            let bytes = encode_promise(self.epoch, durable);
-            self.promise_access.write(0, PROMISE_BYTES);
-            const { assert!(PROMISE_OFFSET + PROMISE_BYTES <= LOG_HEADER_BYTES) };
+    pub(super) unsafe fn store_durable_lsn(&self, durable: Lsn) {
+        if let Memory::Mapped(map) = &self.memory {
+            let bytes = encode_durable_lsn(self.epoch, durable);
+            self.durable_lsn_access.write(0, DURABLE_LSN_BYTES);
+            const { assert!(DURABLE_LSN_OFFSET + DURABLE_LSN_BYTES <= WAL_HEADER_BYTES) };
             // SAFETY: the range is within the header block, which no other code accesses after
             // `new`.
             unsafe {
-                let place = map.pointer().add(PROMISE_OFFSET);
-                place.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
+                let destination = map.pointer().add(DURABLE_LSN_OFFSET);
+                destination.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
             }
         } else if let Some(file) = &self.mirror {
             // Errors can be ignored: the value only helps to distinguish corruption from a torn
             // tail, and the next sync mark repeats it.
-            let bytes = encode_promise(self.epoch, durable);
-            let _best_effort = write_full(&**file, PROMISE_OFFSET as u64, &bytes, false);
+            let bytes = encode_durable_lsn(self.epoch, durable);
+            let _best_effort = write_full(&**file, DURABLE_LSN_OFFSET as u64, &bytes, false);
         }
     }
 }

@@ -7,7 +7,7 @@
 //! Segment files are recycled, so a file is named by a *slot* number rather than by its position in
 //! the WAL.
 
-use super::log::{LOG_HEADER_BYTES, Lsn, SegmentHeader};
+use super::log::{WAL_HEADER_BYTES, Lsn, SegmentHeader};
 use crate::base::error::{Error, Result};
 use crate::base::limits::IO_ALIGN;
 use crate::base::sync::Mutex;
@@ -23,7 +23,7 @@ const SLOT_TRIES_MAX: u64 = 1000;
 
 /// The LSN range of a segment.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) struct Span {
+pub(super) struct SegmentSpan {
     /// Index of the segment within this epoch.
     pub(super) ordinal: u64,
     /// First LSN.
@@ -34,25 +34,25 @@ pub(super) struct Span {
 
 /// The spans of all unreleased segments, in order and without gaps.
 #[derive(Debug)]
-pub(super) struct Layout {
-    spans: Mutex<VecDeque<Span>>,
+pub(super) struct SegmentLayout {
+    spans: Mutex<VecDeque<SegmentSpan>>,
     capacity: u64,
 }
 
-impl Layout {
-    pub(super) fn new(base: Lsn, capacity: u64) -> Layout {
-        let first = Span { ordinal: 0, base, end: base + capacity };
-        Layout { spans: Mutex::new(VecDeque::from([first])), capacity }
+impl SegmentLayout {
+    pub(super) fn new(base: Lsn, capacity: u64) -> SegmentLayout {
+        let first = SegmentSpan { ordinal: 0, base, end: base + capacity };
+        SegmentLayout { spans: Mutex::new(VecDeque::from([first])), capacity }
     }
 
     /// Ends the newest span at `base` and starts a new one there. Returns the end of the new span.
-    pub(super) fn open(&self, base: Lsn) -> Lsn {
+    pub(super) fn start_segment(&self, base: Lsn) -> Lsn {
         let mut spans = self.spans.lock();
         let ordinal = spans.back_mut().map_or(0, |newest| {
             newest.end = base;
             newest.ordinal + 1
         });
-        spans.push_back(Span { ordinal, base, end: base + self.capacity });
+        spans.push_back(SegmentSpan { ordinal, base, end: base + self.capacity });
         base + self.capacity
     }
 
@@ -62,7 +62,7 @@ impl Layout {
     }
 
     /// Returns the span that contains `lsn`.
-    pub(super) fn find(&self, lsn: Lsn) -> Option<Span> {
+    pub(super) fn find(&self, lsn: Lsn) -> Option<SegmentSpan> {
         let spans = self.spans.lock();
         spans.iter().rev().find(|span| (span.base..span.end).contains(&lsn)).copied()
     }
@@ -84,7 +84,7 @@ impl Layout {
 
 /// A segment file, in use or free.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(super) struct SegmentFile {
     pub(super) number: u64,
     pub(super) file: Arc<dyn File>,
     /// File size. All of these bytes have been written, so overwriting them changes no file system
@@ -94,14 +94,14 @@ pub(super) struct Slot {
     pub(super) direct: bool,
 }
 
-impl Slot {
+impl SegmentFile {
     /// Creates a file with the first free slot number from `next` upwards, and advances `next`.
     pub(super) fn create(
         disk: &dyn Disk,
         directory: &Path,
         next: &mut u64,
         direct: bool,
-    ) -> Result<Slot> {
+    ) -> Result<SegmentFile> {
         let mode = OpenMode { direct, ..OpenMode::CREATE_DIRECT };
         let last = *next + SLOT_TRIES_MAX;
         loop {
@@ -110,7 +110,7 @@ impl Slot {
             match disk.open(&path, mode) {
                 Ok(file) => {
                     *next += 1;
-                    return Ok(Slot { number, file, size: 0, direct });
+                    return Ok(SegmentFile { number, file, size: 0, direct });
                 }
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists && number < last => {
                     *next += 1;
@@ -126,13 +126,13 @@ impl Slot {
         directory: &Path,
         number: u64,
         direct: bool,
-    ) -> Result<Slot> {
+    ) -> Result<SegmentFile> {
         let path = name::wal(directory, number);
         let mode = OpenMode { write: true, direct, ..OpenMode::READ };
         let opened = disk.open(&path, mode).and_then(|file| Ok((file.size()?, file)));
         let (size, file) = opened.map_err(|error| Error::io("open", &path, error))?;
         // Power loss can leave a partial last block, which does not count as written.
-        Ok(Slot { number, file, size: size - size % IO_ALIGN as u64, direct })
+        Ok(SegmentFile { number, file, size: size - size % IO_ALIGN as u64, direct })
     }
 
     /// Writes whole blocks at `offset`.
@@ -145,7 +145,7 @@ impl Slot {
 
     /// Extends the file with zeros towards `size`, by at most one `buffer` per call. Returns true
     /// once it has reached `size`.
-    pub(super) fn fill(&mut self, size: u64, buffer: &mut AlignedBuffer) -> Result<bool> {
+    pub(super) fn extend_with_zeros(&mut self, size: u64, buffer: &mut AlignedBuffer) -> Result<bool> {
         if self.size < size {
             let length = (size - self.size).min(buffer.capacity() as u64) as usize;
             buffer.set_length(length);
@@ -161,7 +161,7 @@ impl Slot {
 pub(super) struct Segment {
     pub(super) ordinal: u64,
     pub(super) base: Lsn,
-    pub(super) slot: Slot,
+    pub(super) slot: SegmentFile,
     /// The file has writes that have not been synced.
     pub(super) unsynced: bool,
 }
@@ -170,15 +170,15 @@ impl Segment {
     /// Assigns `slot` to `span` by writing the segment header. On error, returns the file to the
     /// caller.
     pub(super) fn begin(
-        span: Span,
-        mut slot: Slot,
+        span: SegmentSpan,
+        mut slot: SegmentFile,
         epoch: u64,
         capacity: u64,
         buffer: &mut AlignedBuffer,
-    ) -> std::result::Result<Segment, (Slot, Error)> {
-        let Span { ordinal, base, .. } = span;
+    ) -> std::result::Result<Segment, (SegmentFile, Error)> {
+        let SegmentSpan { ordinal, base, .. } = span;
         let header = SegmentHeader { epoch, slot: slot.number, ordinal, base, capacity };
-        buffer.set_length(LOG_HEADER_BYTES);
+        buffer.set_length(WAL_HEADER_BYTES);
         buffer.copy_from_slice(&header.encode());
         match slot.write(0, buffer, false) {
             Ok(()) => Ok(Segment { ordinal, base, slot, unsynced: true }),
@@ -188,6 +188,6 @@ impl Segment {
 
     /// Returns the file offset of `lsn`.
     pub(super) fn offset(&self, lsn: Lsn) -> u64 {
-        LOG_HEADER_BYTES as u64 + (lsn - self.base)
+        WAL_HEADER_BYTES as u64 + (lsn - self.base)
     }
 }

@@ -1,6 +1,6 @@
 //! WAL tests: concurrency on real files, segment reuse, preallocation and edge cases.
 
-use super::log::{LOG_HEADER_BYTES, SegmentHeader};
+use super::log::{WAL_HEADER_BYTES, SegmentHeader};
 use super::*;
 use crate::base::clock::{ManualClock, SystemClock};
 use crate::file::name;
@@ -9,7 +9,7 @@ use crate::io::sim::{Call, SimDisk};
 use crate::io::{OpenMode, write_full};
 use std::collections::BTreeMap;
 
-const START: LogStart = LogStart { epoch: 1, lsn: 0 };
+const START: WalStart = WalStart { epoch: 1, lsn: 0 };
 
 fn options(segment_bytes: u64) -> WalOptions {
     let clock = Arc::new(SystemClock::new());
@@ -26,7 +26,7 @@ fn records(disk: &Arc<dyn Disk>, directory: &Path) -> (BTreeMap<u64, Vec<u8>>, R
 }
 
 #[test]
-fn every_thread_finds_its_records_after_recovery() {
+fn concurrent_appends_are_all_recovered() {
     // Appends under a commit lock, with concurrent syncs and drains, must not lose, reorder or
     // corrupt any record.
     const THREADS: u64 = 8;
@@ -87,7 +87,7 @@ fn every_thread_finds_its_records_after_recovery() {
 }
 
 #[test]
-fn a_record_of_many_segments_comes_back() {
+fn record_spanning_many_segments_is_recovered() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let directory = Path::new("db");
     disk.create_directory(directory).unwrap();
@@ -104,7 +104,7 @@ fn a_record_of_many_segments_comes_back() {
 }
 
 #[test]
-fn released_segments_are_reused_by_syncs_only_and_few_are_kept() {
+fn few_released_segments_are_kept_and_only_after_a_sync() {
     let sim = SimDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(sim);
     let directory = Path::new("db");
@@ -143,14 +143,14 @@ fn released_segments_are_reused_by_syncs_only_and_few_are_kept() {
         .filter(|&slot| disk.open(&name::wal(directory, slot), OpenMode::READ).is_ok())
         .collect();
     assert!(slots.len() > 3);
-    let start = LogStart { epoch: 2, lsn: wal.appended_lsn() };
+    let start = WalStart { epoch: 2, lsn: wal.appended_lsn() };
     drop(wal);
     let _next = Wal::create(&disk, directory, options(256 << 10), start, &slots).unwrap();
     assert_eq!(files(), 2);
 }
 
 #[test]
-fn a_log_of_a_newer_release_is_refused() {
+fn newer_format_version_is_rejected() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let directory = Path::new("db");
     disk.create_directory(directory).unwrap();
@@ -167,7 +167,7 @@ fn a_log_of_a_newer_release_is_refused() {
 }
 
 #[test]
-fn syncs_find_space_that_was_written_before() {
+fn space_is_preallocated_after_the_first_sync() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let directory = Path::new("db");
     disk.create_directory(directory).unwrap();
@@ -175,29 +175,29 @@ fn syncs_find_space_that_was_written_before() {
         let file = disk.open(&name::wal(directory, slot), OpenMode::READ);
         file.and_then(|file| file.size()).unwrap_or(0)
     };
-    let full = LOG_HEADER_BYTES as u64 + (256 << 10);
+    let full = WAL_HEADER_BYTES as u64 + (256 << 10);
     let wal = Wal::create(&disk, directory, options(256 << 10), START, &[]).unwrap();
     wal.append(1, 1, &[&[7; 100_000]]).unwrap();
     wal.drain().unwrap();
     assert!(size(1) < full, "no preallocation before the first sync");
     wal.sync(wal.appended_lsn()).unwrap();
-    assert!(wal.wants_drain());
+    assert!(wal.needs_drain());
     wal.drain().unwrap();
     assert_eq!((size(1), size(2)), (full, 0));
     wal.sync(wal.append(2, 1, &[&[7; 100_000]]).unwrap()).unwrap();
     wal.drain().unwrap();
     assert_eq!((size(1), size(2)), (full, full), "a spare is ready before the segment is full");
-    assert!(!wal.wants_drain());
+    assert!(!wal.needs_drain());
 
     // Closing keeps only the blocks that hold records, and frees the preallocated space.
     wal.close().unwrap();
-    let used = LOG_HEADER_BYTES as u64 + wal.appended_lsn().next_multiple_of(4096);
+    let used = WAL_HEADER_BYTES as u64 + wal.appended_lsn().next_multiple_of(4096);
     assert_eq!((size(1), size(2)), (used, 0));
     assert_eq!(records(&disk, directory).0.len(), 2);
 }
 
 #[test]
-fn a_log_that_nobody_syncs_goes_through_the_page_cache_and_hears_of_its_losses() {
+fn unsynced_wal_uses_buffered_io_and_detects_writeback_errors() {
     for is_synced in [false, true] {
         let sim = SimDisk::new(1);
         let disk: Arc<dyn Disk> = Arc::new(sim.clone());
@@ -222,7 +222,7 @@ fn a_log_that_nobody_syncs_goes_through_the_page_cache_and_hears_of_its_losses()
 }
 
 #[test]
-fn options_that_cannot_work_are_refused() {
+fn invalid_options_are_rejected() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     disk.create_directory(Path::new("db")).unwrap();
     let good = WalOptions::for_write_buffer(16 << 10, Arc::new(ManualClock::default()));
@@ -230,14 +230,14 @@ fn options_that_cannot_work_are_refused() {
         [(64 << 10, 1 << 20), (130 << 10, 1 << 20), (128 << 10, 0), (128 << 10, 40_000)]
     {
         let options = WalOptions { ring_bytes, segment_bytes, ..good.clone() };
-        let made = Wal::create(&disk, Path::new("db"), options, START, &[]);
-        assert!(matches!(made, Err(Error::InvalidOption { .. })));
+        let created = Wal::create(&disk, Path::new("db"), options, START, &[]);
+        assert!(matches!(created, Err(Error::InvalidOption { .. })));
     }
     Wal::create(&disk, Path::new("db"), good, START, &[]).unwrap();
 }
 
 #[test]
-fn a_log_that_was_given_up_touches_no_file_again() {
+fn abandoned_wal_does_no_more_io() {
     // A sync that is still pending at close must not write to files that the next open owns.
     let disk = SimDisk::new(1);
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());

@@ -2,7 +2,7 @@
 //! preallocates, recycles and deletes those files.
 
 use super::log::{FRAME_BYTES, Lsn};
-use super::segment::{Segment, Slot, Span};
+use super::segment::{Segment, SegmentFile, SegmentSpan};
 use super::{Wal, WalOptions};
 use crate::base::error::{Error, Result};
 use crate::base::limits::IO_ALIGN;
@@ -10,7 +10,7 @@ use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::file::name::{self, FileKind};
-use crate::format::log::LOG_HEADER_BYTES;
+use crate::format::log::WAL_HEADER_BYTES;
 use crate::io::{AlignedBuffer, Disk};
 use std::collections::VecDeque;
 use std::io;
@@ -19,9 +19,9 @@ use std::sync::Arc;
 
 /// Maximum size of one write, which bounds how long a sync waits behind a drain. In an overwrite
 /// benchmark, the worst put latency was 21 to 32 ms with 1 MiB and 26 to 88 ms with 256 KiB.
-const PIECE_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 /// Bytes of zeros to keep preallocated ahead of the write position.
-const AHEAD_BYTES: u64 = 4 << 20;
+const PREALLOCATE_BYTES: u64 = 4 << 20;
 /// Bytes of zeros written per acquisition of the writer lock. Takes about 0.5 ms.
 const FILL_BYTES: u64 = 1 << 20;
 
@@ -31,7 +31,7 @@ pub(super) struct Writer {
     /// Segments that have a file, in LSN order. The last one is being written.
     segments: VecDeque<Segment>,
     /// Free segment files, ready for reuse.
-    spares: Vec<Slot>,
+    spares: Vec<SegmentFile>,
     next_slot: u64,
     /// A file was created since the last directory sync.
     directory_dirty: bool,
@@ -56,8 +56,8 @@ impl Writer {
         let (kept, surplus) = reusable.split_at(reusable.len().min(options.spare_slots));
         let spares = kept
             .iter()
-            .map(|&slot| Slot::reuse(disk, directory, slot, false))
-            .collect::<Result<Vec<Slot>>>()?;
+            .map(|&slot| SegmentFile::reuse(disk, directory, slot, false))
+            .collect::<Result<Vec<SegmentFile>>>()?;
         unlink(disk, surplus.iter().map(|&slot| name::wal(directory, slot)));
         Ok(Writer {
             segments: VecDeque::new(),
@@ -66,7 +66,7 @@ impl Writer {
             directory_dirty: false,
             release_before: 0,
             // A write is never larger than the ring buffer.
-            buffer: AlignedBuffer::with_capacity(PIECE_BYTES.min(options.ring_bytes) as usize),
+            buffer: AlignedBuffer::with_capacity(CHUNK_BYTES.min(options.ring_bytes) as usize),
         })
     }
 
@@ -79,7 +79,7 @@ impl Writer {
 /// next open finds it and reuses or removes it.
 fn unlink(disk: &dyn Disk, paths: impl Iterator<Item = PathBuf>) {
     for path in paths {
-        let _stays_behind = disk.remove(&path);
+        let _best_effort = disk.remove(&path);
     }
 }
 
@@ -94,15 +94,15 @@ impl Wal {
     pub fn drain(&self) -> Result<()> {
         let target = block_floor(self.appended_lsn());
         while self.drained.0.load(Ordering::Acquire) < target {
-            self.drain_piece(target)?;
+            self.drain_chunk(target)?;
         }
-        self.check()?;
+        self.check_usable()?;
         self.reclaim(0);
-        if self.sync_seen.load(Ordering::Relaxed) {
-            self.chores.store(false, Ordering::Relaxed);
+        if self.sync_requested.load(Ordering::Relaxed) {
+            self.needs_preallocation.store(false, Ordering::Relaxed);
             // Preallocation is only an optimization. The write that needs the space will report a
             // full disk.
-            self.prepare()
+            self.preallocate()
                 .or_else(|error| if error.is_retry_safe() { Ok(()) } else { Err(error) })?;
         }
         Ok(())
@@ -115,14 +115,14 @@ impl Wal {
     }
 
     /// Drains one chunk, unless `drained` has already reached `target`.
-    pub(super) fn drain_piece(&self, target: Lsn) -> Result<()> {
+    pub(super) fn drain_chunk(&self, target: Lsn) -> Result<()> {
         let mut writer = self.writer.lock();
-        self.check()?;
+        self.check_usable()?;
         let drained = self.drained.0.load(Ordering::Relaxed);
         if drained < target {
             let available = block_floor(self.appended_lsn());
-            let result = self.write_out(&mut writer, available.min(drained + PIECE_BYTES), false);
-            result.map_err(|error| self.judge(error))?;
+            let result = self.write_out(&mut writer, available.min(drained + CHUNK_BYTES), false);
+            result.map_err(|error| self.handle_write_error(error))?;
         }
         // Unlock fairly, so that a long drain does not starve syncs or the appender.
         MutexGuard::unlock_fair(writer);
@@ -133,15 +133,15 @@ impl Wal {
     /// it survives a process crash without the ring buffer file.
     pub(super) fn write_through(&self, upto: Lsn) -> Result<()> {
         let mut writer = self.writer.lock();
-        self.check()?;
-        self.write_out(&mut writer, upto, false).map_err(|error| self.judge(error))
+        self.check_usable()?;
+        self.write_out(&mut writer, upto, false).map_err(|error| self.handle_write_error(error))
     }
 
     /// Makes everything appended so far durable. Called only by the leader of a sync group.
     pub(super) fn make_durable(&self) -> Result<()> {
         let mut writer = self.writer.lock();
         let writer = &mut *writer;
-        self.check()?;
+        self.check_usable()?;
         let target = self.appended_lsn();
         if self.durable.load(Ordering::Relaxed) >= target {
             return Ok(());
@@ -150,7 +150,7 @@ impl Wal {
             self.durable.store(target, Ordering::Release);
             return Ok(());
         }
-        self.write_out(writer, target, true).map_err(|error| self.judge(error))?;
+        self.write_out(writer, target, true).map_err(|error| self.handle_write_error(error))?;
         for segment in writer.segments.iter_mut().filter(|segment| segment.unsynced) {
             let file = &segment.slot.file;
             if planted(Bug::WalSyncSkipped) {
@@ -170,17 +170,17 @@ impl Wal {
         }
         self.durable.store(target, Ordering::Release);
         // SAFETY: we hold the writer lock.
-        unsafe { self.ring.promise(target) };
+        unsafe { self.ring.store_durable_lsn(target) };
         self.syncs.fetch_add(1, Ordering::Relaxed);
         if writer.segments.back().is_some_and(|segment| !segment.slot.direct)
             && let Some(Segment { ordinal, base, slot, unsynced }) = writer.segments.pop_back()
         {
             // The segment has no dirty pages now, so it can switch to direct I/O.
-            let slot = self.fit(slot, true);
+            let slot = self.reopen_with_mode(slot, true);
             writer.segments.push_back(Segment { ordinal, base, slot, unsynced });
         }
-        if self.wants_space_ahead(writer) {
-            self.chores.store(true, Ordering::Relaxed);
+        if self.should_preallocate(writer) {
+            self.needs_preallocation.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -197,24 +197,24 @@ impl Wal {
             if from >= upto {
                 return Ok(());
             }
-            self.check_pages(writer)?;
+            self.check_writeback_errors(writer)?;
             let span = self.layout.find(from).expect("undrained segments are never released");
-            self.give_file(writer, span)?;
-            let end = upto.min(span.end).min(from + PIECE_BYTES);
+            self.assign_file(writer, span)?;
+            let end = upto.min(span.end).min(from + CHUNK_BYTES);
             let length = (end - from) as usize;
             writer.buffer.set_length(length.next_multiple_of(IO_ALIGN));
             // SAFETY: `upto <= appended`, and `drained` advances only under the writer lock, which
             // we hold.
             unsafe { self.ring.copy_out(from, &mut writer.buffer[..length]) };
             writer.buffer[length..].fill(0);
-            let at_once = durable && end == upto && !writer.has_unsynced();
+            let sync_write = durable && end == upto && !writer.has_unsynced();
             let segment = writer.segments.back_mut().expect("the span was just assigned a file");
             let offset = segment.offset(from);
-            segment.unsynced |= !at_once;
+            segment.unsynced |= !sync_write;
             if planted(Bug::DrainedBeforeWritten) {
                 self.drained.0.store(block_floor(end), Ordering::Release);
             }
-            let durably = at_once && !planted(Bug::WalWriteNotDurable);
+            let durably = sync_write && !planted(Bug::WalWriteNotDurable);
             segment.slot.write(offset, &writer.buffer, durably)?;
             self.drained.0.store(block_floor(end), Ordering::Release);
             if end == upto {
@@ -225,7 +225,7 @@ impl Wal {
 
     /// Checks unsynced buffered segments for writeback errors. Must run before the next write,
     /// which could otherwise receive the error instead.
-    fn check_pages(&self, writer: &Writer) -> Result<()> {
+    fn check_writeback_errors(&self, writer: &Writer) -> Result<()> {
         let written = writer.segments.iter().filter(|segment| segment.unsynced);
         for file in written.map(|segment| &segment.slot.file).filter(|file| !file.direct()) {
             file.check_writeback().map_err(|error| self.poison_sync(file.path(), error))?;
@@ -234,16 +234,16 @@ impl Wal {
     }
 
     /// Ensures that `span` has a file, reusing a spare or creating a new one.
-    fn give_file(&self, writer: &mut Writer, span: Span) -> Result<()> {
+    fn assign_file(&self, writer: &mut Writer, span: SegmentSpan) -> Result<()> {
         if writer.segments.back().is_some_and(|segment| segment.ordinal == span.ordinal) {
             return Ok(());
         }
-        let direct = self.sync_seen.load(Ordering::Relaxed);
+        let direct = self.sync_requested.load(Ordering::Relaxed);
         let slot = match writer.spares.pop() {
-            Some(slot) => self.fit(slot, direct),
+            Some(slot) => self.reopen_with_mode(slot, direct),
             None => {
                 writer.directory_dirty = true;
-                Slot::create(&*self.disk, &self.directory, &mut writer.next_slot, direct)?
+                SegmentFile::create(&*self.disk, &self.directory, &mut writer.next_slot, direct)?
             }
         };
         let (epoch, capacity) = (self.start.epoch, self.options.segment_bytes);
@@ -261,11 +261,11 @@ impl Wal {
 
     /// Reopens the file for direct or buffered I/O. If that fails, keeps the current mode, since
     /// both are correct.
-    fn fit(&self, slot: Slot, direct: bool) -> Slot {
+    fn reopen_with_mode(&self, slot: SegmentFile, direct: bool) -> SegmentFile {
         if slot.direct == direct {
             return slot;
         }
-        Slot::reuse(&*self.disk, &self.directory, slot.number, direct).unwrap_or(slot)
+        SegmentFile::reuse(&*self.disk, &self.directory, slot.number, direct).unwrap_or(slot)
     }
 
     /// Frees the drained segments below the largest `before` passed so far.
@@ -281,7 +281,7 @@ impl Wal {
             writer.release_before = writer.release_before.max(before);
             let drained = self.drained.0.load(Ordering::Relaxed);
             let first = self.layout.release(writer.release_before.min(drained));
-            let is_synced = self.sync_seen.load(Ordering::Relaxed);
+            let is_synced = self.sync_requested.load(Ordering::Relaxed);
             let freed = if is_synced { &mut writer.spares } else { &mut surplus };
             while writer.segments.front().is_some_and(|segment| segment.ordinal < first) {
                 freed.extend(writer.segments.pop_front().map(|segment| segment.slot));
@@ -295,7 +295,7 @@ impl Wal {
 
     /// Frees preallocated space at close: deletes the spares, and truncates each segment after its
     /// last used block. Errors are ignored, since they only waste space.
-    pub(super) fn give_back_space(&self) {
+    pub(super) fn free_preallocated_space(&self) {
         let mut writer = self.writer.lock();
         let mut end = self.appended_lsn();
         for segment in writer.segments.iter_mut().rev() {
@@ -312,38 +312,38 @@ impl Wal {
 
     /// Returns the file size at which the newest segment has `ahead` bytes preallocated, capped at
     /// the segment's capacity.
-    fn size_ahead(&self, segment: &Segment, ahead: u64) -> u64 {
+    fn preallocated_size(&self, segment: &Segment, ahead: u64) -> u64 {
         let used = self.drained.0.load(Ordering::Relaxed).saturating_sub(segment.base);
-        LOG_HEADER_BYTES as u64 + self.options.segment_bytes.min(used + ahead)
+        WAL_HEADER_BYTES as u64 + self.options.segment_bytes.min(used + ahead)
     }
 
-    fn wants_spare(&self, writer: &Writer) -> bool {
+    fn needs_spare(&self, writer: &Writer) -> bool {
         let half = self.options.segment_bytes / 2;
         let drained = self.drained.0.load(Ordering::Relaxed);
         writer.spares.is_empty()
             && writer.segments.back().is_some_and(|segment| drained - segment.base > half)
     }
 
-    fn wants_space_ahead(&self, writer: &Writer) -> bool {
+    fn should_preallocate(&self, writer: &Writer) -> bool {
         // Preallocate again once half of the preallocated space is used.
-        let low = |segment: &Segment| segment.slot.size < self.size_ahead(segment, AHEAD_BYTES / 2);
-        writer.segments.back().is_some_and(low) || self.wants_spare(writer)
+        let low = |segment: &Segment| segment.slot.size < self.preallocated_size(segment, PREALLOCATE_BYTES / 2);
+        writer.segments.back().is_some_and(low) || self.needs_spare(writer)
     }
 
     /// Writes zeros ahead of the write position in the newest segment, and prepares a spare once
     /// that segment is half full.
-    fn prepare(&self) -> Result<()> {
+    fn preallocate(&self) -> Result<()> {
         let mut zeros = AlignedBuffer::with_capacity(FILL_BYTES as usize);
-        let steps_max = AHEAD_BYTES / FILL_BYTES;
+        let steps_max = PREALLOCATE_BYTES / FILL_BYTES;
         for _ in 0..steps_max {
             let mut writer = self.writer.lock();
-            self.check()?;
+            self.check_usable()?;
             let Some(segment) = writer.segments.back_mut() else { break };
             // The zeros cannot overwrite WAL data: they extend the file, and we hold the writer
             // lock.
-            let size = self.size_ahead(segment, AHEAD_BYTES);
+            let size = self.preallocated_size(segment, PREALLOCATE_BYTES);
             segment.unsynced |= segment.slot.size < size;
-            let done = segment.slot.fill(size, &mut zeros).map_err(|error| self.judge(error))?;
+            let done = segment.slot.extend_with_zeros(size, &mut zeros).map_err(|error| self.handle_write_error(error))?;
             MutexGuard::unlock_fair(writer);
             if done {
                 break;
@@ -351,12 +351,12 @@ impl Wal {
         }
         let slot = {
             let mut writer = self.writer.lock();
-            if !self.wants_spare(&writer) {
+            if !self.needs_spare(&writer) {
                 return Ok(());
             }
             writer.directory_dirty = true;
-            let slot = Slot::create(&*self.disk, &self.directory, &mut writer.next_slot, true);
-            slot.map_err(|error| self.judge(error))?
+            let slot = SegmentFile::create(&*self.disk, &self.directory, &mut writer.next_slot, true);
+            slot.map_err(|error| self.handle_write_error(error))?
         };
         let slot = self.fill_spare(slot, &mut zeros)?;
         self.writer.lock().spares.push(slot);
@@ -365,10 +365,10 @@ impl Wal {
 
     /// Zero-fills the start of a new spare and syncs it. No other thread can see the file yet. A
     /// full disk leaves a shorter spare, which is still usable.
-    fn fill_spare(&self, mut slot: Slot, zeros: &mut AlignedBuffer) -> Result<Slot> {
-        let size = LOG_HEADER_BYTES as u64 + self.options.segment_bytes.min(AHEAD_BYTES);
+    fn fill_spare(&self, mut slot: SegmentFile, zeros: &mut AlignedBuffer) -> Result<SegmentFile> {
+        let size = WAL_HEADER_BYTES as u64 + self.options.segment_bytes.min(PREALLOCATE_BYTES);
         loop {
-            match slot.fill(size, zeros) {
+            match slot.extend_with_zeros(size, zeros) {
                 Ok(false) => {}
                 Ok(true) => break,
                 Err(error) if error.is_retry_safe() => break,
@@ -388,7 +388,7 @@ impl Wal {
     }
 }
 
-const _: () = assert!(PIECE_BYTES.is_multiple_of(FRAME_BYTES as u64));
+const _: () = assert!(CHUNK_BYTES.is_multiple_of(FRAME_BYTES as u64));
 
 fn block_floor(lsn: Lsn) -> Lsn {
     lsn - lsn % IO_ALIGN as u64

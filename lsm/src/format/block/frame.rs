@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flipped_bit_or_a_strange_place_never_passes() {
+    fn bit_flip_truncation_or_wrong_location_is_rejected() {
         let payload = b"some payload of a block";
         let mut stored = payload.to_vec();
         stored.extend_from_slice(&trailer(7, 4096, payload, Compression::Lz4));
@@ -81,9 +81,9 @@ mod tests {
         assert!(open(8, 4096, &stored).is_err());
         assert!(open(7, 0, &stored).is_err());
         for bit in 0..stored.len() * 8 {
-            let mut damaged = stored.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(open(7, 4096, &damaged).is_err(), "bit {bit}");
+            let mut corrupt = stored.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(open(7, 4096, &corrupt).is_err(), "bit {bit}");
         }
         for cut in 0..stored.len() {
             assert!(open(7, 4096, &stored[..cut]).is_err());

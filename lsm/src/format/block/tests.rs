@@ -54,7 +54,7 @@ fn model_find<'a>(entries: &'a Entries, key: &[u8], sequence: u64) -> Option<(Ta
 }
 
 #[test]
-fn every_read_of_a_block_agrees_with_a_plain_list() {
+fn block_reads_match_a_sorted_list() {
     // Point reads, seeks and iteration in both directions must match a sorted list.
     for seed in 0..300 {
         let mut random = Random::new(seed);
@@ -63,18 +63,18 @@ fn every_read_of_a_block_agrees_with_a_plain_list() {
         let block = Block::parse(build(&entries)).expect("a built block parses");
         assert_eq!(block.count(), entries.len(), "seed {seed}");
 
-        let mut walk = Walk::default();
-        walk.set(&block, 0);
+        let mut position = BlockPosition::default();
+        position.set(&block, 0);
         for (index, (key, tag, value)) in entries.iter().enumerate() {
-            assert_eq!(walk.index() as usize, index);
-            assert_eq!((walk.key(&block), walk.tag()), (&key[..], *tag), "seed {seed}");
-            assert_eq!(walk.value(&block), &value[..]);
-            assert_eq!(walk.next(&block), index + 1 < entries.len());
+            assert_eq!(position.index() as usize, index);
+            assert_eq!((position.key(&block), position.tag()), (&key[..], *tag), "seed {seed}");
+            assert_eq!(position.value(&block), &value[..]);
+            assert_eq!(position.next(&block), index + 1 < entries.len());
         }
         for (index, (key, tag, value)) in entries.iter().enumerate().rev() {
-            assert_eq!((walk.key(&block), walk.tag()), (&key[..], *tag), "seed {seed}");
-            assert_eq!(walk.value(&block), &value[..]);
-            assert_eq!(walk.prev(&block), index > 0);
+            assert_eq!((position.key(&block), position.tag()), (&key[..], *tag), "seed {seed}");
+            assert_eq!(position.value(&block), &value[..]);
+            assert_eq!(position.prev(&block), index > 0);
         }
 
         for _ in 0..200 {
@@ -107,9 +107,9 @@ fn every_read_of_a_block_agrees_with_a_plain_list() {
 }
 
 #[test]
-fn a_wrong_block_under_a_right_checksum_is_refused_or_read_in_bounds() {
+fn malformed_block_is_rejected_or_read_in_bounds() {
     // Checks invariant 2. Debug builds assert that every unchecked read is in bounds.
-    let mut refused = 0;
+    let mut rejected = 0;
     for seed in 0..40 {
         let mut random = Random::new(seed);
         let count = 1 + random.below(60) as usize;
@@ -127,16 +127,16 @@ fn a_wrong_block_under_a_right_checksum_is_refused_or_read_in_bounds() {
                 bytes.truncate(random.below(bytes.len() as u64 + 1) as usize);
             }
             let Ok(block) = Block::parse(bytes) else {
-                refused += 1;
+                rejected += 1;
                 continue;
             };
-            let mut walk = Walk::default();
-            walk.set(&block, 0);
-            while walk.next(&block) {
-                std::hint::black_box((walk.key(&block).len(), walk.value(&block).len()));
+            let mut position = BlockPosition::default();
+            position.set(&block, 0);
+            while position.next(&block) {
+                std::hint::black_box((position.key(&block).len(), position.value(&block).len()));
             }
-            while walk.prev(&block) {
-                std::hint::black_box((walk.key(&block).len(), walk.value(&block).len()));
+            while position.prev(&block) {
+                std::hint::black_box((position.key(&block).len(), position.value(&block).len()));
             }
             for (key, tag, _) in &entries {
                 std::hint::black_box(block.find(key, key_hash(key), tag.sequence()));
@@ -144,11 +144,11 @@ fn a_wrong_block_under_a_right_checksum_is_refused_or_read_in_bounds() {
             }
         }
     }
-    assert!(refused > 1000, "only {refused} corrupt blocks were rejected");
+    assert!(rejected > 1000, "only {rejected} corrupt blocks were rejected");
 }
 
 #[test]
-fn a_truncated_block_is_refused_at_every_length() {
+fn block_truncated_at_any_length_is_rejected() {
     let entries = random_entries(&mut Random::new(5), 30, 2);
     let good = build(&entries);
     for cut in 0..good.len() {
@@ -157,7 +157,7 @@ fn a_truncated_block_is_refused_at_every_length() {
 }
 
 #[test]
-fn long_keys_and_huge_values_keep_their_bytes() {
+fn long_keys_and_huge_values_round_trip() {
     let key = |byte: u8| {
         let mut key = vec![b'k'; KEY_BYTES_MAX];
         key[KEY_BYTES_MAX - 1] = byte;
@@ -172,11 +172,11 @@ fn long_keys_and_huge_values_keep_their_bytes() {
     for (key, tag, value) in &entries {
         assert_eq!(block.find(key, key_hash(key), 9), Some((*tag, &value[..])));
     }
-    let mut walk = Walk::default();
-    walk.set(&block, 20);
+    let mut position = BlockPosition::default();
+    position.set(&block, 20);
     for (key, _, value) in entries.iter().rev() {
-        assert_eq!((walk.key(&block), walk.value(&block)), (&key[..], &value[..]));
-        walk.prev(&block);
+        assert_eq!((position.key(&block), position.value(&block)), (&key[..], &value[..]));
+        position.prev(&block);
     }
 }
 
@@ -191,16 +191,16 @@ fn equal_tags_cost_no_bytes() {
 }
 
 #[test]
-fn entries_out_of_order_are_refused() {
+fn out_of_order_entries_are_rejected() {
     // Checks invariant 2: searches must terminate even if entries were reordered before the
     // checksum was computed.
-    let (mut refused, mut taken) = (0, 0);
+    let (mut rejected, mut accepted) = (0, 0);
     for seed in 0..4000 {
         let mut random = Random::new(seed);
         let count = 2 + random.below(40) as usize;
         let mut entries = random_entries(&mut random, count, 3);
-        let place = |random: &mut Random| random.below(entries.len() as u64) as usize;
-        let (left, right) = (place(&mut random), place(&mut random));
+        let random_index = |random: &mut Random| random.below(entries.len() as u64) as usize;
+        let (left, right) = (random_index(&mut random), random_index(&mut random));
         match random.below(4) {
             0 => entries.swap(left, right),
             1 => entries[left].0 = entries[right].0.clone(),
@@ -217,7 +217,7 @@ fn entries_out_of_order_are_refused() {
         let ascends = entries.windows(2).all(is_after);
         let parsed = Block::parse(build(&entries));
         assert_eq!(parsed.is_ok(), ascends, "seed {seed}: {parsed:?}");
-        *(if ascends { &mut taken } else { &mut refused }) += 1;
+        *(if ascends { &mut accepted } else { &mut rejected }) += 1;
     }
-    assert!(refused > 1000 && taken > 500, "{refused} rejected, {taken} accepted");
+    assert!(rejected > 1000 && accepted > 500, "{rejected} rejected, {accepted} accepted");
 }

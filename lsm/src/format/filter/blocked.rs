@@ -175,13 +175,13 @@ unsafe fn probe_avx2(line: *const u8, mut mixed: u32, probes: u8) -> bool {
         let upper_half = _mm256_srai_epi32(hashes, 31);
         let words = _mm256_blendv_epi8(from_low, from_high, upper_half);
         let bit = _mm256_srli_epi32(_mm256_slli_epi32(hashes, 4), 27);
-        let mut wanted = _mm256_sllv_epi32(_mm256_set1_epi32(1), bit);
+        let mut mask = _mm256_sllv_epi32(_mm256_set1_epi32(1), bit);
         if left < 8 {
             let lanes = _mm256_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7);
-            wanted = _mm256_and_si256(wanted, _mm256_cmpgt_epi32(_mm256_set1_epi32(left), lanes));
+            mask = _mm256_and_si256(mask, _mm256_cmpgt_epi32(_mm256_set1_epi32(left), lanes));
         }
         // `testc` returns 1 if every bit of `mask` is set in `words`.
-        if _mm256_testc_si256(words, wanted) == 0 {
+        if _mm256_testc_si256(words, mask) == 0 {
             return false;
         }
         left -= 8;

@@ -7,14 +7,14 @@
 use crate::io::AlignedBuffer;
 
 /// Size of each chunk.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 const HASH_BYTES: usize = size_of::<u64>();
 
 /// A list of hashes, in insertion order.
 #[derive(Debug, Default)]
 pub struct Hashes {
     /// All chunks except the last are full.
-    pieces: Vec<AlignedBuffer>,
+    chunks: Vec<AlignedBuffer>,
     count: usize,
 }
 
@@ -22,11 +22,11 @@ impl Hashes {
     /// Appends a hash.
     #[inline]
     pub fn push(&mut self, hash: u64) {
-        if self.count.is_multiple_of(PIECE_BYTES / HASH_BYTES) {
-            self.pieces.push(AlignedBuffer::with_capacity(PIECE_BYTES));
+        if self.count.is_multiple_of(CHUNK_BYTES / HASH_BYTES) {
+            self.chunks.push(AlignedBuffer::with_capacity(CHUNK_BYTES));
         }
-        if let Some(piece) = self.pieces.last_mut() {
-            piece.extend(&hash.to_ne_bytes());
+        if let Some(chunk) = self.chunks.last_mut() {
+            chunk.extend(&hash.to_ne_bytes());
             self.count += 1;
         }
     }
@@ -43,7 +43,7 @@ impl Hashes {
 
     /// Iterates over the hashes in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = u64> + Clone {
-        let hashes = self.pieces.iter().flat_map(|piece| piece.as_chunks::<HASH_BYTES>().0);
+        let hashes = self.chunks.iter().flat_map(|chunk| chunk.as_chunks::<HASH_BYTES>().0);
         hashes.map(|bytes| u64::from_ne_bytes(*bytes))
     }
 }
@@ -61,9 +61,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_come_back_in_order_however_many_pieces_they_fill() {
-        let piece = (PIECE_BYTES / HASH_BYTES) as u64;
-        for count in [0, 1, piece - 1, piece, piece + 1, 3 * piece] {
+    fn iteration_preserves_order_across_chunks() {
+        let chunk = (CHUNK_BYTES / HASH_BYTES) as u64;
+        for count in [0, 1, chunk - 1, chunk, chunk + 1, 3 * chunk] {
             let hashes: Hashes = (0..count).collect();
             assert!(hashes.iter().eq(0..count));
             assert_eq!((hashes.len() as u64, hashes.is_empty()), (count, count == 0));

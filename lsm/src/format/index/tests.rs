@@ -39,13 +39,13 @@ fn random_separators(random: &mut Random) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_search_agrees_with_a_plain_list() {
-    let mut with_line = 0;
+fn search_matches_a_sorted_list() {
+    let mut with_model = 0;
     for seed in 0..300 {
         let mut random = Random::new(seed);
         let keys = random_separators(&mut random);
         let index = parse(&flat(&keys), keys.len() as u64 * 100).expect("a built index parses");
-        with_line += usize::from(index.line.is_some());
+        with_model += usize::from(index.model.is_some());
         for _ in 0..300 {
             let mut key = keys[random.below(keys.len() as u64) as usize].clone();
             match random.below(5) {
@@ -63,11 +63,11 @@ fn a_search_agrees_with_a_plain_list() {
             assert_eq!(index.search(&key), expected, "seed {seed} key {key:?}");
         }
     }
-    assert!(with_line > 50, "the linear model was used only {with_line} times");
+    assert!(with_model > 50, "the linear model was used only {with_model} times");
 }
 
 #[test]
-fn a_separator_parts_two_neighbours_and_is_never_longer() {
+fn separator_is_between_its_keys_and_never_longer() {
     let mut random = Random::new(3);
     let mut out = Vec::new();
     for _ in 0..20_000 {
@@ -88,8 +88,8 @@ fn a_separator_parts_two_neighbours_and_is_never_longer() {
 }
 
 #[test]
-fn a_wrong_index_is_refused_or_searched_in_bounds() {
-    let mut refused = 0;
+fn malformed_index_is_rejected_or_searched_in_bounds() {
+    let mut rejected = 0;
     for seed in 0..60 {
         let mut random = Random::new(seed);
         let keys = random_separators(&mut random);
@@ -106,7 +106,7 @@ fn a_wrong_index_is_refused_or_searched_in_bounds() {
                 bytes.truncate(random.below(bytes.len() as u64) as usize);
             }
             match parse(&bytes, keys.len() as u64 * 100) {
-                Err(_) => refused += 1,
+                Err(_) => rejected += 1,
                 Ok(index) => {
                     for key in &keys {
                         if let Some(i) = index.search(key) {
@@ -117,7 +117,7 @@ fn a_wrong_index_is_refused_or_searched_in_bounds() {
             }
         }
     }
-    assert!(refused > 1000, "only {refused} corrupt indexes were rejected");
+    assert!(rejected > 1000, "only {rejected} corrupt indexes were rejected");
 }
 
 #[test]

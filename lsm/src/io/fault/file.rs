@@ -3,7 +3,7 @@
 use super::rule::{Call, Fault, Target, flip};
 use super::{Shared, State};
 use crate::base::limits::IO_ALIGN;
-use crate::io::{Advice, AlignedBuffer, File, unit};
+use crate::io::{Advice, AlignedBuffer, File, transfer_unit};
 use std::fmt;
 use std::io;
 use std::os::fd::RawFd;
@@ -27,16 +27,16 @@ impl FaultFile {
     }
 
     /// Describes a transfer of `length` bytes for matching against the fault rules.
-    pub(super) fn transfer(&self, call: Call, length: usize) -> Target<'_> {
-        let unit = unit(&*self.inner, call.operation());
-        Target { length, unit, ..Target::named(call, self.inner.path()) }
+    pub(super) fn transfer_target(&self, call: Call, length: usize) -> Target<'_> {
+        let unit = transfer_unit(&*self.inner, call.operation());
+        Target { length, unit, ..Target::new(call, self.inner.path()) }
     }
 
     /// Returns the error for a failed write. For EIO, first writes a random number of leading
     /// sectors.
     pub(super) fn fail_write(&self, code: i32, offset: u64, bytes: &[u8]) -> io::Error {
         let unit = if self.inner.direct() { IO_ALIGN } else { SECTOR_BYTES };
-        let length = self.shared.below(bytes.len() as u64 + 1) as usize / unit * unit;
+        let length = self.shared.random_below(bytes.len() as u64 + 1) as usize / unit * unit;
         if code == libc::EIO && length > 0 {
             // The injected error is returned regardless of the result of this partial write.
             let _injected_error_wins = self.inner.write_at(offset, &bytes[..length], false);
@@ -47,7 +47,7 @@ impl FaultFile {
     /// Records a sync or durable write and its injected `fault`, for `syncs_after_failure`. A
     /// durable write that fails with ENOSPC is not a failed sync, because it leaves no dirty data
     /// that a later sync could miss.
-    fn note_sync(&self, call: Call, fault: Option<Fault>) {
+    fn record_sync(&self, call: Call, fault: Option<Fault>) {
         if self.sync_failed.load(Ordering::Relaxed) {
             let State { syncs_after_failure, .. } = &mut *self.shared.state.lock();
             *syncs_after_failure += 1;
@@ -68,17 +68,17 @@ impl File for FaultFile {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let target = self.transfer(Call::Read, buffer.len());
-        match self.shared.judge(target) {
+        let target = self.transfer_target(Call::Read, buffer.len());
+        match self.shared.next_fault(target) {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
             Some(Fault::Short) => {
-                let length = target.shortened().unwrap_or(buffer.len());
+                let length = target.short_length().unwrap_or(buffer.len());
                 self.inner.read_at(offset, &mut buffer[..length])
             }
             Some(Fault::Flip) => {
                 let count = self.inner.read_at(offset, buffer)?;
                 if count > 0 {
-                    flip(buffer, self.shared.below(count as u64 * 8));
+                    flip(buffer, self.shared.random_below(count as u64 * 8));
                 }
                 Ok(count)
             }
@@ -88,22 +88,22 @@ impl File for FaultFile {
 
     fn write_at(&self, offset: u64, bytes: &[u8], durable: bool) -> io::Result<usize> {
         let call = if durable { Call::WriteDurable } else { Call::Write };
-        let target = self.transfer(call, bytes.len());
-        let fault = self.shared.judge(target);
+        let target = self.transfer_target(call, bytes.len());
+        let fault = self.shared.next_fault(target);
         if durable {
-            self.note_sync(call, fault);
+            self.record_sync(call, fault);
         }
         match fault {
             Some(Fault::Error(code)) => Err(self.fail_write(code, offset, bytes)),
             Some(Fault::Short) => {
-                let length = target.shortened().unwrap_or(bytes.len());
+                let length = target.short_length().unwrap_or(bytes.len());
                 self.inner.write_at(offset, &bytes[..length], durable)
             }
             Some(Fault::Flip) => {
                 // The copy is aligned because the file may use direct I/O.
-                let mut damaged = AlignedBuffer::copy_of(bytes);
-                flip(&mut damaged, self.shared.below(bytes.len() as u64 * 8));
-                self.inner.write_at(offset, &damaged, durable)
+                let mut corrupted = AlignedBuffer::copy_of(bytes);
+                flip(&mut corrupted, self.shared.random_below(bytes.len() as u64 * 8));
+                self.inner.write_at(offset, &corrupted, durable)
             }
             Some(Fault::SyncIgnored) => self.inner.write_at(offset, bytes, false),
             _ => self.inner.write_at(offset, bytes, durable),
@@ -111,8 +111,8 @@ impl File for FaultFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let fault = self.shared.judge(Target::named(Call::Sync, self.path()));
-        self.note_sync(Call::Sync, fault);
+        let fault = self.shared.next_fault(Target::new(Call::Sync, self.path()));
+        self.record_sync(Call::Sync, fault);
         match fault {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
             Some(Fault::SyncIgnored) => Ok(()),
@@ -121,21 +121,21 @@ impl File for FaultFile {
     }
 
     fn check_writeback(&self) -> io::Result<()> {
-        match self.shared.judge(Target::named(Call::CheckWriteback, self.path())) {
+        match self.shared.next_fault(Target::new(Call::CheckWriteback, self.path())) {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
             _ => self.inner.check_writeback(),
         }
     }
 
     fn size(&self) -> io::Result<u64> {
-        match self.shared.judge(Target::named(Call::Size, self.path())) {
+        match self.shared.next_fault(Target::new(Call::Size, self.path())) {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
             _ => self.inner.size(),
         }
     }
 
     fn set_size(&self, size: u64) -> io::Result<()> {
-        match self.shared.judge(Target::named(Call::SetSize, self.path())) {
+        match self.shared.next_fault(Target::new(Call::SetSize, self.path())) {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
             _ => self.inner.set_size(size),
         }

@@ -38,8 +38,8 @@ mod rule;
 #[cfg(test)]
 mod tests;
 
-pub use rule::{Call, Fault, FaultKind, Fired};
-pub(in crate::io) use rule::{Faults, Target, flip};
+pub use rule::{Call, Fault, FaultKind, FiredFaults};
+pub(in crate::io) use rule::{FaultRules, Target, flip};
 
 use super::{Disk, File, Lock, OpenMode, Queue, SharedMap};
 use crate::base::clock::{Clock, SystemClock};
@@ -66,7 +66,7 @@ struct Shared {
 }
 
 struct State {
-    faults: Faults,
+    faults: FaultRules,
     io_count: u64,
     random: Random,
     syncs_after_failure: u64,
@@ -74,11 +74,11 @@ struct State {
 
 impl Shared {
     /// Counts a call and returns the fault to inject, if any. The caller must apply a delay itself.
-    fn judge_only(&self, target: Target<'_>) -> Option<Fault> {
+    fn next_fault_without_delay(&self, target: Target<'_>) -> Option<Fault> {
         let mut state = self.state.lock();
         let index = state.io_count;
         state.io_count += 1;
-        match state.faults.take(index, &Target { has_time: true, ..target }) {
+        match state.faults.take(index, &Target { supports_delay: true, ..target }) {
             // The real backends retry on EINTR, so the call proceeds.
             Some(Fault::Error(libc::EINTR)) => None,
             fault => fault,
@@ -86,8 +86,8 @@ impl Shared {
     }
 
     /// Counts a call and sleeps if a delay is injected. Returns any other injected fault.
-    fn judge(&self, target: Target<'_>) -> Option<Fault> {
-        match self.judge_only(target) {
+    fn next_fault(&self, target: Target<'_>) -> Option<Fault> {
+        match self.next_fault_without_delay(target) {
             Some(Fault::Delay(delay)) => {
                 self.clock.sleep(delay);
                 None
@@ -96,7 +96,7 @@ impl Shared {
         }
     }
 
-    fn below(&self, bound: u64) -> u64 {
+    fn random_below(&self, bound: u64) -> u64 {
         self.state.lock().random.below(bound)
     }
 }
@@ -111,7 +111,7 @@ impl FaultDisk {
     /// Like [`new`](FaultDisk::new), but injected delays sleep on `clock`.
     pub fn with_clock(inner: Arc<dyn Disk>, seed: u64, clock: Arc<dyn Clock>) -> FaultDisk {
         let state = State {
-            faults: Faults::default(),
+            faults: FaultRules::default(),
             io_count: 0,
             random: Random::new(seed),
             syncs_after_failure: 0,
@@ -159,7 +159,7 @@ impl FaultDisk {
     }
 
     /// Returns the counts of fired faults by call and kind.
-    pub fn fired_by(&self) -> Fired {
+    pub fn fired_by(&self) -> FiredFaults {
         self.shared.state.lock().faults.fired.clone()
     }
 
@@ -171,15 +171,15 @@ impl FaultDisk {
 
     /// Runs `operation`, a call that transfers no data. An injected error is returned before the
     /// call takes effect.
-    fn named<T>(
+    fn run_metadata_call<T>(
         &self,
         call: Call,
         path: &Path,
-        body: impl FnOnce(&dyn Disk) -> io::Result<T>,
+        operation: impl FnOnce(&dyn Disk) -> io::Result<T>,
     ) -> io::Result<T> {
-        match self.shared.judge(Target::named(call, path)) {
+        match self.shared.next_fault(Target::new(call, path)) {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
-            _ => body(&*self.inner),
+            _ => operation(&*self.inner),
         }
     }
 }
@@ -200,32 +200,32 @@ impl Disk for FaultDisk {
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        self.named(Call::CreateDirectory, path, |disk| disk.create_directory(path))
+        self.run_metadata_call(Call::CreateDirectory, path, |disk| disk.create_directory(path))
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.named(Call::List, path, |disk| disk.list(path))
+        self.run_metadata_call(Call::List, path, |disk| disk.list(path))
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        let file = self.named(Call::Open, path, |disk| disk.open(path, mode))?;
+        let file = self.run_metadata_call(Call::Open, path, |disk| disk.open(path, mode))?;
         Ok(Arc::new(FaultFile::new(file, self.shared.clone())))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.named(Call::Remove, path, |disk| disk.remove(path))
+        self.run_metadata_call(Call::Remove, path, |disk| disk.remove(path))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.named(Call::Rename, from, |disk| disk.rename(from, to))
+        self.run_metadata_call(Call::Rename, from, |disk| disk.rename(from, to))
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.named(Call::Link, from, |disk| disk.hard_link(from, to))
+        self.run_metadata_call(Call::Link, from, |disk| disk.hard_link(from, to))
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        match self.shared.judge(Target::named(Call::SyncDirectory, path)) {
+        match self.shared.next_fault(Target::new(Call::SyncDirectory, path)) {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
             Some(Fault::SyncIgnored) => Ok(()),
             _ => self.inner.sync_directory(path),
@@ -233,15 +233,15 @@ impl Disk for FaultDisk {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        self.named(Call::Lock, path, |disk| disk.lock(path))
+        self.run_metadata_call(Call::Lock, path, |disk| disk.lock(path))
     }
 
     fn lock_shared(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        self.named(Call::Lock, path, |disk| disk.lock_shared(path))
+        self.run_metadata_call(Call::Lock, path, |disk| disk.lock_shared(path))
     }
 
     fn map_shared(&self, path: &Path, length: usize) -> io::Result<Box<dyn SharedMap>> {
-        self.named(Call::Map, path, |disk| disk.map_shared(path, length))
+        self.run_metadata_call(Call::Map, path, |disk| disk.map_shared(path, length))
     }
 
     fn queue(&self, depth: usize) -> Box<dyn Queue> {
@@ -254,6 +254,6 @@ impl Disk for FaultDisk {
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        self.named(Call::FreeBytes, path, |disk| disk.free_bytes(path))
+        self.run_metadata_call(Call::FreeBytes, path, |disk| disk.free_bytes(path))
     }
 }

@@ -10,7 +10,7 @@
 use super::Shared;
 use super::file::FaultFile;
 use super::rule::{Call, Fault, flip};
-use crate::io::{Completion, Operation, Progress, Queue, Request, carry_out, progress, unit};
+use crate::io::{Completion, Operation, Progress, Queue, Request, execute_blocking, progress, transfer_unit};
 use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 /// The action to apply when a request completes.
 #[derive(Clone, Copy, Debug)]
-enum Touch {
+enum CompletionAction {
     Nothing,
     Sleep(Duration),
     /// Flip one bit of the data that was read.
@@ -30,27 +30,27 @@ enum Touch {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Held {
+struct ForwardedRequest {
     token: u64,
-    touch: Touch,
+    action: CompletionAction,
 }
 
 pub(super) struct FaultQueue {
     inner: Box<dyn Queue>,
     shared: Arc<Shared>,
     /// The requests in the inner queue, indexed by slot number.
-    held: Vec<Held>,
-    free: Vec<u64>,
+    forwarded: Vec<ForwardedRequest>,
+    free_slots: Vec<u64>,
     ready: VecDeque<Completion>,
 }
 
 impl FaultQueue {
     pub(super) fn new(inner: Box<dyn Queue>, shared: Arc<Shared>) -> FaultQueue {
-        FaultQueue { inner, shared, held: Vec::new(), free: Vec::new(), ready: VecDeque::new() }
+        FaultQueue { inner, shared, forwarded: Vec::new(), free_slots: Vec::new(), ready: VecDeque::new() }
     }
 
     /// Returns the fault to inject into `request`, and replaces its file with the unwrapped one.
-    fn judge(&self, request: &mut Request) -> Option<Fault> {
+    fn next_fault(&self, request: &mut Request) -> Option<Fault> {
         let wrapper = request.file.clone();
         let any: &dyn Any = &*wrapper;
         let file = any.downcast_ref::<FaultFile>()?;
@@ -62,7 +62,7 @@ impl FaultQueue {
             Operation::Read => Call::Read,
             Operation::Write => Call::Write,
         };
-        let fault = self.shared.judge_only(file.transfer(call, request.buffer.len()));
+        let fault = self.shared.next_fault_without_delay(file.transfer_target(call, request.buffer.len()));
         if let (Some(Fault::Error(code)), Operation::Write) = (fault, request.operation) {
             file.fail_write(code, request.offset, &request.buffer);
         }
@@ -70,70 +70,70 @@ impl FaultQueue {
         fault
     }
 
-    fn pass_on(&mut self, mut request: Request, touch: Touch) {
-        let held = Held { token: request.token, touch };
-        let number = self.free.pop().unwrap_or(self.held.len() as u64);
-        match self.held.get_mut(number as usize) {
-            Some(place) => *place = held,
-            None => self.held.push(held),
+    fn forward(&mut self, mut request: Request, action: CompletionAction) {
+        let forwarded = ForwardedRequest { token: request.token, action };
+        let slot = self.free_slots.pop().unwrap_or(self.forwarded.len() as u64);
+        match self.forwarded.get_mut(slot as usize) {
+            Some(entry) => *entry = forwarded,
+            None => self.forwarded.push(forwarded),
         }
-        request.token = number;
+        request.token = slot;
         self.inner.push(request);
     }
 
     /// Restores the caller's token and applies the request's completion action.
-    fn take_back(&mut self, mut completion: Completion) -> Completion {
-        let number = completion.token;
-        let Held { token, touch } = self.held[number as usize];
-        self.free.push(number);
+    fn complete(&mut self, mut completion: Completion) -> Completion {
+        let slot = completion.token;
+        let ForwardedRequest { token, action } = self.forwarded[slot as usize];
+        self.free_slots.push(slot);
         completion.token = token;
-        match (touch, &completion.result) {
-            (Touch::Sleep(delay), _) => self.shared.clock.sleep(delay),
-            (Touch::FlipBack(bit), _) => flip(&mut completion.buffer, bit),
-            (Touch::Flip, Ok(count)) if *count > 0 => {
-                flip(&mut completion.buffer, self.shared.below(*count as u64 * 8));
+        match (action, &completion.result) {
+            (CompletionAction::Sleep(delay), _) => self.shared.clock.sleep(delay),
+            (CompletionAction::FlipBack(bit), _) => flip(&mut completion.buffer, bit),
+            (CompletionAction::Flip, Ok(count)) if *count > 0 => {
+                flip(&mut completion.buffer, self.shared.random_below(*count as u64 * 8));
             }
-            (Touch::Flip | Touch::Nothing, _) => {}
+            (CompletionAction::Flip | CompletionAction::Nothing, _) => {}
         }
         completion
     }
 }
 
 /// Executes a request with blocking calls, limiting the first transfer to half of its length.
-fn carry_out_shortened(request: &mut Request) -> io::Result<usize> {
+fn execute_with_short_transfer(request: &mut Request) -> io::Result<usize> {
     let (operation, offset, length) = (request.operation, request.offset, request.buffer.len());
-    let unit = unit(&*request.file, operation);
+    let unit = transfer_unit(&*request.file, operation);
     let half = length / 2 / unit * unit;
     let count = match operation {
         Operation::Read => request.file.read_at(offset, &mut request.buffer[..half])?,
         Operation::Write => request.file.write_at(offset, &request.buffer[..half], false)?,
     };
     match progress(&*request.file, operation, offset, length, 0, count)? {
-        Progress::More(done) => carry_out(request, done),
-        Progress::Stalled => carry_out(request, 0),
+        Progress::More(done) => execute_blocking(request, done),
+        Progress::Stalled => execute_blocking(request, 0),
         Progress::Done(total) => Ok(total),
     }
 }
 
 impl Queue for FaultQueue {
     fn push(&mut self, mut request: Request) {
-        match self.judge(&mut request) {
+        match self.next_fault(&mut request) {
             Some(Fault::Error(code)) => {
                 let error = io::Error::from_raw_os_error(code);
-                self.ready.push_back(Completion::of(request, Err(error)));
+                self.ready.push_back(Completion::from_request(request, Err(error)));
             }
             Some(Fault::Short) => {
-                let result = carry_out_shortened(&mut request);
-                self.ready.push_back(Completion::of(request, result));
+                let result = execute_with_short_transfer(&mut request);
+                self.ready.push_back(Completion::from_request(request, result));
             }
             Some(Fault::Flip) if request.operation == Operation::Write => {
-                let bit = self.shared.below(request.buffer.len() as u64 * 8);
+                let bit = self.shared.random_below(request.buffer.len() as u64 * 8);
                 flip(&mut request.buffer, bit);
-                self.pass_on(request, Touch::FlipBack(bit));
+                self.forward(request, CompletionAction::FlipBack(bit));
             }
-            Some(Fault::Flip) => self.pass_on(request, Touch::Flip),
-            Some(Fault::Delay(delay)) => self.pass_on(request, Touch::Sleep(delay)),
-            Some(Fault::SyncIgnored) | None => self.pass_on(request, Touch::Nothing),
+            Some(Fault::Flip) => self.forward(request, CompletionAction::Flip),
+            Some(Fault::Delay(delay)) => self.forward(request, CompletionAction::Sleep(delay)),
+            Some(Fault::SyncIgnored) | None => self.forward(request, CompletionAction::Nothing),
         }
     }
 
@@ -145,12 +145,12 @@ impl Queue for FaultQueue {
         if self.inner.in_flight() == 0 {
             return self.ready.pop_front();
         }
-        if !self.ready.is_empty() && self.shared.below(2) == 0 {
+        if !self.ready.is_empty() && self.shared.random_below(2) == 0 {
             self.inner.submit();
             return self.ready.pop_front();
         }
         let completion = self.inner.wait()?;
-        Some(self.take_back(completion))
+        Some(self.complete(completion))
     }
 
     fn in_flight(&self) -> usize {

@@ -49,7 +49,7 @@ pub enum Call {
 }
 
 impl Call {
-    fn transfers(self) -> bool {
+    fn is_transfer(self) -> bool {
         matches!(self, Call::Read | Call::Write | Call::WriteDurable)
     }
 
@@ -58,7 +58,7 @@ impl Call {
         if self == Call::Read { Operation::Read } else { Operation::Write }
     }
 
-    fn syncs(self) -> bool {
+    fn is_sync(self) -> bool {
         matches!(self, Call::Sync | Call::WriteDurable | Call::SyncDirectory)
     }
 }
@@ -124,11 +124,11 @@ pub enum FaultKind {
 
 /// Counts of fired faults, by call and kind.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Fired {
+pub struct FiredFaults {
     counts: BTreeMap<(Call, FaultKind), u64>,
 }
 
-impl Fired {
+impl FiredFaults {
     /// Returns the total number of fired faults.
     pub fn total(&self) -> u64 {
         self.counts.values().sum()
@@ -154,7 +154,7 @@ impl Fired {
     }
 }
 
-impl fmt::Display for Fired {
+impl fmt::Display for FiredFaults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (call, kind, count)) in self.iter().enumerate() {
             let comma = if index == 0 { "" } else { ", " };
@@ -174,41 +174,41 @@ pub(in crate::io) struct Target<'a> {
     /// The alignment unit: transfer lengths are multiples of it.
     pub(in crate::io) unit: usize,
     /// Whether the backend can inject delays.
-    pub(in crate::io) has_time: bool,
+    pub(in crate::io) supports_delay: bool,
 }
 
 impl<'a> Target<'a> {
     /// Describes a call that transfers no data.
-    pub(in crate::io) fn named(call: Call, path: &'a Path) -> Target<'a> {
-        Target { call, path, length: 0, unit: 1, has_time: false }
+    pub(in crate::io) fn new(call: Call, path: &'a Path) -> Target<'a> {
+        Target { call, path, length: 0, unit: 1, supports_delay: false }
     }
 
     /// Returns the length of a short transfer, or `None` if the call cannot be shortened.
-    pub(in crate::io) fn shortened(&self) -> Option<usize> {
+    pub(in crate::io) fn short_length(&self) -> Option<usize> {
         let half = self.length / 2 / self.unit * self.unit;
-        (self.call.transfers() && half > 0).then_some(half)
+        (self.call.is_transfer() && half > 0).then_some(half)
     }
 
-    fn takes(&self, fault: Fault) -> bool {
+    fn is_applicable(&self, fault: Fault) -> bool {
         match fault {
             Fault::Error(_) => true,
-            Fault::Short => self.shortened().is_some(),
-            Fault::Flip => self.call.transfers() && self.length > 0,
-            Fault::Delay(_) => self.has_time,
-            Fault::SyncIgnored => self.call.syncs(),
+            Fault::Short => self.short_length().is_some(),
+            Fault::Flip => self.call.is_transfer() && self.length > 0,
+            Fault::Delay(_) => self.supports_delay,
+            Fault::SyncIgnored => self.call.is_sync(),
         }
     }
 }
 
 pub(in crate::io) type Matcher = Arc<dyn Fn(Call, &Path) -> bool + Send + Sync>;
 
-enum When {
+enum Trigger {
     At(u64),
     Matching(Matcher),
 }
 
 struct Rule {
-    when: When,
+    trigger: Trigger,
     fault: Fault,
     once: bool,
 }
@@ -216,18 +216,18 @@ struct Rule {
 /// The armed rules and the counts of fired faults. The first rule that matches a call and applies
 /// to it fires.
 #[derive(Default)]
-pub(in crate::io) struct Faults {
+pub(in crate::io) struct FaultRules {
     rules: Vec<Rule>,
-    pub(in crate::io) fired: Fired,
+    pub(in crate::io) fired: FiredFaults,
 }
 
-impl Faults {
+impl FaultRules {
     pub(in crate::io) fn at(&mut self, index: u64, fault: Fault, once: bool) {
-        self.rules.push(Rule { when: When::At(index), fault, once });
+        self.rules.push(Rule { trigger: Trigger::At(index), fault, once });
     }
 
     pub(in crate::io) fn matching(&mut self, matcher: Matcher, fault: Fault, once: bool) {
-        self.rules.push(Rule { when: When::Matching(matcher), fault, once });
+        self.rules.push(Rule { trigger: Trigger::Matching(matcher), fault, once });
     }
 
     pub(in crate::io) fn clear(&mut self) {
@@ -238,12 +238,12 @@ impl Faults {
     /// rule is removed when it fires.
     pub(in crate::io) fn take(&mut self, index: u64, target: &Target<'_>) -> Option<Fault> {
         let position = self.rules.iter().position(|rule| {
-            let hit = match &rule.when {
-                When::At(at) if rule.once => *at == index,
-                When::At(at) => *at <= index,
-                When::Matching(matcher) => matcher(target.call, target.path),
+            let hit = match &rule.trigger {
+                Trigger::At(at) if rule.once => *at == index,
+                Trigger::At(at) => *at <= index,
+                Trigger::Matching(matcher) => matcher(target.call, target.path),
             };
-            hit && target.takes(rule.fault)
+            hit && target.is_applicable(rule.fault)
         })?;
         let fault = self.rules[position].fault;
         if self.rules[position].once {

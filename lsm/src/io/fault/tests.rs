@@ -10,7 +10,7 @@ use std::time::Duration;
 
 const MODES: [OpenMode; 2] = [OpenMode::CREATE, OpenMode::CREATE_DIRECT];
 
-fn world() -> (SimDisk, FaultDisk) {
+fn disks() -> (SimDisk, FaultDisk) {
     let sim = SimDisk::new(1);
     (sim.clone(), FaultDisk::new(Arc::new(sim), 2))
 }
@@ -30,8 +30,8 @@ fn drain(queue: &mut dyn Queue) -> Vec<Completion> {
 }
 
 #[test]
-fn an_injected_error_is_told_once_or_from_then_on_and_nothing_else_happens() {
-    let (sim, disk) = world();
+fn injected_error_fires_once_or_repeatedly_without_side_effects() {
+    let (sim, disk) = disks();
     let file = disk.open(path(), OpenMode::CREATE).unwrap();
     for code in [libc::EIO, libc::ENOSPC, libc::EAGAIN, libc::ECANCELED] {
         disk.fail_at(disk.io_count(), code, true);
@@ -49,8 +49,8 @@ fn an_injected_error_is_told_once_or_from_then_on_and_nothing_else_happens() {
 }
 
 #[test]
-fn every_call_of_the_disk_can_fail() {
-    let (_, disk) = world();
+fn every_disk_call_can_fail() {
+    let (_, disk) = disks();
     disk.open(path(), OpenMode::CREATE).unwrap();
     let calls: [(Call, &dyn Fn() -> io::Result<()>); 9] = [
         (Call::CreateDirectory, &|| disk.create_directory(Path::new("/d"))),
@@ -72,8 +72,8 @@ fn every_call_of_the_disk_can_fail() {
 }
 
 #[test]
-fn an_interruption_never_leaves_the_floor() {
-    let (_, disk) = world();
+fn eintr_is_never_returned_to_the_caller() {
+    let (_, disk) = disks();
     let file = disk.open(path(), OpenMode::CREATE).unwrap();
     disk.fail_matching(|_, _| true, libc::EINTR, false);
     write_full(&*file, 0, &[1; IO_ALIGN], true).unwrap();
@@ -88,9 +88,9 @@ fn an_interruption_never_leaves_the_floor() {
 }
 
 #[test]
-fn a_short_transfer_is_short_by_a_plain_call_and_whole_through_a_queue() {
+fn short_transfer_is_returned_by_blocking_call_and_resumed_by_queue() {
     for mode in MODES {
-        let (_, disk) = world();
+        let (_, disk) = disks();
         let file = disk.open(path(), mode).unwrap();
         let bytes = AlignedBuffer::copy_of(&[3; 3 * IO_ALIGN]);
         disk.fail_matching(|_, _| true, Fault::Short, false);
@@ -109,10 +109,10 @@ fn a_short_transfer_is_short_by_a_plain_call_and_whole_through_a_queue() {
 }
 
 #[test]
-fn one_bit_flips_on_the_way_and_the_buffer_of_the_caller_stays_as_it_was() {
+fn bit_flip_corrupts_one_bit_and_preserves_the_write_buffer() {
     let wrong_bits = |bytes: &[u8]| bytes.iter().map(|byte| (byte ^ 5).count_ones()).sum::<u32>();
     for mode in MODES {
-        let (sim, disk) = world();
+        let (sim, disk) = disks();
         let file = disk.open(path(), mode).unwrap();
         let good = AlignedBuffer::copy_of(&[5; IO_ALIGN]);
         disk.fail_matching(|call, _| call == Call::Write, Fault::Flip, false);
@@ -138,8 +138,8 @@ fn one_bit_flips_on_the_way_and_the_buffer_of_the_caller_stays_as_it_was() {
 }
 
 #[test]
-fn queued_errors_belong_to_their_request_and_the_others_go_through() {
-    let (sim, disk) = world();
+fn queued_error_affects_only_its_own_request() {
+    let (sim, disk) = disks();
     let file = disk.open(path(), OpenMode::CREATE_DIRECT).unwrap();
     let mut queue = disk.queue(4);
     let first = disk.io_count();
@@ -168,7 +168,7 @@ fn queued_errors_belong_to_their_request_and_the_others_go_through() {
 }
 
 #[test]
-fn a_write_that_fails_may_have_written_a_part_in_front() {
+fn failed_write_may_write_a_prefix() {
     let mut lengths = std::collections::BTreeSet::new();
     for seed in 0..100 {
         let sim = SimDisk::new(seed);
@@ -182,7 +182,7 @@ fn a_write_that_fails_may_have_written_a_part_in_front() {
 }
 
 #[test]
-fn delays_pass_on_the_clock_that_was_given() {
+fn delays_use_the_supplied_clock() {
     let clock = Arc::new(ManualClock::default());
     let disk = FaultDisk::with_clock(Arc::new(SimDisk::new(1)), 1, clock.clone());
     let file = disk.open(path(), OpenMode::CREATE).unwrap();
@@ -197,8 +197,8 @@ fn delays_pass_on_the_clock_that_was_given() {
 }
 
 #[test]
-fn a_sync_that_lies_can_be_told_from_one_that_failed() {
-    let (sim, disk) = world();
+fn ignored_sync_is_not_counted_as_failed_sync() {
+    let (sim, disk) = disks();
     let file = disk.open(path(), OpenMode::CREATE).unwrap();
     disk.sync_directory(Path::new("/")).unwrap();
     let survives = || read_whole(&sim.after_power_cut(1, LossModel::DropAll), path(), 99).unwrap();

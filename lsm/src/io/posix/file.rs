@@ -30,19 +30,19 @@ pub(super) fn read_cached(descriptor: RawFd, offset: u64, buffer: &mut [u8]) -> 
 /// Returns the alignment for direct reads that `statx` reports (Linux 6.1 and later), or
 /// [`IO_ALIGN`] if it reports none.
 fn direct_read_unit(file: &std::fs::File) -> usize {
-    let mut found = std::mem::MaybeUninit::<libc::statx>::zeroed();
+    let mut stat = std::mem::MaybeUninit::<libc::statx>::zeroed();
     // SAFETY: the path is an empty NUL-terminated string, the descriptor is open, and the output
     // pointer is valid for one `statx`.
     let result = unsafe {
         let (path, flags) = (c"".as_ptr(), libc::AT_EMPTY_PATH);
-        libc::statx(file.as_raw_fd(), path, flags, libc::STATX_DIOALIGN, found.as_mut_ptr())
+        libc::statx(file.as_raw_fd(), path, flags, libc::STATX_DIOALIGN, stat.as_mut_ptr())
     };
     // SAFETY: the value was zeroed, and all zeros is a valid `statx` even if the call failed.
-    let found = unsafe { found.assume_init() };
-    if result != 0 || found.stx_mask & libc::STATX_DIOALIGN == 0 {
+    let stat = unsafe { stat.assume_init() };
+    if result != 0 || stat.stx_mask & libc::STATX_DIOALIGN == 0 {
         return IO_ALIGN;
     }
-    let unit = found.stx_dio_offset_align.max(found.stx_dio_mem_align) as usize;
+    let unit = stat.stx_dio_offset_align.max(stat.stx_dio_mem_align) as usize;
     // An alignment of 0 means that the file does not support direct I/O.
     if unit.is_power_of_two() { unit.min(IO_ALIGN) } else { IO_ALIGN }
 }
@@ -54,7 +54,7 @@ pub(super) struct PosixFile {
     direct: bool,
     read_unit: usize,
     /// Set if the kernel or file system does not support `RWF_DSYNC`.
-    no_durable_writes: AtomicBool,
+    dsync_unsupported: AtomicBool,
 }
 
 impl PosixFile {
@@ -78,9 +78,9 @@ impl PosixFile {
             }
             result => (result?, mode.direct),
         };
-        let no_durable_writes = AtomicBool::new(false);
+        let dsync_unsupported = AtomicBool::new(false);
         let read_unit = if direct { direct_read_unit(&file) } else { 1 };
-        Ok(PosixFile { file, path: path.to_owned(), direct, read_unit, no_durable_writes })
+        Ok(PosixFile { file, path: path.to_owned(), direct, read_unit, dsync_unsupported })
     }
 
     /// Calls `sync_file_range`. Does nothing where the call is unsupported.
@@ -132,12 +132,12 @@ impl File for PosixFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8], durable: bool) -> io::Result<usize> {
-        if durable && !self.no_durable_writes.load(Ordering::Relaxed) {
+        if durable && !self.dsync_unsupported.load(Ordering::Relaxed) {
             match self.write_durable(offset, bytes) {
                 Err(error)
                     if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EOPNOTSUPP)) =>
                 {
-                    self.no_durable_writes.store(true, Ordering::Relaxed);
+                    self.dsync_unsupported.store(true, Ordering::Relaxed);
                 }
                 result => return result,
             }
@@ -175,7 +175,7 @@ impl File for PosixFile {
             Advice::DontNeed => libc::POSIX_FADV_DONTNEED,
         };
         // SAFETY: the descriptor is open, and the call takes no pointers.
-        let _only_advice = unsafe { libc::posix_fadvise(descriptor, offset, length, advice) };
+        let _best_effort = unsafe { libc::posix_fadvise(descriptor, offset, length, advice) };
     }
 
     fn size(&self) -> io::Result<u64> {

@@ -31,13 +31,13 @@ unsafe impl Sync for PosixMap {}
 
 /// Returns true if a store into an allocated block of `file` never needs a new block.
 fn overwrites_in_place(file: &std::fs::File) -> io::Result<bool> {
-    let mut about = std::mem::MaybeUninit::<libc::statfs>::uninit();
+    let mut stat = std::mem::MaybeUninit::<libc::statfs>::uninit();
     // SAFETY: the descriptor is open, and the output pointer is valid for one `statfs`.
-    if unsafe { libc::fstatfs(file.as_raw_fd(), about.as_mut_ptr()) } != 0 {
+    if unsafe { libc::fstatfs(file.as_raw_fd(), stat.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }
     // SAFETY: the call succeeded, so it initialised the value.
-    match unsafe { about.assume_init() }.f_type {
+    match unsafe { stat.assume_init() }.f_type {
         libc::EXT4_SUPER_MAGIC | libc::TMPFS_MAGIC => Ok(true),
         // The answer depends on how XFS was formatted, or on the upper layer of an overlay.
         libc::XFS_SUPER_MAGIC | libc::OVERLAYFS_SUPER_MAGIC => Ok(!supports_reflinks(file)?),
@@ -117,8 +117,8 @@ fn fill(file: &std::fs::File, length: u64) -> io::Result<()> {
     }
     let zeros = vec![0; FILL_BYTES as usize];
     while offset < length {
-        let piece = (length - offset).min(FILL_BYTES) as usize;
-        let count = retry(|| file.write_at(&zeros[..piece], offset))?;
+        let chunk_bytes = (length - offset).min(FILL_BYTES) as usize;
+        let count = retry(|| file.write_at(&zeros[..chunk_bytes], offset))?;
         if count == 0 {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }

@@ -147,11 +147,11 @@ impl Disk for PosixDisk {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        PosixLock::take(path, libc::LOCK_EX, || file::open_for_update(path))
+        PosixLock::acquire(path, libc::LOCK_EX, || file::open_for_update(path))
     }
 
     fn lock_shared(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        PosixLock::take(path, libc::LOCK_SH, || retry(|| std::fs::File::open(path)))
+        PosixLock::acquire(path, libc::LOCK_SH, || retry(|| std::fs::File::open(path)))
     }
 
     fn map_shared(&self, path: &Path, length: usize) -> io::Result<Box<dyn SharedMap>> {
@@ -188,7 +188,7 @@ struct PosixLock {
 }
 
 impl PosixLock {
-    fn take(
+    fn acquire(
         path: &Path,
         kind: i32,
         open: impl Fn() -> io::Result<std::fs::File>,
@@ -203,7 +203,7 @@ impl PosixLock {
                 }
             })?;
             let lock = PosixLock { file, process: Process::current() };
-            if lock.is_of(path)? {
+            if lock.is_linked_at(path)? {
                 return Ok(Box::new(lock));
             }
         }
@@ -213,10 +213,10 @@ impl PosixLock {
     /// Returns true if `path` still refers to the locked file. Destroying a database unlinks the
     /// lock file before releasing the lock, and a lock on an unlinked file excludes no other
     /// process.
-    fn is_of(&self, path: &Path) -> io::Result<bool> {
+    fn is_linked_at(&self, path: &Path) -> io::Result<bool> {
         let held = self.file.metadata()?;
         match retry(|| std::fs::metadata(path)) {
-            Ok(named) => Ok((named.dev(), named.ino()) == (held.dev(), held.ino())),
+            Ok(linked) => Ok((linked.dev(), linked.ino()) == (held.dev(), held.ino())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
         }

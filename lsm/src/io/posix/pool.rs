@@ -4,7 +4,7 @@
 //! threads for it would cost more than the reads. A thread that waits on its queue also executes
 //! requests itself, so queues make progress even if no worker thread can be started.
 
-use super::queue::Mailbox;
+use super::queue::SharedQueue;
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct PoolState {
     /// Queues that need workers, with one entry per requested worker.
-    wanted: VecDeque<Arc<Mailbox>>,
+    assignments: VecDeque<Arc<SharedQueue>>,
     idle: usize,
     threads: Vec<JoinHandle<()>>,
     stop: bool,
@@ -41,12 +41,12 @@ impl Pool {
     }
 
     /// Assigns `count` workers to a queue, starting new threads if needed.
-    pub(super) fn help(&self, mailbox: &Arc<Mailbox>, count: usize) {
+    pub(super) fn request_workers(&self, queue: &Arc<SharedQueue>, count: usize) {
         let mut state = self.shared.state.lock();
         for _ in 0..count {
-            state.wanted.push_back(mailbox.clone());
+            state.assignments.push_back(queue.clone());
         }
-        let missing = state.wanted.len().saturating_sub(state.idle);
+        let missing = state.assignments.len().saturating_sub(state.idle);
         for _ in 0..missing.min(THREAD_COUNT_MAX - state.threads.len()) {
             let shared = self.shared.clone();
             let thread = std::thread::Builder::new()
@@ -54,7 +54,7 @@ impl Pool {
                 .spawn(move || shared.run());
             match thread {
                 Ok(thread) => state.threads.push(thread),
-                Err(_no_help) => break,
+                Err(_spawn_failed) => break,
             }
         }
         drop(state);
@@ -68,11 +68,11 @@ impl Shared {
     fn run(&self) {
         let mut state = self.state.lock();
         while !state.stop {
-            match state.wanted.pop_front() {
-                Some(mailbox) => {
+            match state.assignments.pop_front() {
+                Some(queue) => {
                     drop(state);
-                    mailbox.help();
-                    drop(mailbox);
+                    queue.run_worker();
+                    drop(queue);
                     state = self.state.lock();
                 }
                 None => {

@@ -8,49 +8,49 @@
 
 use super::file::read_cached;
 use super::pool::Pool;
-use crate::io::{Completion, Operation, Queue, Request, carry_out};
+use crate::io::{Completion, Operation, Queue, Request, execute_blocking};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// The maximum number of workers per queue.
-const HELPER_COUNT_MAX: usize = 8;
+const WORKER_COUNT_MAX: usize = 8;
 
 #[derive(Debug, Default)]
-struct Letters {
-    todo: VecDeque<Request>,
+struct QueueState {
+    pending: VecDeque<Request>,
     running: usize,
     done: VecDeque<Completion>,
     /// Workers that were requested and have not finished.
-    helpers: usize,
+    workers: usize,
 }
 
 /// The part of a queue that its owner shares with the workers.
 #[derive(Debug, Default)]
-pub(super) struct Mailbox {
-    letters: Mutex<Letters>,
+pub(super) struct SharedQueue {
+    state: Mutex<QueueState>,
     finished: Condvar,
 }
 
-impl Mailbox {
+impl SharedQueue {
     /// Executes requests on a worker thread until none are pending.
-    pub(super) fn help(&self) {
-        while self.carry_out_one() {}
-        self.letters.lock().helpers -= 1;
+    pub(super) fn run_worker(&self) {
+        while self.execute_one() {}
+        self.state.lock().workers -= 1;
     }
 
     /// Executes the oldest pending request. Returns false if there is none.
-    fn carry_out_one(&self) -> bool {
-        let mut letters = self.letters.lock();
-        let Some(mut request) = letters.todo.pop_front() else { return false };
-        letters.running += 1;
-        drop(letters);
-        let result = carry_out(&mut request, 0);
-        let completion = Completion::of(request, result);
-        let mut letters = self.letters.lock();
-        letters.running -= 1;
-        letters.done.push_back(completion);
-        drop(letters);
+    fn execute_one(&self) -> bool {
+        let mut state = self.state.lock();
+        let Some(mut request) = state.pending.pop_front() else { return false };
+        state.running += 1;
+        drop(state);
+        let result = execute_blocking(&mut request, 0);
+        let completion = Completion::from_request(request, result);
+        let mut state = self.state.lock();
+        state.running -= 1;
+        state.done.push_back(completion);
+        drop(state);
         self.finished.notify_one();
         true
     }
@@ -59,37 +59,37 @@ impl Mailbox {
 #[derive(Debug)]
 pub(crate) struct PosixQueue {
     pool: Arc<Pool>,
-    mailbox: Arc<Mailbox>,
+    shared: Arc<SharedQueue>,
     depth: usize,
 }
 
 impl PosixQueue {
     pub(super) fn new(pool: Arc<Pool>, depth: usize) -> PosixQueue {
-        PosixQueue { pool, mailbox: Arc::default(), depth: depth.max(1) }
+        PosixQueue { pool, shared: Arc::default(), depth: depth.max(1) }
     }
 
     /// Requests workers for the pending requests, except for `kept_by_owner` of them, which the
     /// caller will execute itself.
-    fn call_helpers(&self, own: usize) {
-        let mut letters = self.mailbox.letters.lock();
-        let useful = letters.todo.len().saturating_sub(own);
-        let count = useful.min(HELPER_COUNT_MAX.min(self.depth).saturating_sub(letters.helpers));
-        letters.helpers += count;
-        drop(letters);
+    fn request_workers(&self, kept_by_owner: usize) {
+        let mut state = self.shared.state.lock();
+        let useful = state.pending.len().saturating_sub(kept_by_owner);
+        let count = useful.min(WORKER_COUNT_MAX.min(self.depth).saturating_sub(state.workers));
+        state.workers += count;
+        drop(state);
         if count > 0 {
-            self.pool.help(&self.mailbox, count);
+            self.pool.request_workers(&self.shared, count);
         }
     }
 
     /// Blocks until one more request is done. If a request is pending, executes it on this thread.
     fn finish_one(&self) {
-        self.call_helpers(1);
-        if self.mailbox.carry_out_one() {
+        self.request_workers(1);
+        if self.shared.execute_one() {
             return;
         }
-        let mut letters = self.mailbox.letters.lock();
-        while letters.done.is_empty() && letters.running > 0 {
-            self.mailbox.finished.wait(&mut letters);
+        let mut state = self.shared.state.lock();
+        while state.done.is_empty() && state.running > 0 {
+            self.shared.finished.wait(&mut state);
         }
     }
 }
@@ -105,51 +105,51 @@ impl Queue for PosixQueue {
                 });
             if cached {
                 let count = request.buffer.len();
-                let completion = Completion::of(request, Ok(count));
-                return self.mailbox.letters.lock().done.push_back(completion);
+                let completion = Completion::from_request(request, Ok(count));
+                return self.shared.state.lock().done.push_back(completion);
             }
         }
         loop {
-            let mut letters = self.mailbox.letters.lock();
-            if letters.todo.len() + letters.running < self.depth {
-                letters.todo.push_back(request);
+            let mut state = self.shared.state.lock();
+            if state.pending.len() + state.running < self.depth {
+                state.pending.push_back(request);
                 return;
             }
-            drop(letters);
-            self.call_helpers(1);
-            if !self.mailbox.carry_out_one() {
-                let mut letters = self.mailbox.letters.lock();
-                if letters.todo.len() + letters.running >= self.depth {
-                    self.mailbox.finished.wait(&mut letters);
+            drop(state);
+            self.request_workers(1);
+            if !self.shared.execute_one() {
+                let mut state = self.shared.state.lock();
+                if state.pending.len() + state.running >= self.depth {
+                    self.shared.finished.wait(&mut state);
                 }
             }
         }
     }
 
     fn submit(&mut self) {
-        self.call_helpers(0);
+        self.request_workers(0);
     }
 
     fn wait(&mut self) -> Option<Completion> {
-        if let Some(completion) = self.mailbox.letters.lock().done.pop_front() {
+        if let Some(completion) = self.shared.state.lock().done.pop_front() {
             return Some(completion);
         }
         self.finish_one();
-        self.mailbox.letters.lock().done.pop_front()
+        self.shared.state.lock().done.pop_front()
     }
 
     fn in_flight(&self) -> usize {
-        let letters = self.mailbox.letters.lock();
-        letters.todo.len() + letters.running + letters.done.len()
+        let state = self.shared.state.lock();
+        state.pending.len() + state.running + state.done.len()
     }
 }
 
 impl Drop for PosixQueue {
     fn drop(&mut self) {
-        while self.mailbox.carry_out_one() {}
-        let mut letters = self.mailbox.letters.lock();
-        while letters.running > 0 {
-            self.mailbox.finished.wait(&mut letters);
+        while self.shared.execute_one() {}
+        let mut state = self.shared.state.lock();
+        while state.running > 0 {
+            self.shared.finished.wait(&mut state);
         }
     }
 }

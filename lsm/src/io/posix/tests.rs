@@ -5,7 +5,7 @@ use super::*;
 use crate::io::{AlignedBuffer, Operation, Request, read_whole, write_full};
 
 #[test]
-fn a_file_system_without_direct_io_gets_a_buffered_file_that_says_so() {
+fn unsupported_direct_io_falls_back_to_buffered() {
     let disk = PosixDisk::new();
     let file = disk.open(Path::new("/proc/version"), OpenMode::READ_DIRECT).unwrap();
     assert!(!file.direct());
@@ -13,7 +13,7 @@ fn a_file_system_without_direct_io_gets_a_buffered_file_that_says_so() {
 }
 
 #[test]
-fn a_map_stands_on_written_blocks_not_on_holes() {
+fn mapped_file_has_no_holes() {
     use std::os::unix::fs::MetadataExt;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("map");
@@ -29,7 +29,7 @@ fn a_map_stands_on_written_blocks_not_on_holes() {
 }
 
 #[test]
-fn a_lock_is_of_the_file_that_has_the_name() {
+fn lock_applies_to_the_file_currently_at_the_path() {
     // A process opens the lock file just before the database is destroyed. Its lock must still
     // exclude a process that creates a new database at the same path.
     let directory = tempfile::tempdir().unwrap();
@@ -37,23 +37,23 @@ fn a_lock_is_of_the_file_that_has_the_name() {
     let stale = std::cell::RefCell::new(Some(file::open_for_update(&path).unwrap()));
     disk.remove(&path).unwrap();
     let open = || stale.take().map_or_else(|| file::open_for_update(&path), Ok);
-    let held = PosixLock::take(&path, libc::LOCK_EX, open).unwrap();
+    let held = PosixLock::acquire(&path, libc::LOCK_EX, open).unwrap();
     let refused = disk.lock(&path).unwrap_err();
     assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
     drop(held);
     disk.lock(&path).unwrap();
     // Locking fails if another process keeps unlinking the file.
-    let gone = || {
+    let open_and_unlink = || {
         let file = file::open_for_update(&path);
         disk.remove(&path)?;
         file
     };
-    let refused = PosixLock::take(&path, libc::LOCK_EX, gone).unwrap_err();
+    let refused = PosixLock::acquire(&path, libc::LOCK_EX, open_and_unlink).unwrap_err();
     assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
 }
 
 #[test]
-fn a_queue_shorter_than_its_work_takes_all_of_it() {
+fn queue_accepts_more_requests_than_its_depth() {
     let directory = tempfile::tempdir().unwrap();
     let disk = PosixDisk::new();
     let file = disk.open(&directory.path().join("f"), OpenMode::CREATE).unwrap();

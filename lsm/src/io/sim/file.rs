@@ -1,12 +1,12 @@
 //! The [`File`] implementation of the simulated disk.
 
-use super::inode::Standing;
+use super::inode::SyncState;
 use super::names::FileId;
-use super::state::{Request, State, Verdict, errno};
+use super::state::{Request, State, CallOutcome, errno};
 use crate::base::limits::IO_ALIGN;
 use crate::base::sync::DeviceMutex;
 use crate::io::fault::{Call, Target, flip};
-use crate::io::{File, OpenMode, Operation, unit};
+use crate::io::{File, OpenMode, Operation, transfer_unit};
 use std::fmt;
 use std::io;
 use std::os::fd::RawFd;
@@ -37,18 +37,18 @@ impl SimFile {
     }
 
     fn request(&self, call: Call) -> Request<'_> {
-        Request::of(Target::named(call, &self.normal_path))
+        Request::new(Target::new(call, &self.normal_path))
     }
 
     fn transfer(&self, call: Call, offset: u64, bytes: &[u8], checksum: u32) -> Request<'_> {
-        let unit = unit(self, call.operation());
-        let target = Target { length: bytes.len(), unit, ..Target::named(call, &self.normal_path) };
+        let unit = transfer_unit(self, call.operation());
+        let target = Target { length: bytes.len(), unit, ..Target::new(call, &self.normal_path) };
         Request { target, offset, checksum }
     }
 
     /// Rejects unaligned direct I/O with EINVAL, as a real device would.
     fn check_alignment(&self, operation: Operation, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let unit = unit(self, operation);
+        let unit = transfer_unit(self, operation);
         let aligned =
             (bytes.as_ptr() as usize | bytes.len() | offset as usize).is_multiple_of(unit);
         if aligned { Ok(()) } else { Err(errno(libc::EINVAL)) }
@@ -61,7 +61,7 @@ impl SimFile {
     /// Applies the partial effect of a failed write: a random number of leading sectors. A write
     /// interrupted by a power cut (`cut`) may also be applied in full, and the crash image then
     /// decides which sectors survive. The data is marked abandoned, as after a failed sync.
-    fn write_a_part(&self, state: &mut State, offset: u64, bytes: &[u8], cut: bool) {
+    fn write_partially(&self, state: &mut State, offset: u64, bytes: &[u8], cut: bool) {
         let length = if cut && state.random.one_in(2) {
             bytes.len()
         } else {
@@ -69,18 +69,18 @@ impl SimFile {
         };
         let size = state.inode(self.id).size();
         let growth = (offset + length as u64).saturating_sub(size);
-        if state.free.is_none_or(|free| free >= growth) && state.take_space(growth) {
-            let sequence = state.sequence();
-            state.inode(self.id).write(sequence, offset, &bytes[..length], Standing::Abandoned);
+        if state.free.is_none_or(|free| free >= growth) && state.reserve_space(growth) {
+            let sequence = state.allocate_sequence();
+            state.inode(self.id).write(sequence, offset, &bytes[..length], SyncState::Abandoned);
         }
     }
 
     /// Reserves space for a write and returns how many of its bytes fit. Fails with ENOSPC if none
     /// do.
-    fn fit(&self, state: &mut State, offset: u64, length: usize) -> io::Result<usize> {
+    fn reserve_for_write(&self, state: &mut State, offset: u64, length: usize) -> io::Result<usize> {
         let size = state.inode(self.id).size();
         let growth = (offset + length as u64).saturating_sub(size);
-        if state.take_space(growth) {
+        if state.reserve_space(growth) {
             return Ok(length);
         }
         let room = size.saturating_add(state.free.unwrap_or(0)).saturating_sub(offset);
@@ -90,7 +90,7 @@ impl SimFile {
             return Err(errno(libc::ENOSPC));
         }
         // The shortened write fits in the free space, so this cannot fail.
-        state.take_space((offset + length).saturating_sub(size));
+        state.reserve_space((offset + length).saturating_sub(size));
         Ok(length as usize)
     }
 }
@@ -105,13 +105,13 @@ impl File for SimFile {
         let mut state = self.state.lock();
         let verdict = state.begin(&self.transfer(Call::Read, offset, buffer, 0))?;
         let length = match verdict {
-            Verdict::Cut => return Err(errno(libc::EIO)),
-            Verdict::Fail(code) => return Err(errno(code)),
-            Verdict::Short(length) => length,
-            Verdict::Proceed | Verdict::Flip | Verdict::Ignore => buffer.len(),
+            CallOutcome::Cut => return Err(errno(libc::EIO)),
+            CallOutcome::Fail(code) => return Err(errno(code)),
+            CallOutcome::Short(length) => length,
+            CallOutcome::Proceed | CallOutcome::Flip | CallOutcome::Ignore => buffer.len(),
         };
         let count = state.inode(self.id).read(offset, &mut buffer[..length]);
-        if matches!(verdict, Verdict::Flip) && count > 0 {
+        if matches!(verdict, CallOutcome::Flip) && count > 0 {
             flip(buffer, state.random.below(count as u64 * 8));
         }
         Ok(count)
@@ -124,25 +124,25 @@ impl File for SimFile {
         let mut state = self.state.lock();
         let verdict = state.begin(&self.transfer(call, offset, bytes, crc32c::crc32c(bytes)))?;
         let length = match verdict {
-            Verdict::Cut | Verdict::Fail(libc::EIO) => {
-                let cut = matches!(verdict, Verdict::Cut);
-                self.write_a_part(&mut state, offset, bytes, cut);
+            CallOutcome::Cut | CallOutcome::Fail(libc::EIO) => {
+                let cut = matches!(verdict, CallOutcome::Cut);
+                self.write_partially(&mut state, offset, bytes, cut);
                 return Err(errno(libc::EIO));
             }
-            Verdict::Fail(code) => return Err(errno(code)),
-            Verdict::Short(length) => length,
-            Verdict::Proceed | Verdict::Flip | Verdict::Ignore => bytes.len(),
+            CallOutcome::Fail(code) => return Err(errno(code)),
+            CallOutcome::Short(length) => length,
+            CallOutcome::Proceed | CallOutcome::Flip | CallOutcome::Ignore => bytes.len(),
         };
-        let length = self.fit(&mut state, offset, length)?;
-        let durable = durable && !matches!(verdict, Verdict::Ignore);
-        let standing = if durable { Standing::Durable } else { Standing::Pending };
-        let sequence = state.sequence();
-        if matches!(verdict, Verdict::Flip) {
-            let mut damaged = bytes[..length].to_vec();
-            flip(&mut damaged, state.random.below(length as u64 * 8));
-            state.inode(self.id).write(sequence, offset, &damaged, standing);
+        let length = self.reserve_for_write(&mut state, offset, length)?;
+        let durable = durable && !matches!(verdict, CallOutcome::Ignore);
+        let sync_state = if durable { SyncState::Durable } else { SyncState::Pending };
+        let sequence = state.allocate_sequence();
+        if matches!(verdict, CallOutcome::Flip) {
+            let mut corrupted = bytes[..length].to_vec();
+            flip(&mut corrupted, state.random.below(length as u64 * 8));
+            state.inode(self.id).write(sequence, offset, &corrupted, sync_state);
         } else {
-            state.inode(self.id).write(sequence, offset, &bytes[..length], standing);
+            state.inode(self.id).write(sequence, offset, &bytes[..length], sync_state);
         }
         Ok(length)
     }
@@ -150,14 +150,14 @@ impl File for SimFile {
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         match state.begin(&self.request(Call::Sync))? {
-            Verdict::Cut => Err(errno(libc::EIO)),
-            Verdict::Fail(code) => {
+            CallOutcome::Cut => Err(errno(libc::EIO)),
+            CallOutcome::Fail(code) => {
                 state.inode(self.id).abandon();
                 Err(errno(code))
             }
-            Verdict::Ignore => Ok(()),
+            CallOutcome::Ignore => Ok(()),
             _ => {
-                let sequence = state.sequence();
+                let sequence = state.allocate_sequence();
                 state.inode(self.id).sync(sequence);
                 Ok(())
             }
@@ -167,8 +167,8 @@ impl File for SimFile {
     fn check_writeback(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         match state.begin(&self.request(Call::CheckWriteback))? {
-            Verdict::Cut => Err(errno(libc::EIO)),
-            Verdict::Fail(code) => {
+            CallOutcome::Cut => Err(errno(libc::EIO)),
+            CallOutcome::Fail(code) => {
                 state.inode(self.id).abandon();
                 Err(errno(code))
             }
@@ -179,8 +179,8 @@ impl File for SimFile {
     fn size(&self) -> io::Result<u64> {
         let mut state = self.state.lock();
         match state.begin(&self.request(Call::Size))? {
-            Verdict::Cut => Err(errno(libc::EIO)),
-            Verdict::Fail(code) => Err(errno(code)),
+            CallOutcome::Cut => Err(errno(libc::EIO)),
+            CallOutcome::Fail(code) => Err(errno(code)),
             _ => Ok(state.inode(self.id).size()),
         }
     }
@@ -189,20 +189,20 @@ impl File for SimFile {
         self.check_writable()?;
         let mut state = self.state.lock();
         let verdict = state.begin(&Request { offset: size, ..self.request(Call::SetSize) })?;
-        let after = match verdict {
-            Verdict::Fail(code) => return Err(errno(code)),
-            Verdict::Cut if state.random.one_in(2) => return Err(errno(libc::EIO)),
-            Verdict::Cut => Err(errno(libc::EIO)),
+        let result = match verdict {
+            CallOutcome::Fail(code) => return Err(errno(code)),
+            CallOutcome::Cut if state.random.one_in(2) => return Err(errno(libc::EIO)),
+            CallOutcome::Cut => Err(errno(libc::EIO)),
             _ => Ok(()),
         };
         let old = state.inode(self.id).size();
-        if !state.take_space(size.saturating_sub(old)) {
+        if !state.reserve_space(size.saturating_sub(old)) {
             return Err(errno(libc::ENOSPC));
         }
-        state.give_back(old.saturating_sub(size));
-        let sequence = state.sequence();
+        state.release_space(old.saturating_sub(size));
+        let sequence = state.allocate_sequence();
         state.inode(self.id).set_size(sequence, size);
-        after
+        result
     }
 
     fn direct(&self) -> bool {
@@ -228,7 +228,7 @@ impl Drop for SimFile {
     fn drop(&mut self) {
         let mut state = self.state.lock();
         state.inode(self.id).handles -= 1;
-        state.let_go(self.id);
+        state.release_file(self.id);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Crash images: the state of the simulated disk after a process crash or a power cut.
 
-use super::inode::{Change, DataFate, Edit, Fate, Inode, MapFate, SizeFate, Standing};
+use super::inode::{Change, DataSurvival, Edit, Survival, Inode, MapSurvival, SizeSurvival, SyncState};
 use super::names::{FileId, NameChange};
 use super::state::State;
 use treering_random::Random;
@@ -54,54 +54,54 @@ pub struct PendingChange {
     /// The change's sequence number. Numbers are unique per disk and increase in issue order.
     pub sequence: u64,
     /// A human-readable description.
-    pub what: String,
+    pub description: String,
 }
 
 /// Random parameters that are chosen once per crash image.
-struct Cut {
+struct PowerCut {
     /// With `KeepPrefix`, the sequence number of the first lost change.
-    horizon: u64,
+    first_lost: u64,
     /// With the other models, a change survives with probability `odds` / 8.
     odds: u64,
 }
 
-impl Cut {
+impl PowerCut {
     fn keeps(&self, model: LossModel, sequence: u64, random: &mut Random) -> bool {
         match model {
             LossModel::DropAll => false,
-            LossModel::KeepPrefix => sequence < self.horizon,
+            LossModel::KeepPrefix => sequence < self.first_lost,
             _ => random.below(8) < self.odds,
         }
     }
 
-    fn fate(&self, model: LossModel, change: &Change, random: &mut Random) -> Fate {
+    fn change_survival(&self, model: LossModel, change: &Change, random: &mut Random) -> Survival {
         let kept = self.keeps(model, change.sequence, random);
         let data = match model {
-            LossModel::DropAll | LossModel::KeepPrefix => return Fate::whole(kept),
-            LossModel::NamesOnly => DataFate::Lost,
-            LossModel::Tear512 if kept => DataFate::Torn { sector: 512, odds: self.odds },
-            LossModel::Tear4096 if kept => DataFate::Torn { sector: 4096, odds: self.odds },
-            _ if kept => DataFate::Kept,
-            _ => DataFate::Lost,
+            LossModel::DropAll | LossModel::KeepPrefix => return Survival::whole(kept),
+            LossModel::NamesOnly => DataSurvival::Lost,
+            LossModel::Tear512 if kept => DataSurvival::Torn { sector: 512, odds: self.odds },
+            LossModel::Tear4096 if kept => DataSurvival::Torn { sector: 4096, odds: self.odds },
+            _ if kept => DataSurvival::Kept,
+            _ => DataSurvival::Lost,
         };
         let grown = matches!(change.edit, Edit::Write { grows: true, .. });
         let size = match model {
-            _ if random.below(8) >= self.odds => SizeFate::Lost,
+            _ if random.below(8) >= self.odds => SizeSurvival::Lost,
             // The size of a growing file can advance one sector at a time.
-            LossModel::Tear512 if grown && random.one_in(2) => SizeFate::Torn { sector: 512 },
-            LossModel::Tear4096 if grown && random.one_in(2) => SizeFate::Torn { sector: 4096 },
-            _ => SizeFate::Kept,
+            LossModel::Tear512 if grown && random.one_in(2) => SizeSurvival::Torn { sector: 512 },
+            LossModel::Tear4096 if grown && random.one_in(2) => SizeSurvival::Torn { sector: 4096 },
+            _ => SizeSurvival::Kept,
         };
-        Fate { data, size }
+        Survival { data, size }
     }
 
-    fn map_fate(&self, model: LossModel, random: &mut Random) -> MapFate {
+    fn map_survival(&self, model: LossModel, random: &mut Random) -> MapSurvival {
         match model {
-            LossModel::DropAll | LossModel::NamesOnly => MapFate::Lost,
-            LossModel::KeepPrefix if random.one_in(2) => MapFate::Kept,
-            LossModel::KeepPrefix => MapFate::Lost,
-            LossModel::Tear512 => MapFate::Torn { page: 512 },
-            _ => MapFate::Torn { page: 4096 },
+            LossModel::DropAll | LossModel::NamesOnly => MapSurvival::Lost,
+            LossModel::KeepPrefix if random.one_in(2) => MapSurvival::Kept,
+            LossModel::KeepPrefix => MapSurvival::Lost,
+            LossModel::Tear512 => MapSurvival::Torn { page: 512 },
+            _ => MapSurvival::Torn { page: 4096 },
         }
     }
 }
@@ -116,7 +116,7 @@ impl State {
         let files: Vec<FileId> = next.inodes.keys().copied().collect();
         for file in files {
             next.free_space(file);
-            next.collect(file);
+            next.remove_if_unreachable(file);
         }
         next
     }
@@ -124,35 +124,35 @@ impl State {
     pub(super) fn after_power_cut(&self, seed: u64, model: LossModel) -> State {
         let mut random = Random::new(seed);
         let pending = self.pending_sequences();
-        let horizon = match pending.len() as u64 {
+        let first_lost = match pending.len() as u64 {
             0 => 0,
             count => {
                 let index = random.below(count + 1) as usize;
                 pending.iter().nth(index).copied().unwrap_or(u64::MAX)
             }
         };
-        let cut = Cut { horizon, odds: 1 + random.below(7) };
+        let cut = PowerCut { first_lost, odds: 1 + random.below(7) };
         let names_model = model.pick(&mut random);
         let mut names_random = random.clone();
         self.image(
             &mut |sequence, _| cut.keeps(names_model, sequence, &mut names_random),
             &mut |inode| {
                 let model = model.pick(&mut random);
-                let map_fate = cut.map_fate(model, &mut random);
+                let map_survival = cut.map_survival(model, &mut random);
                 let mut decide =
-                    |change: &Change, random: &mut Random| cut.fate(model, change, random);
-                inode.image(&mut decide, map_fate, &mut random)
+                    |change: &Change, random: &mut Random| cut.change_survival(model, change, random);
+                inode.image(&mut decide, map_survival, &mut random)
             },
         )
     }
 
     pub(super) fn after_power_cut_keeping(&self, keep: &dyn Fn(u64) -> bool) -> State {
-        let mut no_chance = Random::new(0);
+        let mut unused_random = Random::new(0);
         self.image(&mut |sequence, _| keep(sequence), &mut |inode| {
             let kept_map = inode.map.as_ref().is_some_and(|map| keep(map.sequence));
-            let map_fate = if kept_map { MapFate::Kept } else { MapFate::Lost };
-            let mut decide = |change: &Change, _: &mut Random| Fate::whole(keep(change.sequence));
-            inode.image(&mut decide, map_fate, &mut no_chance)
+            let map_survival = if kept_map { MapSurvival::Kept } else { MapSurvival::Lost };
+            let mut decide = |change: &Change, _: &mut Random| Survival::whole(keep(change.sequence));
+            inode.image(&mut decide, map_survival, &mut unused_random)
         })
     }
 
@@ -175,28 +175,28 @@ impl State {
         let path = |file: &FileId| paths.get(file).cloned().unwrap_or_else(|| format!("#{file}"));
         let mut all = Vec::new();
         for (sequence, change) in &self.name_changes {
-            let what = match change {
+            let description = match change {
                 NameChange::Create { path, .. } => format!("create {}", path.display()),
                 NameChange::Unlink { path, .. } => format!("unlink {}", path.display()),
                 NameChange::Rename { from, to, .. } => {
                     format!("rename {} to {}", from.display(), to.display())
                 }
             };
-            all.push(PendingChange { sequence: *sequence, what });
+            all.push(PendingChange { sequence: *sequence, description });
         }
         for (id, inode) in &self.inodes {
-            for change in inode.changes.iter().filter(|c| c.standing != Standing::Durable) {
-                let what = match &change.edit {
+            for change in inode.changes.iter().filter(|c| c.sync_state != SyncState::Durable) {
+                let description = match &change.edit {
                     Edit::Write { offset, bytes, .. } => {
                         format!("write {} bytes at {offset} of {}", bytes.len(), path(id))
                     }
                     Edit::SetSize(size) => format!("set size of {} to {size}", path(id)),
                 };
-                all.push(PendingChange { sequence: change.sequence, what });
+                all.push(PendingChange { sequence: change.sequence, description });
             }
             if let Some(map) = &inode.map {
-                let what = format!("stores into the mapping of {}", path(id));
-                all.push(PendingChange { sequence: map.sequence, what });
+                let description = format!("stores into the mapping of {}", path(id));
+                all.push(PendingChange { sequence: map.sequence, description });
             }
         }
         all.sort_by_key(|change| change.sequence);
@@ -219,7 +219,7 @@ impl State {
         let mut next = self.successor(self.random.clone().next_u64());
         for (_, file) in names.files() {
             if let Some(inode) = self.inodes.get(&file) {
-                next.inodes.entry(file).or_insert_with(|| Inode::settled(contents(inode)));
+                next.inodes.entry(file).or_insert_with(|| Inode::with_durable_contents(contents(inode)));
             }
         }
         next.names = names.clone();

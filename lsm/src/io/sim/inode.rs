@@ -21,7 +21,7 @@ use std::sync::Arc;
 const SNAPSHOT_COUNT_MAX: usize = 2;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Standing {
+pub(super) enum SyncState {
     Pending,
     Durable,
     Abandoned,
@@ -42,12 +42,12 @@ pub(super) enum Edit {
 pub(super) struct Change {
     pub(super) sequence: u64,
     pub(super) edit: Edit,
-    pub(super) standing: Standing,
+    pub(super) sync_state: SyncState,
 }
 
 /// Whether the data of one change survives a power cut.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum DataFate {
+pub(super) enum DataSurvival {
     Lost,
     Kept,
     /// Each sector of `sector` bytes survives with probability `odds` / 8.
@@ -59,7 +59,7 @@ pub(super) enum DataFate {
 
 /// Whether the file size set by one change survives a power cut.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum SizeFate {
+pub(super) enum SizeSurvival {
     Lost,
     Kept,
     /// The file grows only up to a random `sector` boundary within the write.
@@ -70,23 +70,23 @@ pub(super) enum SizeFate {
 
 /// The parts of one change that survive a power cut.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Fate {
-    pub(super) data: DataFate,
-    pub(super) size: SizeFate,
+pub(super) struct Survival {
+    pub(super) data: DataSurvival,
+    pub(super) size: SizeSurvival,
 }
 
-impl Fate {
-    pub(super) const KEPT: Fate = Fate { data: DataFate::Kept, size: SizeFate::Kept };
-    pub(super) const LOST: Fate = Fate { data: DataFate::Lost, size: SizeFate::Lost };
+impl Survival {
+    pub(super) const KEPT: Survival = Survival { data: DataSurvival::Kept, size: SizeSurvival::Kept };
+    pub(super) const LOST: Survival = Survival { data: DataSurvival::Lost, size: SizeSurvival::Lost };
 
-    pub(super) fn whole(kept: bool) -> Fate {
-        if kept { Fate::KEPT } else { Fate::LOST }
+    pub(super) fn whole(kept: bool) -> Survival {
+        if kept { Survival::KEPT } else { Survival::LOST }
     }
 }
 
 /// Whether the stores into a mapping survive a power cut.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum MapFate {
+pub(super) enum MapSurvival {
     Lost,
     Kept,
     /// Each page of `page` bytes is lost, kept, or reverted to an older snapshot.
@@ -110,20 +110,20 @@ struct Image {
 }
 
 impl Image {
-    fn apply(&mut self, edit: &Edit, fate: Fate, random: &mut Random) {
+    fn apply(&mut self, edit: &Edit, survival: Survival, random: &mut Random) {
         match edit {
-            Edit::SetSize(_) if matches!(fate.size, SizeFate::Lost) => {}
-            Edit::SetSize(size) => self.cut_at(*size),
+            Edit::SetSize(_) if matches!(survival.size, SizeSurvival::Lost) => {}
+            Edit::SetSize(size) => self.resize(*size),
             Edit::Write { offset, bytes, .. } => {
-                self.apply_data(*offset, bytes, fate.data, random);
+                self.apply_data(*offset, bytes, survival.data, random);
                 let end = offset + bytes.len() as u64;
-                match fate.size {
-                    SizeFate::Lost => {}
-                    SizeFate::Kept => self.size = self.size.max(end),
-                    SizeFate::Torn { sector } => {
+                match survival.size {
+                    SizeSurvival::Lost => {}
+                    SizeSurvival::Kept => self.size = self.size.max(end),
+                    SizeSurvival::Torn { sector } => {
                         let first = offset / sector;
-                        let some = first + 1 + random.below(end.div_ceil(sector) - first);
-                        self.size = self.size.max((some * sector).min(end));
+                        let last_sector = first + 1 + random.below(end.div_ceil(sector) - first);
+                        self.size = self.size.max((last_sector * sector).min(end));
                     }
                 }
             }
@@ -133,23 +133,23 @@ impl Image {
     /// Applies a durable change. A write that extended the file also made the resulting size
     /// durable, which overrides any earlier unsynced size.
     fn apply_durable(&mut self, edit: &Edit) {
-        let mut no_chance = Random::new(0);
-        self.apply(edit, Fate::KEPT, &mut no_chance);
+        let mut unused_random = Random::new(0);
+        self.apply(edit, Survival::KEPT, &mut unused_random);
         if let Edit::Write { offset, bytes, grows: true } = edit {
-            self.cut_at(offset + bytes.len() as u64);
+            self.resize(offset + bytes.len() as u64);
         }
     }
 
-    fn cut_at(&mut self, size: u64) {
+    fn resize(&mut self, size: u64) {
         self.bytes.truncate(size as usize);
         self.size = size;
     }
 
-    fn apply_data(&mut self, offset: u64, bytes: &[u8], fate: DataFate, random: &mut Random) {
-        match fate {
-            DataFate::Lost => {}
-            DataFate::Kept => self.put(offset, bytes),
-            DataFate::Torn { sector, odds } => {
+    fn apply_data(&mut self, offset: u64, bytes: &[u8], survival: DataSurvival, random: &mut Random) {
+        match survival {
+            DataSurvival::Lost => {}
+            DataSurvival::Kept => self.put(offset, bytes),
+            DataSurvival::Torn { sector, odds } => {
                 let mut at = offset;
                 let end = at + bytes.len() as u64;
                 while at < end {
@@ -191,11 +191,11 @@ pub(super) struct Inode {
 
 impl Inode {
     pub(super) fn new() -> Inode {
-        Inode::settled(Vec::new())
+        Inode::with_durable_contents(Vec::new())
     }
 
     /// Creates a file whose contents are entirely durable.
-    pub(super) fn settled(bytes: Vec<u8>) -> Inode {
+    pub(super) fn with_durable_contents(bytes: Vec<u8>) -> Inode {
         let contents = Arc::new(bytes);
         let durable = contents.clone();
         Inode { contents, durable, changes: VecDeque::new(), map: None, handles: 0, freed: false }
@@ -236,7 +236,7 @@ impl Inode {
         length
     }
 
-    pub(super) fn write(&mut self, sequence: u64, offset: u64, bytes: &[u8], standing: Standing) {
+    pub(super) fn write(&mut self, sequence: u64, offset: u64, bytes: &[u8], sync_state: SyncState) {
         if bytes.is_empty() {
             return;
         }
@@ -251,7 +251,7 @@ impl Inode {
             let covered = end.min(map.memory.length()).saturating_sub(start);
             if covered > 0 {
                 map.memory.store(start, &bytes[..covered]);
-                if standing == Standing::Durable {
+                if sync_state == SyncState::Durable {
                     for snapshot in &mut map.snapshots {
                         snapshot[start..start + covered].copy_from_slice(&bytes[..covered]);
                     }
@@ -261,7 +261,7 @@ impl Inode {
         self.record(Change {
             sequence,
             edit: Edit::Write { offset, bytes: bytes.into(), grows },
-            standing,
+            sync_state,
         });
     }
 
@@ -274,14 +274,14 @@ impl Inode {
             let cut = map.memory.length().min(size as usize);
             map.memory.store(cut, &vec![0; map.memory.length() - cut]);
         }
-        self.record(Change { sequence, edit: Edit::SetSize(size), standing: Standing::Pending });
+        self.record(Change { sequence, edit: Edit::SetSize(size), sync_state: SyncState::Pending });
     }
 
     /// Makes all pending changes and the contents of the mapping durable.
     pub(super) fn sync(&mut self, sequence: u64) {
         for change in &mut self.changes {
-            if change.standing == Standing::Pending {
-                change.standing = Standing::Durable;
+            if change.sync_state == SyncState::Pending {
+                change.sync_state = SyncState::Durable;
             }
         }
         if let Some(map) = &mut self.map {
@@ -291,17 +291,17 @@ impl Inode {
             self.changes.push_back(Change {
                 sequence,
                 edit: Edit::Write { offset: 0, bytes: bytes.into(), grows: false },
-                standing: Standing::Durable,
+                sync_state: SyncState::Durable,
             });
         }
-        self.settle();
+        self.apply_durable_prefix();
     }
 
     /// Records a failed sync. No later sync covers the changes that are pending now.
     pub(super) fn abandon(&mut self) {
         for change in &mut self.changes {
-            if change.standing == Standing::Pending {
-                change.standing = Standing::Abandoned;
+            if change.sync_state == SyncState::Pending {
+                change.sync_state = SyncState::Abandoned;
             }
         }
     }
@@ -321,7 +321,7 @@ impl Inode {
             let mut bytes = map.memory.to_vec();
             bytes.truncate(self.contents.len());
             self.map = None;
-            self.write(sequence, 0, &bytes, Standing::Pending);
+            self.write(sequence, 0, &bytes, SyncState::Pending);
         }
         let memory = Arc::new(MapMemory::new(&self.contents[..length]));
         self.map = Some(Map { sequence, memory: memory.clone(), snapshots: Vec::new() });
@@ -331,11 +331,11 @@ impl Inode {
     /// Takes a snapshot of the mapping, whose pages may appear after a later power cut.
     pub(super) fn snapshot_map(&mut self, random: &mut Random) {
         if let Some(map) = &mut self.map {
-            let picture = map.memory.to_vec();
+            let snapshot = map.memory.to_vec();
             if map.snapshots.len() < SNAPSHOT_COUNT_MAX {
-                map.snapshots.push(picture);
+                map.snapshots.push(snapshot);
             } else {
-                map.snapshots[random.below(SNAPSHOT_COUNT_MAX as u64) as usize] = picture;
+                map.snapshots[random.below(SNAPSHOT_COUNT_MAX as u64) as usize] = snapshot;
             }
         }
     }
@@ -344,24 +344,24 @@ impl Inode {
     /// is not durable.
     pub(super) fn image(
         &self,
-        decide: &mut dyn FnMut(&Change, &mut Random) -> Fate,
-        map_fate: MapFate,
+        decide: &mut dyn FnMut(&Change, &mut Random) -> Survival,
+        map_survival: MapSurvival,
         random: &mut Random,
     ) -> Vec<u8> {
         let bytes = self.durable.as_ref().clone();
         let mut image = Image { size: bytes.len() as u64, bytes };
         for change in &self.changes {
-            match change.standing {
-                Standing::Durable => image.apply_durable(&change.edit),
-                Standing::Pending | Standing::Abandoned => {
-                    let fate = decide(change, random);
-                    image.apply(&change.edit, fate, random);
+            match change.sync_state {
+                SyncState::Durable => image.apply_durable(&change.edit),
+                SyncState::Pending | SyncState::Abandoned => {
+                    let survival = decide(change, random);
+                    image.apply(&change.edit, survival, random);
                 }
             }
         }
         let mut bytes = image.finish();
         if let Some(map) = &self.map {
-            map.image(&mut bytes, map_fate, random);
+            map.image(&mut bytes, map_survival, random);
         }
         bytes
     }
@@ -387,18 +387,18 @@ impl Inode {
 
     fn record(&mut self, change: Change) {
         self.changes.push_back(change);
-        self.settle();
+        self.apply_durable_prefix();
     }
 
     /// Applies the durable changes at the front of the log to the durable contents.
-    fn settle(&mut self) {
-        if self.changes.front().is_none_or(|change| change.standing != Standing::Durable) {
+    fn apply_durable_prefix(&mut self) {
+        if self.changes.front().is_none_or(|change| change.sync_state != SyncState::Durable) {
             return;
         }
         let durable = Arc::make_mut(&mut self.durable);
         let bytes = std::mem::take(durable);
         let mut image = Image { size: bytes.len() as u64, bytes };
-        while self.changes.front().is_some_and(|c| c.standing == Standing::Durable) {
+        while self.changes.front().is_some_and(|c| c.sync_state == SyncState::Durable) {
             if let Some(change) = self.changes.pop_front() {
                 image.apply_durable(&change.edit);
             }
@@ -408,12 +408,12 @@ impl Inode {
 }
 
 impl Map {
-    fn image(&self, bytes: &mut [u8], fate: MapFate, random: &mut Random) {
+    fn image(&self, bytes: &mut [u8], survival: MapSurvival, random: &mut Random) {
         let length = bytes.len().min(self.memory.length());
-        match fate {
-            MapFate::Lost => {}
-            MapFate::Kept => self.memory.load(0, &mut bytes[..length]),
-            MapFate::Torn { page } => {
+        match survival {
+            MapSurvival::Lost => {}
+            MapSurvival::Kept => self.memory.load(0, &mut bytes[..length]),
+            MapSurvival::Torn { page } => {
                 let current = self.memory.to_vec();
                 for start in (0..length).step_by(page) {
                     let range = start..(start + page).min(length);

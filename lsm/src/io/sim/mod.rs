@@ -44,7 +44,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use super::fault::{Call, Fault, FaultKind, Fired};
+pub use super::fault::{Call, Fault, FaultKind, FiredFaults};
 pub use image::{LossModel, PendingChange};
 
 use super::fault::Target;
@@ -52,9 +52,9 @@ use super::{Disk, File, Lock, OpenMode, Queue, SharedMap};
 use crate::base::sync::DeviceMutex;
 use file::SimFile;
 use map::SimMap;
-use names::{NameChange, normal};
+use names::{NameChange, normalize};
 use queue::SimQueue;
-use state::{Request, State, Verdict, errno};
+use state::{Request, State, CallOutcome, errno};
 use std::fmt;
 use std::io;
 use std::path::Path;
@@ -94,7 +94,7 @@ impl SimDisk {
 
     /// Returns true once the scheduled power cut has occurred.
     pub fn power_is_cut(&self) -> bool {
-        self.state.lock().dead
+        self.state.lock().power_is_cut
     }
 
     /// Injects a fault into the call with this index and, if `once` is false, into all later calls.
@@ -119,7 +119,7 @@ impl SimDisk {
     pub fn clear_faults(&self) {
         let mut state = self.state.lock();
         state.faults.clear();
-        if !state.dead {
+        if !state.power_is_cut {
             state.cut_at = None;
         }
     }
@@ -131,7 +131,7 @@ impl SimDisk {
     }
 
     /// Returns the counts of fired faults by call and kind.
-    pub fn fired_by(&self) -> Fired {
+    pub fn fired_by(&self) -> FiredFaults {
         self.state.lock().faults.fired.clone()
     }
 
@@ -188,28 +188,28 @@ impl SimDisk {
     /// `NotFound` if the file does not exist or is too short.
     pub fn flip_bit(&self, path: &Path, bit: u64) -> io::Result<()> {
         let mut state = self.state.lock();
-        let id = state.find(&normal(path))?;
+        let id = state.find(&normalize(path))?;
         if state.inode(id).flip_bit(bit) { Ok(()) } else { Err(errno(libc::ENOENT)) }
     }
 
     /// Runs `operation`, a call that transfers no data. A power cut occurs randomly before or after
     /// the call takes effect. An injected error always occurs before.
-    fn named<T>(
+    fn run_metadata_call<T>(
         &self,
         call: Call,
         path: &Path,
-        body: impl FnOnce(&mut State) -> io::Result<T>,
+        operation: impl FnOnce(&mut State) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut state = self.state.lock();
-        match state.begin(&Request::of(Target::named(call, path)))? {
-            Verdict::Cut => {
+        match state.begin(&Request::new(Target::new(call, path)))? {
+            CallOutcome::Cut => {
                 if state.random.one_in(2) {
-                    let _the_cut_wins = body(&mut state);
+                    let _overridden_by_power_cut = operation(&mut state);
                 }
                 Err(errno(libc::EIO))
             }
-            Verdict::Fail(code) => Err(errno(code)),
-            _ => body(&mut state),
+            CallOutcome::Fail(code) => Err(errno(code)),
+            _ => operation(&mut state),
         }
     }
 }
@@ -229,18 +229,18 @@ impl Disk for SimDisk {
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        let path = normal(path);
-        self.named(Call::CreateDirectory, &path, |state| state.create_directory(&path))
+        let path = normalize(path);
+        self.run_metadata_call(Call::CreateDirectory, &path, |state| state.create_directory(&path))
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        let path = normal(path);
-        self.named(Call::List, &path, |state| state.names.list(&path))
+        let path = normalize(path);
+        self.run_metadata_call(Call::List, &path, |state| state.names.list(&path))
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        let normal_path = normal(path);
-        let id = self.named(Call::Open, &normal_path, |state| {
+        let normal_path = normalize(path);
+        let id = self.run_metadata_call(Call::Open, &normal_path, |state| {
             let id = match state.names.lookup(&normal_path)? {
                 Some(_) if mode.create && mode.exclusive => return Err(errno(libc::EEXIST)),
                 Some(id) => id,
@@ -254,31 +254,31 @@ impl Disk for SimDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let path = normal(path);
-        self.named(Call::Remove, &path, |state| {
+        let path = normalize(path);
+        self.run_metadata_call(Call::Remove, &path, |state| {
             let file = state.find(&path)?;
             state.change_names(NameChange::Unlink { path: path.clone(), file });
-            state.let_go(file);
+            state.release_file(file);
             Ok(())
         })
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let (from, to) = (normal(from), normal(to));
-        self.named(Call::Rename, &from, |state| {
+        let (from, to) = (normalize(from), normalize(to));
+        self.run_metadata_call(Call::Rename, &from, |state| {
             let file = state.find(&from)?;
             let replaced = state.names.lookup(&to)?;
             if replaced != Some(file) {
                 state.change_names(NameChange::Rename { from: from.clone(), to: to.clone(), file });
-                replaced.into_iter().for_each(|file| state.let_go(file));
+                replaced.into_iter().for_each(|file| state.release_file(file));
             }
             Ok(())
         })
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let (from, to) = (normal(from), normal(to));
-        self.named(Call::Link, &from, |state| {
+        let (from, to) = (normalize(from), normalize(to));
+        self.run_metadata_call(Call::Link, &from, |state| {
             let file = state.find(&from)?;
             if state.names.lookup(&to)?.is_some() {
                 return Err(errno(libc::EEXIST));
@@ -289,19 +289,19 @@ impl Disk for SimDisk {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        let path = normal(path);
+        let path = normalize(path);
         let mut state = self.state.lock();
-        match state.begin(&Request::of(Target::named(Call::SyncDirectory, &path)))? {
-            Verdict::Cut => Err(errno(libc::EIO)),
-            Verdict::Fail(code) => Err(errno(code)),
-            Verdict::Ignore => Ok(()),
+        match state.begin(&Request::new(Target::new(Call::SyncDirectory, &path)))? {
+            CallOutcome::Cut => Err(errno(libc::EIO)),
+            CallOutcome::Fail(code) => Err(errno(code)),
+            CallOutcome::Ignore => Ok(()),
             _ => state.sync_directory(&path),
         }
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        let path = normal(path);
-        let file = self.named(Call::Lock, &path, |state| {
+        let path = normalize(path);
+        let file = self.run_metadata_call(Call::Lock, &path, |state| {
             let file = match state.names.lookup(&path)? {
                 Some(file) => file,
                 None => state.create_file(&path),
@@ -316,8 +316,8 @@ impl Disk for SimDisk {
     }
 
     fn lock_shared(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        let path = normal(path);
-        let file = self.named(Call::Lock, &path, |state| {
+        let path = normalize(path);
+        let file = self.run_metadata_call(Call::Lock, &path, |state| {
             let file = state.find(&path)?;
             let held = state.locks.entry(file).or_insert(1);
             match *held {
@@ -330,8 +330,8 @@ impl Disk for SimDisk {
     }
 
     fn map_shared(&self, path: &Path, length: usize) -> io::Result<Box<dyn SharedMap>> {
-        let path = normal(path);
-        let memory = self.named(Call::Map, &path, |state| {
+        let path = normalize(path);
+        let memory = self.run_metadata_call(Call::Map, &path, |state| {
             let id = match state.names.lookup(&path)? {
                 Some(id) => id,
                 None => state.create_file(&path),
@@ -347,8 +347,8 @@ impl Disk for SimDisk {
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        let path = normal(path);
-        self.named(Call::FreeBytes, &path, |state| Ok(state.free.unwrap_or(FREE_BYTES_UNLIMITED)))
+        let path = normalize(path);
+        self.run_metadata_call(Call::FreeBytes, &path, |state| Ok(state.free.unwrap_or(FREE_BYTES_UNLIMITED)))
     }
 }
 
@@ -368,7 +368,7 @@ impl Drop for SimLock {
             Some(held) if *held > 2 => *held -= 1,
             _ => {
                 state.locks.remove(&self.file);
-                state.let_go(self.file);
+                state.release_file(self.file);
             }
         }
     }

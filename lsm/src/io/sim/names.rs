@@ -9,7 +9,7 @@ use std::path::{Component, Path, PathBuf};
 pub(super) type FileId = u64;
 
 /// Removes `.` components, so that equivalent spellings of a path find the same file.
-pub(super) fn normal(path: &Path) -> PathBuf {
+pub(super) fn normalize(path: &Path) -> PathBuf {
     path.components().filter(|component| *component != Component::CurDir).collect()
 }
 
@@ -65,25 +65,25 @@ impl NameChange {
 
 /// All directories and their entries.
 #[derive(Clone, Debug)]
-pub(super) struct Names {
+pub(super) struct Namespace {
     directories: BTreeMap<PathBuf, BTreeMap<String, FileId>>,
 }
 
-impl Names {
+impl Namespace {
     /// Creates a namespace that contains only the root and the working directory for relative
     /// paths.
-    pub(super) fn new() -> Names {
+    pub(super) fn new() -> Namespace {
         let roots = ["", "/"].map(|root| (PathBuf::from(root), BTreeMap::new()));
-        Names { directories: BTreeMap::from(roots) }
+        Namespace { directories: BTreeMap::from(roots) }
     }
 
     pub(super) fn create_directory(&mut self, path: &Path) -> io::Result<()> {
         for directory in path.ancestors() {
-            let file_in_the_way = self
+            let is_file = self
                 .directories
                 .get(parent(directory))
                 .is_some_and(|names| names.contains_key(&name(directory)));
-            if file_in_the_way {
+            if is_file {
                 return Err(errno(libc::ENOTDIR));
             }
         }
@@ -109,11 +109,11 @@ impl Names {
     /// Returns the sorted names in a directory.
     pub(super) fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let files = self.directories.get(path).ok_or_else(|| errno(libc::ENOENT))?;
-        let below = self
+        let subdirectories = self
             .directories
             .keys()
             .filter(|child| child.parent() == Some(path) && !child.as_os_str().is_empty());
-        let mut names: Vec<String> = files.keys().cloned().chain(below.map(|d| name(d))).collect();
+        let mut names: Vec<String> = files.keys().cloned().chain(subdirectories.map(|d| name(d))).collect();
         names.sort();
         Ok(names)
     }

@@ -5,7 +5,7 @@
 //! full, or on drop. A request that has not executed when the process is killed has no effect.
 
 use treering_random::Random;
-use crate::io::{Completion, Queue, Request, carry_out};
+use crate::io::{Completion, Queue, Request, execute_blocking};
 
 #[derive(Debug)]
 pub(super) struct SimQueue {
@@ -22,18 +22,18 @@ impl SimQueue {
     }
 
     /// Executes one randomly chosen waiting request.
-    fn carry_out_one(&mut self) {
+    fn execute_one(&mut self) {
         let index = self.random.below(self.waiting.len() as u64) as usize;
         let mut request = self.waiting.swap_remove(index);
-        let result = carry_out(&mut request, 0);
-        self.done.push(Completion::of(request, result));
+        let result = execute_blocking(&mut request, 0);
+        self.done.push(Completion::from_request(request, result));
     }
 }
 
 impl Queue for SimQueue {
     fn push(&mut self, request: Request) {
         if self.waiting.len() >= self.depth {
-            self.carry_out_one();
+            self.execute_one();
         }
         self.waiting.push(request);
     }
@@ -41,14 +41,14 @@ impl Queue for SimQueue {
     fn submit(&mut self) {
         for _ in 0..self.waiting.len() {
             if self.random.one_in(2) {
-                self.carry_out_one();
+                self.execute_one();
             }
         }
     }
 
     fn wait(&mut self) -> Option<Completion> {
         if !self.waiting.is_empty() && (self.done.is_empty() || self.random.one_in(2)) {
-            self.carry_out_one();
+            self.execute_one();
         }
         if self.done.is_empty() {
             return None;
@@ -65,7 +65,7 @@ impl Queue for SimQueue {
 impl Drop for SimQueue {
     fn drop(&mut self) {
         while !self.waiting.is_empty() {
-            self.carry_out_one();
+            self.execute_one();
         }
     }
 }

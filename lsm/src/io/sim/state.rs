@@ -1,11 +1,11 @@
 //! The state of a simulated disk, protected by one mutex: namespace, files, locks, fault rules and
 //! the call counter.
 
-use super::inode::{Inode, Standing};
+use super::inode::{Inode, SyncState};
 use super::map::MapMemory;
-use super::names::{FileId, NameChange, Names};
+use super::names::{FileId, NameChange, Namespace};
 use treering_random::Random;
-use crate::io::fault::{Call, Fault, FaultKind, Faults, Target};
+use crate::io::fault::{Call, Fault, FaultKind, FaultRules, Target};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -27,13 +27,13 @@ pub(super) struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    pub(super) fn of(target: Target<'a>) -> Request<'a> {
+    pub(super) fn new(target: Target<'a>) -> Request<'a> {
         Request { target, offset: 0, checksum: 0 }
     }
 }
 
 /// The outcome that fault injection selects for a call.
-pub(super) enum Verdict {
+pub(super) enum CallOutcome {
     Proceed,
     /// The power cut occurs during this call.
     Cut,
@@ -45,8 +45,8 @@ pub(super) enum Verdict {
 }
 
 pub(super) struct State {
-    pub(super) names: Names,
-    pub(super) durable_names: Names,
+    pub(super) names: Namespace,
+    pub(super) durable_names: Namespace,
     /// Directory changes that are not yet durable, with their sequence numbers.
     pub(super) name_changes: Vec<(u64, NameChange)>,
     pub(super) inodes: BTreeMap<FileId, Inode>,
@@ -57,8 +57,8 @@ pub(super) struct State {
     pub(super) random: Random,
     pub(super) io_count: u64,
     pub(super) cut_at: Option<u64>,
-    pub(super) dead: bool,
-    pub(super) faults: Faults,
+    pub(super) power_is_cut: bool,
+    pub(super) faults: FaultRules,
     /// The call in progress, to which out-of-space failures are attributed.
     call: Call,
     pub(super) trace: u64,
@@ -69,8 +69,8 @@ pub(super) struct State {
 impl State {
     pub(super) fn new(seed: u64) -> State {
         State {
-            names: Names::new(),
-            durable_names: Names::new(),
+            names: Namespace::new(),
+            durable_names: Namespace::new(),
             name_changes: Vec::new(),
             inodes: BTreeMap::new(),
             locks: BTreeMap::new(),
@@ -78,8 +78,8 @@ impl State {
             random: Random::new(seed),
             io_count: 0,
             cut_at: None,
-            dead: false,
-            faults: Faults::default(),
+            power_is_cut: false,
+            faults: FaultRules::default(),
             call: Call::List,
             trace: 0,
             next_file: 1,
@@ -102,12 +102,12 @@ impl State {
     ///
     /// # Errors
     /// EIO after the power has been cut.
-    pub(super) fn begin(&mut self, request: &Request<'_>) -> io::Result<Verdict> {
+    pub(super) fn begin(&mut self, request: &Request<'_>) -> io::Result<CallOutcome> {
         let index = self.io_count;
         self.io_count += 1;
         self.call = request.target.call;
         self.add_to_trace(request);
-        if self.dead {
+        if self.power_is_cut {
             return Err(errno(libc::EIO));
         }
         if self.random.one_in(SNAPSHOT_ONE_IN) {
@@ -116,18 +116,18 @@ impl State {
             }
         }
         if self.cut_at.is_some_and(|cut| index >= cut) {
-            self.dead = true;
-            return Ok(Verdict::Cut);
+            self.power_is_cut = true;
+            return Ok(CallOutcome::Cut);
         }
         Ok(match self.faults.take(index, &request.target) {
             // The real backends retry on EINTR, so the call proceeds. Delays are not simulated.
-            None | Some(Fault::Error(libc::EINTR) | Fault::Delay(_)) => Verdict::Proceed,
-            Some(Fault::Error(code)) => Verdict::Fail(code),
+            None | Some(Fault::Error(libc::EINTR) | Fault::Delay(_)) => CallOutcome::Proceed,
+            Some(Fault::Error(code)) => CallOutcome::Fail(code),
             Some(Fault::Short) => {
-                Verdict::Short(request.target.shortened().unwrap_or(request.target.length))
+                CallOutcome::Short(request.target.short_length().unwrap_or(request.target.length))
             }
-            Some(Fault::Flip) => Verdict::Flip,
-            Some(Fault::SyncIgnored) => Verdict::Ignore,
+            Some(Fault::Flip) => CallOutcome::Flip,
+            Some(Fault::SyncIgnored) => CallOutcome::Ignore,
         })
     }
 
@@ -141,7 +141,7 @@ impl State {
         self.trace = xxhash_rust::xxh3::xxh3_64_with_seed(&bytes, self.trace);
     }
 
-    pub(super) fn sequence(&mut self) -> u64 {
+    pub(super) fn allocate_sequence(&mut self) -> u64 {
         self.next_sequence += 1;
         self.next_sequence - 1
     }
@@ -170,7 +170,7 @@ impl State {
 
     pub(super) fn change_names(&mut self, change: NameChange) {
         self.names.apply(&change);
-        let sequence = self.sequence();
+        let sequence = self.allocate_sequence();
         self.name_changes.push((sequence, change));
     }
 
@@ -190,12 +190,12 @@ impl State {
             self.durable_names.apply(change);
         }
         let files = durable.iter().map(|(_, change)| change.file()).chain(replaced);
-        files.for_each(|file| self.collect(file));
+        files.for_each(|file| self.remove_if_unreachable(file));
         Ok(())
     }
 
     /// Removes the inode if no handle, lock or name (visible, pending or durable) refers to it.
-    pub(super) fn collect(&mut self, file: FileId) {
+    pub(super) fn remove_if_unreachable(&mut self, file: FileId) {
         let linked = self.names.contains(file);
         let idle = self.inodes.get(&file).is_some_and(|inode| inode.handles == 0);
         if linked || !idle || self.locks.contains_key(&file) {
@@ -209,9 +209,9 @@ impl State {
     }
 
     /// Cleans up after a name, handle or lock of `file` was removed.
-    pub(super) fn let_go(&mut self, file: FileId) {
+    pub(super) fn release_file(&mut self, file: FileId) {
         self.free_space(file);
-        self.collect(file);
+        self.remove_if_unreachable(file);
     }
 
     /// Releases the space of a file that has no name and is not open. Its data is kept as long as a
@@ -223,7 +223,7 @@ impl State {
         if let Some(inode) = self.inodes.get_mut(&file).filter(|i| i.handles == 0 && !i.freed) {
             inode.freed = true;
             let bytes = inode.size();
-            self.give_back(bytes);
+            self.release_space(bytes);
         }
     }
 
@@ -232,12 +232,12 @@ impl State {
         self.inodes.values().filter(|inode| !inode.freed).map(Inode::size).sum()
     }
 
-    pub(super) fn give_back(&mut self, bytes: u64) {
+    pub(super) fn release_space(&mut self, bytes: u64) {
         self.free = self.free.map(|free| free + bytes);
     }
 
     /// Reserves space for a file to grow. Returns false if there is not enough.
-    pub(super) fn take_space(&mut self, bytes: u64) -> bool {
+    pub(super) fn reserve_space(&mut self, bytes: u64) -> bool {
         match &mut self.free {
             Some(free) if *free < bytes => {
                 self.faults.fired.add(self.call, FaultKind::Full);
@@ -257,14 +257,14 @@ impl State {
         }
         let size = self.inode(id).size();
         let missing = (length as u64).saturating_sub(size);
-        if !self.take_space(missing) {
+        if !self.reserve_space(missing) {
             return Err(errno(libc::ENOSPC));
         }
         if missing > 0 {
-            let sequence = self.sequence();
-            self.inode(id).write(sequence, size, &vec![0; missing as usize], Standing::Pending);
+            let sequence = self.allocate_sequence();
+            self.inode(id).write(sequence, size, &vec![0; missing as usize], SyncState::Pending);
         }
-        let sequence = self.sequence();
+        let sequence = self.allocate_sequence();
         self.inode(id).map(sequence, length).ok_or_else(|| errno(libc::EBUSY))
     }
 }

@@ -32,12 +32,12 @@ fn durable_file(disk: &SimDisk, path: &str, bytes: &[u8]) -> Arc<dyn File> {
 
 /// Returns the distinct contents of `path` across all loss models and seeds. `None` means that the
 /// file is missing.
-fn distinct(disk: &SimDisk, path: &str) -> BTreeSet<Option<Vec<u8>>> {
+fn possible_contents(disk: &SimDisk, path: &str) -> BTreeSet<Option<Vec<u8>>> {
     images(disk).map(|(_, image)| read(&image, path)).collect()
 }
 
 #[test]
-fn synced_data_under_a_synced_name_survives_every_cut() {
+fn synced_data_and_name_survive_every_power_cut() {
     let disk = SimDisk::new(1);
     let file = durable_file(&disk, "/f", b"synced");
     write_full(&*file, 6, b" pending", false).unwrap();
@@ -48,25 +48,25 @@ fn synced_data_under_a_synced_name_survives_every_cut() {
 }
 
 #[test]
-fn an_unsynced_name_can_be_lost_and_kept_whatever_happens_to_the_data() {
+fn unsynced_name_can_be_lost_even_if_data_is_synced() {
     let disk = SimDisk::new(1);
     write(&disk, "/f", b"data").sync_data().unwrap();
-    let seen = distinct(&disk, "/f");
+    let seen = possible_contents(&disk, "/f");
     assert_eq!(seen, BTreeSet::from([None, Some(b"data".to_vec())]));
 }
 
 #[test]
-fn a_synced_name_without_synced_data_can_be_empty_zeros_or_whole() {
+fn unsynced_data_can_be_missing_zeroed_or_intact() {
     let disk = SimDisk::new(1);
     write(&disk, "/f", b"data");
     disk.sync_directory(Path::new("/")).unwrap();
-    let seen = distinct(&disk, "/f");
-    let wanted = [b"".to_vec(), vec![0; 4], b"data".to_vec()].map(Some);
-    assert_eq!(seen, BTreeSet::from(wanted));
+    let seen = possible_contents(&disk, "/f");
+    let expected = [b"".to_vec(), vec![0; 4], b"data".to_vec()].map(Some);
+    assert_eq!(seen, BTreeSet::from(expected));
 }
 
 #[test]
-fn renames_and_unlinks_are_kept_or_lost_each_on_its_own() {
+fn renames_and_unlinks_are_lost_independently() {
     let disk = SimDisk::new(1);
     durable_file(&disk, "/old", b"old");
     durable_file(&disk, "/tmp", b"new");
@@ -85,20 +85,20 @@ fn renames_and_unlinks_are_kept_or_lost_each_on_its_own() {
     }
     assert_eq!(seen.len(), 4, "{seen:?}");
     disk.sync_directory(Path::new("/")).unwrap();
-    assert_eq!(distinct(&disk, "/old"), BTreeSet::from([Some(b"new".to_vec())]));
-    assert_eq!(distinct(&disk, "/x"), BTreeSet::from([None]));
+    assert_eq!(possible_contents(&disk, "/old"), BTreeSet::from([Some(b"new".to_vec())]));
+    assert_eq!(possible_contents(&disk, "/x"), BTreeSet::from([None]));
 }
 
 #[test]
-fn a_durable_write_covers_its_own_bytes_and_no_others() {
+fn durable_write_syncs_only_its_own_bytes() {
     let disk = SimDisk::new(1);
     let file = durable_file(&disk, "/f", &[b'a'; 8]);
     write_full(&*file, 0, b"bb", false).unwrap();
     write_full(&*file, 4, b"cc", true).unwrap();
     write_full(&*file, 10, b"dd", true).unwrap();
-    let seen = distinct(&disk, "/f");
-    let wanted = [b"aaaaccaa\0\0dd".to_vec(), b"bbaaccaa\0\0dd".to_vec()].map(Some);
-    assert_eq!(seen, BTreeSet::from(wanted));
+    let seen = possible_contents(&disk, "/f");
+    let expected = [b"aaaaccaa\0\0dd".to_vec(), b"bbaaccaa\0\0dd".to_vec()].map(Some);
+    assert_eq!(seen, BTreeSet::from(expected));
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn later_writes_can_survive_without_earlier_ones_except_in_a_prefix() {
 }
 
 #[test]
-fn the_death_of_the_process_loses_nothing_and_a_power_cut_after_it_still_can() {
+fn process_kill_keeps_data_but_does_not_sync_it() {
     let disk = SimDisk::new(1);
     write(&disk, "/f", b"data");
     let map = disk.map_shared(Path::new("/m"), 4096).unwrap();
@@ -178,11 +178,11 @@ fn the_death_of_the_process_loses_nothing_and_a_power_cut_after_it_still_can() {
     assert!(disk.lock(Path::new("/LOCK")).is_err());
     drop(next.lock(Path::new("/LOCK")).unwrap());
     drop(lock);
-    assert!(distinct(&next, "/f").contains(&None));
+    assert!(possible_contents(&next, "/f").contains(&None));
 }
 
 #[test]
-fn a_map_page_shows_new_old_or_durable_bytes_after_a_cut() {
+fn mapped_page_shows_new_old_or_durable_bytes_after_power_cut() {
     let disk = SimDisk::new(1);
     let path = Path::new("/m");
     let map = disk.map_shared(path, 8192).unwrap();
@@ -218,7 +218,7 @@ fn a_map_page_shows_new_old_or_durable_bytes_after_a_cut() {
 }
 
 #[test]
-fn the_cut_index_stops_the_world_there() {
+fn power_cut_occurs_at_the_scheduled_call() {
     let run = |cut: u64| {
         let disk = SimDisk::new(5);
         disk.cut_power_at(cut);
@@ -238,7 +238,7 @@ fn the_cut_index_stops_the_world_there() {
         assert!(disk.power_is_cut());
         assert_eq!(disk.io_count(), cut + 1);
         assert!(disk.list(Path::new("/")).is_err(), "all calls must fail after the power cut");
-        let seen = distinct(&disk, "/f");
+        let seen = possible_contents(&disk, "/f");
         let is = |bytes: &[u8]| seen.contains(&Some(bytes.to_vec()));
         match cut {
             0..=3 => assert!(!is(b"two") && seen.contains(&None)),
@@ -250,7 +250,7 @@ fn the_cut_index_stops_the_world_there() {
 }
 
 #[test]
-fn nothing_has_any_effect_after_the_cut() {
+fn calls_after_power_cut_have_no_effect() {
     let disk = SimDisk::new(5);
     let file = durable_file(&disk, "/f", &[1; 4096]);
     disk.cut_power_at(disk.io_count());
@@ -274,13 +274,13 @@ fn syncing_one_directory_does_not_cover_another() {
     write(&disk, "/a/f", b"a").sync_data().unwrap();
     write(&disk, "/b/f", b"b").sync_data().unwrap();
     disk.sync_directory(Path::new("/a")).unwrap();
-    assert_eq!(distinct(&disk, "/a/f"), BTreeSet::from([Some(b"a".to_vec())]));
-    assert!(distinct(&disk, "/b/f").contains(&None));
+    assert_eq!(possible_contents(&disk, "/a/f"), BTreeSet::from([Some(b"a".to_vec())]));
+    assert!(possible_contents(&disk, "/b/f").contains(&None));
     assert!(images(&disk).all(|(_, image)| image.list(Path::new("/b")).is_ok()));
 }
 
 #[test]
-fn a_failed_sync_is_not_healed_by_the_next_one() {
+fn later_sync_does_not_cover_data_of_failed_sync() {
     let disk = SimDisk::new(1);
     let file = durable_file(&disk, "/f", b"old");
     write_full(&*file, 0, b"new", false).unwrap();
@@ -288,26 +288,26 @@ fn a_failed_sync_is_not_healed_by_the_next_one() {
     assert!(file.sync_data().is_err());
     file.sync_data().unwrap();
     assert_eq!(disk.fired(), 1);
-    assert!(distinct(&disk, "/f").contains(&Some(b"old".to_vec())));
+    assert!(possible_contents(&disk, "/f").contains(&Some(b"old".to_vec())));
     write_full(&*file, 0, b"NEW", false).unwrap();
     file.sync_data().unwrap();
-    assert_eq!(distinct(&disk, "/f"), BTreeSet::from([Some(b"NEW".to_vec())]));
+    assert_eq!(possible_contents(&disk, "/f"), BTreeSet::from([Some(b"NEW".to_vec())]));
 }
 
 #[test]
-fn a_durable_write_shows_its_bytes_though_the_older_size_is_lost() {
+fn durable_write_survives_loss_of_earlier_size_change() {
     let disk = SimDisk::new(1);
     let file = durable_file(&disk, "/f", b"");
     file.set_size(100).unwrap();
     write_full(&*file, 10, b"here", true).unwrap();
     let mut whole = vec![0; 100];
     whole[10..14].copy_from_slice(b"here");
-    let seen = distinct(&disk, "/f");
+    let seen = possible_contents(&disk, "/f");
     assert_eq!(seen, BTreeSet::from([Some(whole[..14].to_vec()), Some(whole)]));
 }
 
 #[test]
-fn a_lost_rename_leaves_both_files_as_they_were_though_nobody_has_them_open() {
+fn lost_rename_restores_both_closed_files() {
     let disk = SimDisk::new(1);
     let old = durable_file(&disk, "/to", b"old");
     write_full(&*old, 0, b"OLD", false).unwrap();
@@ -321,7 +321,7 @@ fn a_lost_rename_leaves_both_files_as_they_were_though_nobody_has_them_open() {
 }
 
 #[test]
-fn two_renames_to_one_name_leave_one_of_three_files_there() {
+fn two_renames_to_one_name_leave_any_of_three_files() {
     let disk = SimDisk::new(1);
     for (path, bytes) in [("/a", b"a"), ("/b", b"b"), ("/x", b"x")] {
         durable_file(&disk, path, bytes);
@@ -334,24 +334,24 @@ fn two_renames_to_one_name_leave_one_of_three_files_there() {
             (names, read(&image, "/x").unwrap()[0])
         })
         .collect();
-    let wanted = [("abx", b'x'), ("bx", b'a'), ("ax", b'b'), ("x", b'b')];
-    assert_eq!(seen, wanted.map(|(names, byte)| (names.to_owned(), byte)).into());
+    let expected = [("abx", b'x'), ("bx", b'a'), ("ax", b'b'), ("x", b'b')];
+    assert_eq!(seen, expected.map(|(names, byte)| (names.to_owned(), byte)).into());
 }
 
 #[test]
-fn a_file_that_was_renamed_twice_has_one_name_after_any_cut() {
+fn file_renamed_twice_has_one_name_after_power_cut() {
     let disk = SimDisk::new(1);
     durable_file(&disk, "/a", b"1");
     disk.rename(Path::new("/a"), Path::new("/b")).unwrap();
     disk.rename(Path::new("/b"), Path::new("/c")).unwrap();
     let seen: BTreeSet<_> =
         images(&disk).map(|(_, image)| image.list(Path::new("/")).unwrap()).collect();
-    let wanted = ["a", "b", "c"].map(|name| vec![name.to_owned()]);
-    assert_eq!(seen, wanted.into(), "a rename is atomic");
+    let expected = ["a", "b", "c"].map(|name| vec![name.to_owned()]);
+    assert_eq!(seen, expected.into(), "a rename is atomic");
 }
 
 #[test]
-fn an_unlink_takes_only_the_file_that_it_was_meant_for() {
+fn unlink_removes_only_its_own_file() {
     let disk = SimDisk::new(1);
     durable_file(&disk, "/f", b"1");
     disk.rename(Path::new("/f"), Path::new("/g")).unwrap();
@@ -361,7 +361,7 @@ fn an_unlink_takes_only_the_file_that_it_was_meant_for() {
     let seen: BTreeSet<_> =
         images(&disk).map(|(_, image)| (read(&image, "/f"), read(&image, "/g"))).collect();
     let file = |byte: &[u8]| Some(byte.to_vec());
-    let wanted = [
+    let expected = [
         (file(b"1"), None),
         // The rename is lost but a create survives, so the new file replaces the old one.
         (file(b"2"), None),
@@ -372,7 +372,7 @@ fn an_unlink_takes_only_the_file_that_it_was_meant_for() {
         // As above, and the unlink also survives.
         (None, None),
     ];
-    assert_eq!(seen, wanted.into());
+    assert_eq!(seen, expected.into());
 }
 
 #[test]
@@ -389,25 +389,25 @@ fn a_sync_covers_the_data_of_a_file_whose_rename_is_lost() {
 }
 
 #[test]
-fn bytes_that_were_cut_off_come_back_before_the_shrink_is_synced_and_never_after() {
+fn truncated_bytes_can_reappear_only_until_synced() {
     let disk = SimDisk::new(1);
     let file = durable_file(&disk, "/f", b"abcd");
     file.set_size(2).unwrap();
     file.set_size(4).unwrap();
     assert_eq!(read(&disk, "/f").unwrap(), b"ab\0\0");
-    let seen = distinct(&disk, "/f");
+    let seen = possible_contents(&disk, "/f");
     assert_eq!(seen, [&b"abcd"[..], b"ab", b"ab\0\0"].map(|b| Some(b.to_vec())).into());
     let file = durable_file(&disk, "/g", b"abcd");
     file.set_size(2).unwrap();
     file.sync_data().unwrap();
     file.set_size(4).unwrap();
     write_full(&*file, 3, b"!", false).unwrap();
-    let seen = distinct(&disk, "/g");
+    let seen = possible_contents(&disk, "/g");
     assert_eq!(seen, [&b"ab"[..], b"ab\0\0", b"ab\0!"].map(|b| Some(b.to_vec())).into());
 }
 
 #[test]
-fn an_open_file_without_a_name_keeps_its_bytes_and_its_space() {
+fn unlinked_open_file_keeps_its_data_and_space() {
     let disk = SimDisk::new(1);
     let file = durable_file(&disk, "/f", b"old!");
     disk.set_free_bytes(Some(10));
@@ -424,7 +424,7 @@ fn an_open_file_without_a_name_keeps_its_bytes_and_its_space() {
         }
     }
     disk.sync_directory(Path::new("/")).unwrap();
-    assert_eq!(distinct(&disk, "/f"), BTreeSet::from([None]));
+    assert_eq!(possible_contents(&disk, "/f"), BTreeSet::from([None]));
     let mut buffer = [0; 6];
     assert_eq!(file.read_at(0, &mut buffer).unwrap(), 6);
     assert_eq!(&buffer, b"newest");
@@ -434,21 +434,21 @@ fn an_open_file_without_a_name_keeps_its_bytes_and_its_space() {
 }
 
 #[test]
-fn a_direct_write_is_not_durable_by_itself() {
+fn direct_write_needs_a_sync() {
     let disk = SimDisk::new(1);
     durable_file(&disk, "/f", &[1; 4096]);
     let mode = OpenMode { write: true, ..OpenMode::READ_DIRECT };
     let file = disk.open(Path::new("/f"), mode).unwrap();
     write_full(&*file, 0, &AlignedBuffer::copy_of(&[2; 4096]), false).unwrap();
-    let seen = distinct(&disk, "/f");
+    let seen = possible_contents(&disk, "/f");
     assert!(seen.contains(&Some(vec![1; 4096])) && seen.contains(&Some(vec![2; 4096])));
     assert!(seen.len() > 2, "a direct write can be torn");
     file.sync_data().unwrap();
-    assert_eq!(distinct(&disk, "/f"), BTreeSet::from([Some(vec![2; 4096])]));
+    assert_eq!(possible_contents(&disk, "/f"), BTreeSet::from([Some(vec![2; 4096])]));
 }
 
 #[test]
-fn the_write_that_the_cut_strikes_tears_anywhere() {
+fn write_interrupted_by_power_cut_can_tear_anywhere() {
     let mut seen = BTreeSet::new();
     for seed in 0..4 * SEEDS {
         let disk = SimDisk::new(seed);
@@ -462,7 +462,7 @@ fn the_write_that_the_cut_strikes_tears_anywhere() {
 }
 
 #[test]
-fn a_device_that_lies_about_a_sync_loses_what_it_promised() {
+fn ignored_sync_loses_data() {
     for call in [Call::Sync, Call::WriteDurable, Call::SyncDirectory] {
         let disk = SimDisk::new(1);
         disk.fail_matching(move |of, _| of == call, Fault::SyncIgnored, false);
@@ -499,13 +499,13 @@ fn faults_fire_where_they_are_armed_and_are_counted() {
     }
     assert_eq!(disk.fired(), 6);
     let by: Vec<_> = disk.fired_by().iter().collect();
-    let wanted = [
+    let expected = [
         (Call::Read, FaultKind::Error(libc::EINTR), 1),
         (Call::Read, FaultKind::Short, 1),
         (Call::Read, FaultKind::Flip, 1),
         (Call::Write, FaultKind::Error(libc::ENOSPC), 3),
     ];
-    assert_eq!(by, wanted);
+    assert_eq!(by, expected);
     disk.clear_faults();
     // The simulated disk ignores delays.
     disk.fail_at(0, Fault::Delay(std::time::Duration::from_secs(1)), false);
@@ -517,7 +517,7 @@ fn faults_fire_where_they_are_armed_and_are_counted() {
 }
 
 #[test]
-fn a_full_disk_takes_what_fits_then_refuses_until_space_returns() {
+fn full_disk_writes_what_fits_then_fails_until_space_is_freed() {
     let disk = SimDisk::new(1);
     let file = write(&disk, "/f", b"");
     write(&disk, "/ballast", &[0; 64]);
@@ -533,7 +533,7 @@ fn a_full_disk_takes_what_fits_then_refuses_until_space_returns() {
 }
 
 #[test]
-fn every_subset_of_a_small_world_can_be_made() {
+fn every_subset_of_pending_changes_can_be_kept() {
     let disk = SimDisk::new(1);
     let file = write(&disk, "/f", b"1");
     write_full(&*file, 1, b"2", false).unwrap();
@@ -551,14 +551,14 @@ fn every_subset_of_a_small_world_can_be_made() {
         seen.insert((read(&image, "/f"), read(&image, "/g")));
     }
     let contents = [&b""[..], b"1", b"\x002", b"12"].map(|bytes| Some(bytes.to_vec()));
-    let mut wanted: BTreeSet<_> = BTreeSet::from([(None, None)]);
-    wanted.extend(contents.iter().map(|bytes| (bytes.clone(), None)));
-    wanted.extend(contents.iter().map(|bytes| (None, bytes.clone())));
-    assert_eq!(seen, wanted);
+    let mut expected: BTreeSet<_> = BTreeSet::from([(None, None)]);
+    expected.extend(contents.iter().map(|bytes| (bytes.clone(), None)));
+    expected.extend(contents.iter().map(|bytes| (None, bytes.clone())));
+    assert_eq!(seen, expected);
 }
 
 #[test]
-fn equal_runs_give_equal_traces_and_images_and_unequal_ones_do_not() {
+fn traces_and_images_are_determined_by_calls_and_seed() {
     let run = |seed: u64, byte: u8| {
         let disk = SimDisk::new(seed);
         let file = write(&disk, "/f", &[byte; 100_000]);
@@ -584,7 +584,7 @@ fn equal_runs_give_equal_traces_and_images_and_unequal_ones_do_not() {
 }
 
 #[test]
-fn files_that_nobody_can_reach_are_forgotten() {
+fn unreachable_inodes_are_removed() {
     let disk = SimDisk::new(1);
     for round in 0..10 {
         let file = write(&disk, "/tmp", &[round; 1000]);

@@ -52,7 +52,7 @@ impl UringDisk {
     pub fn probe() -> io::Result<UringDisk> {
         let mut ring = Ring::take_if(1, || true)?;
         ring.probe()?;
-        ring.give_back();
+        ring.recycle();
         Ok(UringDisk { posix: PosixDisk::new() })
     }
 }
@@ -109,7 +109,7 @@ impl Disk for UringDisk {
     fn queue(&self, depth: usize) -> Box<dyn Queue> {
         match Ring::take(depth) {
             Ok(ring) => Box::new(UringQueue::new(ring, depth)),
-            Err(_refused) => self.posix.queue(depth),
+            Err(_unavailable) => self.posix.queue(depth),
         }
     }
 

@@ -24,7 +24,7 @@
 use super::ring::{ENTRY_COUNT_MAX, Kernel, Transfer};
 use crate::base::planted::{Bug, planted};
 use crate::io::{AlignedBuffer, Completion, Operation, Progress, Queue, Request};
-use crate::io::{carry_out, progress};
+use crate::io::{execute_blocking, progress};
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
@@ -64,8 +64,8 @@ impl<K: Kernel> UringQueue<K> {
 
     /// Executes a request immediately with blocking calls.
     fn block_on(&mut self, mut request: Request) {
-        let result = carry_out(&mut request, 0);
-        self.ready.push_back(Completion::of(request, result));
+        let result = execute_blocking(&mut request, 0);
+        self.ready.push_back(Completion::from_request(request, result));
     }
 
     /// Moves all staged requests into the submission queue. Staged requests and those in the ring
@@ -97,9 +97,9 @@ impl<K: Kernel> UringQueue<K> {
     }
 
     /// Calls `io_uring_enter`. If the ring fails, completes all of its requests with the error.
-    fn enter(&mut self, wanted: usize) {
+    fn enter(&mut self, min_complete: usize) {
         let Some(ring) = &mut self.ring else { return };
-        if let Err(error) = ring.enter(wanted) {
+        if let Err(error) = ring.enter(min_complete) {
             self.abandon(&error);
         }
     }
@@ -121,7 +121,7 @@ impl<K: Kernel> UringQueue<K> {
         let step = match usize::try_from(result) {
             Ok(0) => Ok(Progress::Stalled),
             Ok(count) => progress(&*request.file, operation, offset, length, *done, count),
-            Err(_) if -result == libc::ECANCELED && planted(Bug::CancelledIsDone) => {
+            Err(_) if -result == libc::ECANCELED && planted(Bug::CancelledIoSucceeds) => {
                 Ok(Progress::Done(length))
             }
             Err(_) if matches!(-result, libc::EAGAIN | libc::EINTR | libc::ECANCELED) => {
@@ -135,13 +135,13 @@ impl<K: Kernel> UringQueue<K> {
                 self.put(slot, in_flight);
                 return;
             }
-            Ok(Progress::Stalled) => carry_out(request, *done),
+            Ok(Progress::Stalled) => execute_blocking(request, *done),
             Ok(Progress::Done(total)) => Ok(total),
             Err(error) => Err(error),
         };
         self.free_slots.push(slot);
         self.in_ring -= 1;
-        self.ready.push_back(Completion::of(in_flight.request, result));
+        self.ready.push_back(Completion::from_request(in_flight.request, result));
     }
 
     /// Handles a ring failure. The kernel may still write to the buffers in flight, so they are
@@ -246,7 +246,7 @@ impl<K: Kernel> Drop for UringQueue<K> {
             self.reap();
         }
         if let Some(ring) = self.ring.take() {
-            ring.give_back();
+            ring.recycle();
         }
     }
 }

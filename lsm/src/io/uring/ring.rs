@@ -52,7 +52,7 @@ pub(super) trait Kernel: Send + Sized {
 
     /// Makes one system call that submits the pushed entries and waits for `min_complete`
     /// completions. It may submit only some of the entries.
-    fn enter_once(&mut self, wanted: usize) -> io::Result<()>;
+    fn enter_once(&mut self, min_complete: usize) -> io::Result<()>;
 
     /// Returns true if some pushed entries have not been submitted.
     fn has_unsubmitted(&mut self) -> bool;
@@ -67,16 +67,16 @@ pub(super) trait Kernel: Send + Sized {
     fn pause(&mut self);
 
     /// Releases the ring for reuse by the next queue. No entry may be in flight or unsubmitted.
-    fn give_back(self);
+    fn recycle(self);
 
     /// Submits the pushed entries and waits for `min_complete` completions. It may return before
     /// doing either if the caller must first pop available completions.
     ///
     /// # Errors
     /// After an error the ring is unusable, and the outcome of the requests in flight is unknown.
-    fn enter(&mut self, wanted: usize) -> io::Result<()> {
+    fn enter(&mut self, min_complete: usize) -> io::Result<()> {
         for _ in 0..BUSY_TRIES_MAX {
-            match self.enter_once(wanted) {
+            match self.enter_once(min_complete) {
                 Ok(()) if !self.has_unsubmitted() => return Ok(()),
                 Ok(()) => {}
                 Err(error) => match error.raw_os_error() {
@@ -95,7 +95,7 @@ pub(super) trait Kernel: Send + Sized {
 
 /// The setup flags of a ring, in order of preference.
 #[derive(Clone, Copy, Debug)]
-enum Flavour {
+enum SetupMode {
     /// Completion work runs only when the owner enters the ring, so it never interrupts the owner.
     /// Requires Linux 6.1.
     DeferTaskrun,
@@ -104,10 +104,10 @@ enum Flavour {
     Plain,
 }
 
-const FLAVOURS: [Flavour; 3] = [Flavour::DeferTaskrun, Flavour::CoopTaskrun, Flavour::Plain];
+const SETUP_MODES: [SetupMode; 3] = [SetupMode::DeferTaskrun, SetupMode::CoopTaskrun, SetupMode::Plain];
 
 /// The index in `SETUP_MODES` of the first mode that this kernel has not rejected.
-static FLAVOUR: AtomicUsize = AtomicUsize::new(0);
+static SETUP_MODE_INDEX: AtomicUsize = AtomicUsize::new(0);
 
 /// Rings may use at most the soft `RLIMIT_NOFILE` divided by this. Each thread and each compaction
 /// input may have its own ring.
@@ -117,16 +117,16 @@ const LIMIT_DIVISOR: usize = 8;
 static RING_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// Counts one ring in [`RING_COUNT`].
-struct Counted;
+struct RingCountGuard;
 
-impl Counted {
-    fn new() -> Counted {
+impl RingCountGuard {
+    fn new() -> RingCountGuard {
         RING_COUNT.fetch_add(1, Ordering::Relaxed);
-        Counted
+        RingCountGuard
     }
 }
 
-impl Drop for Counted {
+impl Drop for RingCountGuard {
     fn drop(&mut self) {
         RING_COUNT.fetch_sub(1, Ordering::Relaxed);
     }
@@ -140,7 +140,7 @@ thread_local! {
 pub(super) struct Ring {
     /// The ring's memory is not mapped in a forked child.
     ring: ProcessLocal<IoUring>,
-    _counted: Counted,
+    _count_guard: RingCountGuard,
 }
 
 impl Ring {
@@ -169,33 +169,33 @@ impl Ring {
     }
 
     fn new(entries: u32) -> io::Result<Ring> {
-        let mut refusal = io::Error::from_raw_os_error(libc::EINVAL);
-        let first = FLAVOUR.load(Ordering::Relaxed);
-        for (index, flavour) in FLAVOURS.iter().enumerate().skip(first) {
+        let mut last_error = io::Error::from_raw_os_error(libc::EINVAL);
+        let first = SETUP_MODE_INDEX.load(Ordering::Relaxed);
+        for (index, mode) in SETUP_MODES.iter().enumerate().skip(first) {
             let mut builder: io_uring::Builder<squeue::Entry, cqueue::Entry> = IoUring::builder();
             builder.dontfork();
-            match flavour {
-                Flavour::DeferTaskrun => builder.setup_single_issuer().setup_defer_taskrun(),
-                Flavour::CoopTaskrun => builder.setup_coop_taskrun(),
-                Flavour::Plain => &mut builder,
+            match mode {
+                SetupMode::DeferTaskrun => builder.setup_single_issuer().setup_defer_taskrun(),
+                SetupMode::CoopTaskrun => builder.setup_coop_taskrun(),
+                SetupMode::Plain => &mut builder,
             };
             match builder.build(entries) {
                 Ok(ring) => {
-                    FLAVOUR.store(index, Ordering::Relaxed);
-                    return Ok(Ring { ring: ProcessLocal::new(ring), _counted: Counted::new() });
+                    SETUP_MODE_INDEX.store(index, Ordering::Relaxed);
+                    return Ok(Ring { ring: ProcessLocal::new(ring), _count_guard: RingCountGuard::new() });
                 }
                 // The kernel does not support these flags.
-                Err(error) if error.raw_os_error() == Some(libc::EINVAL) => refusal = error,
+                Err(error) if error.raw_os_error() == Some(libc::EINVAL) => last_error = error,
                 Err(error) => return Err(error),
             }
         }
-        Err(refusal)
+        Err(last_error)
     }
 
     /// Checks that the ring works by reading from an in-memory file.
     pub(super) fn probe(&mut self) -> io::Result<()> {
-        const WORD: &[u8; 8] = b"treering";
-        let file = memory_file(WORD)?;
+        const PROBE_DATA: &[u8; 8] = b"treering";
+        let file = memory_file(PROBE_DATA)?;
         // The buffer must be leaked if the ring fails while the read is in flight.
         let mut target = std::mem::ManuallyDrop::new(Box::new([0u8; 8]));
         let transfer = Transfer {
@@ -217,7 +217,7 @@ impl Ring {
         };
         let target = std::mem::ManuallyDrop::into_inner(target);
         match result {
-            8 if *target == *WORD => Ok(()),
+            8 if *target == *PROBE_DATA => Ok(()),
             code if code < 0 => Err(io::Error::from_raw_os_error(-code)),
             _ => Err(io::Error::other("the io_uring probe read returned incorrect data")),
         }
@@ -248,8 +248,8 @@ impl Kernel for Ring {
             .expect("the submission queue has room because at most `entries` requests are in flight");
     }
 
-    fn enter_once(&mut self, wanted: usize) -> io::Result<()> {
-        self.ring.submit_and_wait(wanted).map(|_count| ())
+    fn enter_once(&mut self, min_complete: usize) -> io::Result<()> {
+        self.ring.submit_and_wait(min_complete).map(|_count| ())
     }
 
     fn has_unsubmitted(&mut self) -> bool {
@@ -269,9 +269,9 @@ impl Kernel for Ring {
     }
 
     /// Caches the ring for this thread's next queue.
-    fn give_back(self) {
+    fn recycle(self) {
         // If the thread is exiting, the cache no longer exists and the ring is closed.
-        let _ending = IDLE.try_with(|idle| {
+        let _thread_exiting = IDLE.try_with(|idle| {
             let mut idle = idle.borrow_mut();
             if idle.len() < IDLE_RINGS_MAX {
                 idle.push(self);

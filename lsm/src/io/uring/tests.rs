@@ -15,7 +15,7 @@ fn read(file: &Arc<dyn File>, token: u64) -> Request {
 }
 
 /// Creates a direct I/O file of `pages` pages, each filled with its page number.
-fn numbered(disk: &UringDisk, path: &Path, pages: u64) -> Arc<dyn File> {
+fn numbered_file(disk: &UringDisk, path: &Path, pages: u64) -> Arc<dyn File> {
     let file = disk.open(path, OpenMode::CREATE_DIRECT).unwrap();
     let mut queue = disk.queue(16);
     for token in 0..pages {
@@ -30,10 +30,10 @@ fn numbered(disk: &UringDisk, path: &Path, pages: u64) -> Arc<dyn File> {
 }
 
 #[test]
-fn a_ring_serves_one_queue_after_another_and_several_at_once() {
+fn rings_serve_successive_and_concurrent_queues() {
     let Some(disk) = disk() else { return };
     let directory = tempfile::tempdir().unwrap();
-    let file = numbered(&disk, &directory.path().join("f"), 64);
+    let file = numbered_file(&disk, &directory.path().join("f"), 64);
     for round in 0..20 {
         let mut queues: Vec<_> = (1..6).map(|depth| disk.queue(depth * 16)).collect();
         for queue in &mut queues {
@@ -55,10 +55,10 @@ fn a_ring_serves_one_queue_after_another_and_several_at_once() {
 }
 
 #[test]
-fn a_ring_that_fails_ends_its_requests_with_the_error_and_goes_on_without() {
+fn failed_ring_fails_its_requests_and_queue_falls_back_to_blocking() {
     let Some(disk) = disk() else { return };
     let directory = tempfile::tempdir().unwrap();
-    let file = numbered(&disk, &directory.path().join("f"), 8);
+    let file = numbered_file(&disk, &directory.path().join("f"), 8);
     let mut queue = UringQueue::new(Ring::take(8).unwrap(), 8);
     (0..4).for_each(|token| queue.push(read(&file, token)));
     queue.submit();
@@ -78,11 +78,11 @@ fn a_ring_that_fails_ends_its_requests_with_the_error_and_goes_on_without() {
 }
 
 #[test]
-fn buffered_reads_and_the_tail_of_a_direct_file_come_through() {
+fn buffered_and_direct_reads_return_the_unaligned_tail() {
     let Some(disk) = disk() else { return };
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("f");
-    let file = numbered(&disk, &path, 4);
+    let file = numbered_file(&disk, &path, 4);
     file.set_size(4096 * 3 + 100).unwrap();
     for mode in [OpenMode::READ, OpenMode::READ_DIRECT] {
         let file = disk.open(&path, mode).unwrap();

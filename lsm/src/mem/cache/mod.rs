@@ -21,56 +21,56 @@
 //! Partitions of large indexes are stored in the same cache, under their own offsets. Tables with
 //! ids of 2^32 or more are not cached.
 
-mod depot;
+mod shared_pool;
 mod loads;
 mod oversized;
 mod sets;
-mod spares;
+mod local_pool;
 
 use super::budget::{CapacityListener, MemoryBudget};
 use crate::format::block::Block;
 use crate::format::index::Index;
-use depot::Depot;
-use loads::Loads;
+use shared_pool::SharedBufferPool;
+use loads::InFlightLoads;
 use oversized::Oversized;
-use sets::{PLACE_BYTES, Sets, Value};
+use sets::{SLOT_BYTES, CacheSets, Value};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 /// The cache's overhead per value: two slots, because half of the slots are empty.
-const ENTRY_BYTES: usize = 2 * PLACE_BYTES;
+const ENTRY_OVERHEAD_BYTES: usize = 2 * SLOT_BYTES;
 /// The typical block size, used to choose the number of slots.
 const BLOCK_BYTES_TYPICAL: u64 = 4 << 10;
 /// Hit and miss counters are striped over this many cache lines to reduce contention.
 const COUNTER_STRIPES: usize = 16;
 /// The maximum number of sets that `make_room` sweeps per block. A bound is needed because other
 /// threads may use the space as fast as it is freed.
-const ROOM_STEPS_MAX: usize = 4;
+const SWEEPS_PER_BLOCK_MAX: usize = 4;
 /// The maximum number of times that a read waits for another thread's load before it bypasses the
 /// cache.
 const WAITS_MAX: usize = 4;
 
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct Stripe {
+struct CounterStripe {
     hits: AtomicU64,
     misses: AtomicU64,
 }
 
 /// A cache of uncompressed blocks, shared by all tables of a database.
 pub struct BlockCache {
-    sets: Sets,
-    loads: Loads,
-    depot: Depot,
+    sets: CacheSets,
+    loads: InFlightLoads,
+    shared_pool: SharedBufferPool,
     oversized: Oversized,
     budget: Arc<MemoryBudget>,
     capacity: AtomicU64,
-    stripes: [Stripe; COUNTER_STRIPES],
+    stripes: [CounterStripe; COUNTER_STRIPES],
 }
 
 /// Packs a table id and an offset into a cache key. Returns `None` if the id is too large to cache.
 #[inline]
-fn key_of(table_id: u64, offset: u32) -> Option<u64> {
+fn cache_key(table_id: u64, offset: u32) -> Option<u64> {
     (table_id <= u64::from(u32::MAX)).then_some(table_id << 32 | u64::from(offset))
 }
 
@@ -78,9 +78,9 @@ impl BlockCache {
     /// Creates a cache whose capacity tracks the memory left in `budget`.
     pub fn new(budget: Arc<MemoryBudget>) -> Arc<BlockCache> {
         let cache = Arc::new(BlockCache {
-            sets: Sets::new(budget.limit() / BLOCK_BYTES_TYPICAL, weigh),
-            loads: Loads::default(),
-            depot: Depot::default(),
+            sets: CacheSets::new(budget.limit() / BLOCK_BYTES_TYPICAL, weigh),
+            loads: InFlightLoads::default(),
+            shared_pool: SharedBufferPool::default(),
             oversized: Oversized::default(),
             budget: Arc::clone(&budget),
             capacity: AtomicU64::new(budget.cache_capacity()),
@@ -94,7 +94,7 @@ impl BlockCache {
     /// Prefetches the hash set that [`get`](Self::get) will search.
     #[inline]
     pub fn prefetch(&self, table_id: u64, offset: u32) {
-        if let Some(key) = key_of(table_id, offset) {
+        if let Some(key) = cache_key(table_id, offset) {
             self.sets.prefetch(key);
         }
     }
@@ -102,7 +102,7 @@ impl BlockCache {
     /// Prefetches the header of the value that [`get`](Self::get) will return, if it is cached.
     #[inline]
     pub fn prefetch_value(&self, table_id: u64, offset: u32) {
-        if let Some(key) = key_of(table_id, offset) {
+        if let Some(key) = cache_key(table_id, offset) {
             self.sets.prefetch_value(key);
         }
     }
@@ -120,7 +120,7 @@ impl BlockCache {
 
     #[inline]
     fn peek(&self, table_id: u64, offset: u32) -> Option<Arc<Block>> {
-        let key = key_of(table_id, offset)?;
+        let key = cache_key(table_id, offset)?;
         match self.sets.get(key) {
             Some(Value::Block(block)) => Some(block),
             _ => self.oversized.get(key),
@@ -129,53 +129,53 @@ impl BlockCache {
 
     /// Returns true if the block is cached. Does not affect eviction order or statistics.
     pub fn contains(&self, table_id: u64, offset: u32) -> bool {
-        key_of(table_id, offset).is_some_and(|key| self.sets.contains(key))
+        cache_key(table_id, offset).is_some_and(|key| self.sets.contains(key))
     }
 
     /// Inserts a block.
     pub fn insert(&self, table_id: u64, offset: u32, block: Arc<Block>) {
-        self.keep(table_id, offset, Value::Block(block));
+        self.insert_value(table_id, offset, Value::Block(block));
     }
 
-    fn keep(&self, table_id: u64, offset: u32, value: Value) {
-        if let Some(key) = key_of(table_id, offset) {
+    fn insert_value(&self, table_id: u64, offset: u32, value: Value) {
+        if let Some(key) = cache_key(table_id, offset) {
             if let Value::Block(block) = &value
                 && !self.budget.is_cacheable(block.byte_length())
             {
                 return self.oversized.insert(key, block);
             }
             self.sets.insert(key, value, self.capacity());
-            self.trim_depot();
+            self.trim_shared_pool();
         }
     }
 
     /// Limits the shared buffer pool to the capacity that cached blocks leave unused.
-    fn trim_depot(&self) {
-        self.depot.trim(self.capacity().saturating_sub(self.used_bytes()));
+    fn trim_shared_pool(&self) {
+        self.shared_pool.trim(self.capacity().saturating_sub(self.used_bytes()));
     }
 
     /// Returns a buffer for a block of `length` bytes, reusing that of an evicted block if
     /// possible. Its contents are unspecified. For a large block, returns an empty `Vec`.
     #[inline]
-    pub(crate) fn memory_for(&self, length: usize) -> Vec<u8> {
-        spares::take(length, || self.depot.take())
+    pub(crate) fn take_buffer(&self, length: usize) -> Vec<u8> {
+        local_pool::take(length, || self.shared_pool.take())
     }
 
     /// Evicts enough for `block_count` blocks that this thread is about to insert, but at most 1/16
     /// of the cache. Call it while the reads are in flight, to overlap eviction with I/O.
     pub(crate) fn make_room(&self, block_count: usize) {
         let capacity = self.capacity();
-        let bytes = block_count * allocated(BLOCK_BYTES_TYPICAL as usize);
+        let bytes = block_count * allocation_cost(BLOCK_BYTES_TYPICAL as usize);
         self.sets
-            .shrink(capacity - (bytes as u64).min(capacity / 16), block_count * ROOM_STEPS_MAX);
-        spares::prefetch(block_count);
+            .shrink(capacity - (bytes as u64).min(capacity / 16), block_count * SWEEPS_PER_BLOCK_MAX);
+        local_pool::prefetch(block_count);
     }
 
     /// Removes a block or an index partition.
     pub fn remove(&self, table_id: u64, offset: u32) {
-        let removed = key_of(table_id, offset).and_then(|key| self.sets.remove(key));
+        let removed = cache_key(table_id, offset).and_then(|key| self.sets.remove(key));
         if let Some(Value::Block(block)) = removed {
-            self.depot.keep(block);
+            self.shared_pool.recycle(block);
         }
     }
 
@@ -194,8 +194,8 @@ impl BlockCache {
         match self.get(table_id, offset) {
             Some(block) => Ok(block),
             None => {
-                let look = || self.peek(table_id, offset);
-                self.load_once(table_id, offset, look, load, Value::Block)
+                let lookup = || self.peek(table_id, offset);
+                self.load_once(table_id, offset, lookup, load, Value::Block)
             }
         }
     }
@@ -204,16 +204,16 @@ impl BlockCache {
     ///
     /// # Errors
     /// Returns the error from `load`, in which case nothing is cached.
-    pub fn partition<E>(
+    pub fn get_or_load_partition<E>(
         &self,
         table_id: u64,
         offset: u32,
         load: impl FnOnce() -> Result<Arc<Index>, E>,
     ) -> Result<Arc<Index>, E> {
-        let look = || self.peek_partition(table_id, offset);
-        match look() {
+        let lookup = || self.peek_partition(table_id, offset);
+        match lookup() {
             Some(index) => Ok(index),
-            None => self.load_once(table_id, offset, look, load, Value::Partition),
+            None => self.load_once(table_id, offset, lookup, load, Value::Partition),
         }
     }
 
@@ -224,19 +224,19 @@ impl BlockCache {
         &self,
         table_id: u64,
         offset: u32,
-        look: impl Fn() -> Option<Arc<T>>,
+        lookup: impl Fn() -> Option<Arc<T>>,
         load: impl FnOnce() -> Result<Arc<T>, E>,
         value: fn(Arc<T>) -> Value,
     ) -> Result<Arc<T>, E> {
-        let Some(key) = key_of(table_id, offset) else { return load() };
+        let Some(key) = cache_key(table_id, offset) else { return load() };
         for _ in 0..WAITS_MAX {
-            let running = self.loads.begin(key);
-            if let Some(found) = look() {
+            let guard = self.loads.begin(key);
+            if let Some(found) = lookup() {
                 return Ok(found);
             }
-            if running.is_some() {
+            if guard.is_some() {
                 let loaded = load()?;
-                self.keep(table_id, offset, value(Arc::clone(&loaded)));
+                self.insert_value(table_id, offset, value(Arc::clone(&loaded)));
                 return Ok(loaded);
             }
         }
@@ -245,7 +245,7 @@ impl BlockCache {
 
     /// Returns an index partition if it is cached.
     pub fn peek_partition(&self, table_id: u64, offset: u32) -> Option<Arc<Index>> {
-        match self.sets.get(key_of(table_id, offset)?) {
+        match self.sets.get(cache_key(table_id, offset)?) {
             Some(Value::Partition(index)) => Some(index),
             _ => None,
         }
@@ -267,8 +267,8 @@ impl BlockCache {
     }
 
     /// Returns the heap usage of the pooled buffers from deleted tables in bytes.
-    pub fn depot_bytes(&self) -> u64 {
-        self.depot.bytes()
+    pub fn shared_pool_bytes(&self) -> u64 {
+        self.shared_pool.bytes()
     }
 
     /// Returns the budget that determines the cache's capacity.
@@ -282,12 +282,12 @@ impl BlockCache {
     }
 
     #[inline]
-    fn stripe(&self) -> &Stripe {
+    fn stripe(&self) -> &CounterStripe {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         thread_local! {
-            static MINE: usize = NEXT.fetch_add(1, Ordering::Relaxed) as usize % COUNTER_STRIPES;
+            static THREAD_STRIPE: usize = NEXT.fetch_add(1, Ordering::Relaxed) as usize % COUNTER_STRIPES;
         }
-        &self.stripes[MINE.with(|mine| *mine)]
+        &self.stripes[THREAD_STRIPE.with(|index| *index)]
     }
 }
 
@@ -295,7 +295,7 @@ impl CapacityListener for BlockCache {
     fn capacity_changed(&self, bytes: u64) {
         self.capacity.store(bytes, Ordering::Relaxed);
         self.sets.shrink(bytes, usize::MAX);
-        self.trim_depot();
+        self.trim_shared_pool();
     }
 }
 
@@ -309,10 +309,10 @@ impl std::fmt::Debug for BlockCache {
 fn weigh(value: &Value) -> u64 {
     let bytes = match value {
         Value::Block(block) => {
-            allocated(block.heap_bytes()) + allocated(16 + size_of::<Block>()) + ENTRY_BYTES
+            allocation_cost(block.heap_bytes()) + allocation_cost(16 + size_of::<Block>()) + ENTRY_OVERHEAD_BYTES
         }
         Value::Partition(index) => {
-            allocated(index.partition_bytes()) + index.heap_bytes() + ENTRY_BYTES
+            allocation_cost(index.partition_bytes()) + index.heap_bytes() + ENTRY_OVERHEAD_BYTES
         }
     };
     bytes as u64
@@ -321,7 +321,7 @@ fn weigh(value: &Value) -> u64 {
 /// Estimates the allocator's long-term cost of `bytes`. The size is rounded up to a size class (1/8
 /// of a power of two), and 1/8 is added for the fragmentation caused by replacing blocks of
 /// different sizes. With mimalloc and a full 1 GiB cache, the measured overhead is 10 to 13%.
-fn allocated(bytes: usize) -> usize {
+fn allocation_cost(bytes: usize) -> usize {
     let grain = (bytes.next_power_of_two() / 16).clamp(16, 4096);
     let rounded = (bytes + 8).next_multiple_of(grain);
     rounded + rounded / 8
@@ -332,7 +332,7 @@ mod tests {
     use super::*;
     use crate::base::key::{Kind, Tag};
     use crate::format::block::BlockBuilder;
-    use crate::mem::budget::Use;
+    use crate::mem::budget::MemoryCategory;
     use std::sync::Barrier;
 
     fn block(value_bytes: usize) -> Arc<Block> {
@@ -350,37 +350,37 @@ mod tests {
             assert!(cache.used_bytes() <= 4 << 20);
         }
         assert!(cache.used_bytes() > 3 << 20);
-        let charge = budget.charge(Use::Memtables, 3 << 20);
+        let charge = budget.charge(MemoryCategory::Memtables, 3 << 20);
         assert!(cache.used_bytes() <= 1 << 20, "{cache:?}");
         drop(charge);
         assert!(cache.capacity() >= 4 << 20);
     }
 
     #[test]
-    fn the_memory_of_a_dead_table_serves_another_thread_and_counts_against_the_capacity() {
+    fn deleted_table_buffers_are_reused_across_threads_within_capacity() {
         let budget = MemoryBudget::new(1 << 20);
         let cache = BlockCache::new(Arc::clone(&budget));
         let fill = |table, value_bytes, count| {
             for offset in 0..count {
                 cache.insert(table, offset, block(value_bytes));
-                assert!(cache.used_bytes() + cache.depot.bytes() <= cache.capacity());
+                assert!(cache.used_bytes() + cache.shared_pool.bytes() <= cache.capacity());
             }
         };
-        let bury = |table| (0..200).for_each(|offset| cache.remove(table, offset));
+        let remove_table = |table| (0..200).for_each(|offset| cache.remove(table, offset));
         fill(1, 4000, 200);
         let (read, length) = (cache.get(1, 199).expect("fits"), block(4000).byte_length());
-        bury(1);
-        assert_eq!(cache.depot.bytes(), 199 * allocated(length) as u64, "all buffers except the one in use must be pooled");
-        let taken = std::thread::scope(|scope| scope.spawn(|| cache.memory_for(length)).join());
+        remove_table(1);
+        assert_eq!(cache.shared_pool.bytes(), 199 * allocation_cost(length) as u64, "all buffers except the one in use must be pooled");
+        let taken = std::thread::scope(|scope| scope.spawn(|| cache.take_buffer(length)).join());
         assert_eq!(taken.expect("ends").len(), read.byte_length(), "the buffer must come from the pool");
         // Blocks that are too large to reuse the pooled buffers displace them.
         fill(2, 100_000, 20);
-        assert!(cache.depot.bytes() < 200_000);
-        bury(2);
+        assert!(cache.shared_pool.bytes() < 200_000);
+        remove_table(2);
         fill(3, 4000, 150);
-        bury(3);
-        let _charge = budget.charge(Use::Memtables, 900 << 10);
-        assert!((1..=cache.capacity()).contains(&cache.depot.bytes()));
+        remove_table(3);
+        let _charge = budget.charge(MemoryCategory::Memtables, 900 << 10);
+        assert!((1..=cache.capacity()).contains(&cache.shared_pool.bytes()));
     }
 
     #[test]
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_load_keeps_nothing_and_a_block_is_loaded_once() {
+    fn failed_load_caches_nothing_and_concurrent_misses_load_once() {
         let cache = BlockCache::new(MemoryBudget::new(4 << 20));
         assert_eq!(cache.get_or_load(1, 0, || Err("damaged")).err(), Some("damaged"));
         assert!(!cache.contains(1, 0));

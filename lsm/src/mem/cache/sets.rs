@@ -32,7 +32,7 @@
 //! References: Fan et al., MemC3 (2013), for a set-associative table with CLOCK; RocksDB's
 //! HyperClockCache for packing counters into the word.
 
-use super::spares;
+use super::local_pool;
 use crate::base::prefetch::prefetch;
 use crate::base::sync::Mutex;
 use crate::base::sync::fine::{AtomicU64, AtomicUsize, Ordering};
@@ -45,17 +45,17 @@ use std::sync::Arc;
 /// The number of slots per set.
 const WAYS: usize = if cfg!(loom) { 2 } else { 8 };
 /// The size of a slot (key and word), excluding the value.
-pub(super) const PLACE_BYTES: usize = 16;
+pub(super) const SLOT_BYTES: usize = 16;
 /// The number of lock stripes for modifying sets.
 const STRIPES: usize = if cfg!(loom) { 1 } else { 64 };
 
-const KIND: u64 = 1;
-const ADDRESS: u64 = (1 << 48) - 1;
-const USE: u64 = 1 << 48;
-const USES: u64 = 3 << 48;
-const PIN: u64 = 1 << 50;
+const KIND_BIT: u64 = 1;
+const ADDRESS_MASK: u64 = (1 << 48) - 1;
+const ONE_USE: u64 = 1 << 48;
+const USES_MASK: u64 = 3 << 48;
+const ONE_PIN: u64 = 1 << 50;
 /// The number of full passes of the clock hand after which every unpinned value has been evicted.
-const ROUNDS: usize = 5;
+const CLOCK_PASSES_MAX: usize = 5;
 
 /// The maximum number of sets, enough for 256 GiB of blocks.
 const SETS_MAX: u64 = 1 << 24;
@@ -72,9 +72,9 @@ impl Value {
     fn into_word(self) -> u64 {
         let word = match self {
             Value::Block(block) => Arc::into_raw(block).expose_provenance() as u64,
-            Value::Partition(index) => Arc::into_raw(index).expose_provenance() as u64 | KIND,
+            Value::Partition(index) => Arc::into_raw(index).expose_provenance() as u64 | KIND_BIT,
         };
-        assert!(word & !ADDRESS == 0, "the block cache requires addresses that fit in 48 bits");
+        assert!(word & !ADDRESS_MASK == 0, "the block cache requires addresses that fit in 48 bits");
         word
     }
 
@@ -83,11 +83,11 @@ impl Value {
     /// # Safety
     /// `word` must own a reference from `into_word`, and that reference must not be released again.
     unsafe fn from_word(word: u64) -> Value {
-        let address = (word & ADDRESS & !KIND) as usize;
+        let address = (word & ADDRESS_MASK & !KIND_BIT) as usize;
         // SAFETY: `into_word` produced the address from an `Arc` of the type that the kind bit
         // indicates.
         unsafe {
-            if word & KIND == 0 {
+            if word & KIND_BIT == 0 {
                 Value::Block(Arc::from_raw(std::ptr::with_exposed_provenance(address)))
             } else {
                 Value::Partition(Arc::from_raw(std::ptr::with_exposed_provenance(address)))
@@ -100,11 +100,11 @@ impl Value {
     /// # Safety
     /// `word` must own a reference from `into_word` for the duration of the call.
     #[inline]
-    unsafe fn of_word(word: u64) -> Value {
+    unsafe fn clone_from_word(word: u64) -> Value {
         // SAFETY: the caller guarantees that the word owns a reference, and `ManuallyDrop` prevents
         // that reference from being released.
-        let own = std::mem::ManuallyDrop::new(unsafe { Value::from_word(word) });
-        Value::clone(&own)
+        let borrowed = std::mem::ManuallyDrop::new(unsafe { Value::from_word(word) });
+        Value::clone(&borrowed)
     }
 }
 
@@ -119,33 +119,33 @@ impl Set {
     #[inline]
     fn find(&self, key: u64) -> Option<Value> {
         (0..WAYS).find_map(|way| match self.keys[way].load(Ordering::Relaxed) == key {
-            true => self.take(way, key),
+            true => self.get_slot(way, key),
             false => None,
         })
     }
 
     /// Returns the value in slot `way` if the slot still holds `key`.
     #[inline]
-    fn take(&self, way: usize, key: u64) -> Option<Value> {
+    fn get_slot(&self, way: usize, key: u64) -> Option<Value> {
         let word = &self.words[way];
-        if word.load(Ordering::Relaxed) & ADDRESS == 0 {
+        if word.load(Ordering::Relaxed) & ADDRESS_MASK == 0 {
             return None;
         }
-        let seen = word.fetch_add(PIN, Ordering::Acquire);
+        let observed = word.fetch_add(ONE_PIN, Ordering::Acquire);
         let mut found = None;
-        if seen & ADDRESS != 0 && self.keys[way].load(Ordering::Relaxed) == key {
+        if observed & ADDRESS_MASK != 0 && self.keys[way].load(Ordering::Relaxed) == key {
             // SAFETY: the pin prevents the word from being cleared, so it keeps its reference.
-            found = Some(unsafe { Value::of_word(seen) });
+            found = Some(unsafe { Value::clone_from_word(observed) });
             // Unpin and count the use in one step. If the word changed concurrently, only unpin.
-            let counted = seen & USES != USES
+            let counted = observed & USES_MASK != USES_MASK
                 && word
-                    .compare_exchange(seen + PIN, seen + USE, Ordering::Release, Ordering::Relaxed)
+                    .compare_exchange(observed + ONE_PIN, observed + ONE_USE, Ordering::Release, Ordering::Relaxed)
                     .is_ok();
             if counted {
                 return found;
             }
         }
-        word.fetch_sub(PIN, Ordering::Release);
+        word.fetch_sub(ONE_PIN, Ordering::Release);
         found
     }
 
@@ -164,29 +164,29 @@ impl Set {
 
     /// Empties a slot and returns its value. Returns `None` if the slot is empty, is pinned, or no
     /// longer equals `observed`. The caller must hold the set's lock.
-    fn clear(&self, way: usize, seen: u64) -> Option<Value> {
-        if seen & ADDRESS == 0 || seen >= PIN {
+    fn clear(&self, way: usize, observed: u64) -> Option<Value> {
+        if observed & ADDRESS_MASK == 0 || observed >= ONE_PIN {
             return None;
         }
         let cleared =
-            self.words[way].compare_exchange(seen, 0, Ordering::Acquire, Ordering::Relaxed);
+            self.words[way].compare_exchange(observed, 0, Ordering::Acquire, Ordering::Relaxed);
         // SAFETY: the word owned a reference and had no pins. The successful compare-exchange
         // transferred that reference to this thread.
-        cleared.is_ok().then(|| unsafe { Value::from_word(seen) })
+        cleared.is_ok().then(|| unsafe { Value::from_word(observed) })
     }
 
     /// Returns the slot that holds `key`, if any.
-    fn place_of(&self, key: u64) -> Option<usize> {
+    fn slot_of(&self, key: u64) -> Option<usize> {
         (0..WAYS).find(|&way| {
             self.keys[way].load(Ordering::Relaxed) == key
-                && self.words[way].load(Ordering::Relaxed) & ADDRESS != 0
+                && self.words[way].load(Ordering::Relaxed) & ADDRESS_MASK != 0
         })
     }
 
     /// Prefetches the value in a slot, including its `Arc` reference counts.
     #[inline]
     fn prefetch_value(&self, way: usize) {
-        let address = self.words[way].load(Ordering::Relaxed) & ADDRESS & !KIND;
+        let address = self.words[way].load(Ordering::Relaxed) & ADDRESS_MASK & !KIND_BIT;
         if address != 0 {
             let counts = address as usize - 2 * size_of::<usize>();
             prefetch(std::ptr::without_provenance(counts));
@@ -194,14 +194,14 @@ impl Set {
         }
     }
 
-    fn empty_place(&self) -> Option<usize> {
-        (0..WAYS).find(|&way| self.words[way].load(Ordering::Relaxed) & ADDRESS == 0)
+    fn empty_slot(&self) -> Option<usize> {
+        (0..WAYS).find(|&way| self.words[way].load(Ordering::Relaxed) & ADDRESS_MASK == 0)
     }
 }
 
 /// A set-associative table of cached values, bounded by their total weight.
-pub(super) struct Sets {
-    sets: Places,
+pub(super) struct CacheSets {
+    sets: SetArray,
     locks: [Mutex<()>; STRIPES],
     /// The total weight of the cached values.
     used: AtomicU64,
@@ -210,13 +210,13 @@ pub(super) struct Sets {
     weigh: fn(&Value) -> u64,
 }
 
-impl Sets {
+impl CacheSets {
     /// Creates a table for about `values` values. It has twice as many slots, so that sets are
     /// rarely full.
-    pub(super) fn new(values: u64, weigh: fn(&Value) -> u64) -> Sets {
+    pub(super) fn new(values: u64, weigh: fn(&Value) -> u64) -> CacheSets {
         let count = (values / (WAYS as u64 / 2)).clamp(1, SETS_MAX).next_power_of_two();
-        Sets {
-            sets: Places::new(count as usize),
+        CacheSets {
+            sets: SetArray::new(count as usize),
             locks: std::array::from_fn(|_| Mutex::new(())),
             used: AtomicU64::new(0),
             hand: AtomicUsize::new(0),
@@ -229,7 +229,7 @@ impl Sets {
     }
 
     #[inline]
-    fn homes(&self, key: u64) -> (usize, usize) {
+    fn candidate_sets(&self, key: u64) -> (usize, usize) {
         let product = u128::from(key ^ 0x9e37_79b9_7f4a_7c15) * 0xa076_1d64_78bd_642f_u128;
         let hash = product as u64 ^ (product >> 64) as u64;
         let mask = self.sets.len() - 1;
@@ -239,7 +239,7 @@ impl Sets {
     /// Prefetches the first set of `key`.
     #[inline]
     pub(super) fn prefetch(&self, key: u64) {
-        let set = &self.sets[self.homes(key).0];
+        let set = &self.sets[self.candidate_sets(key).0];
         prefetch(set.keys.as_ptr().cast());
         prefetch(set.words.as_ptr().cast());
     }
@@ -248,9 +248,9 @@ impl Sets {
     /// may be evicted concurrently.
     #[inline]
     pub(super) fn prefetch_value(&self, key: u64) {
-        let (first, second) = self.homes(key);
+        let (first, second) = self.candidate_sets(key);
         for set in [first, second].map(|set| &self.sets[set]) {
-            if let Some(way) = set.place_of(key) {
+            if let Some(way) = set.slot_of(key) {
                 return set.prefetch_value(way);
             }
         }
@@ -259,14 +259,14 @@ impl Sets {
     /// Returns the value of `key` and counts a use.
     #[inline]
     pub(super) fn get(&self, key: u64) -> Option<Value> {
-        let (first, second) = self.homes(key);
+        let (first, second) = self.candidate_sets(key);
         self.sets[first].find(key).or_else(|| self.sets[second].find(key))
     }
 
     /// Returns true if `key` is present. Does not count as a use.
     pub(super) fn contains(&self, key: u64) -> bool {
-        let (first, second) = self.homes(key);
-        [first, second].iter().any(|&set| self.sets[set].place_of(key).is_some())
+        let (first, second) = self.candidate_sets(key);
+        [first, second].iter().any(|&set| self.sets[set].slot_of(key).is_some())
     }
 
     /// Inserts a value, evicting others to make room. Does nothing if the key is already present or
@@ -276,18 +276,18 @@ impl Sets {
         if !self.reserve(weight, capacity) {
             return;
         }
-        let (first, second) = self.homes(key);
+        let (first, second) = self.candidate_sets(key);
         let mut freed = 0;
         {
             let _locks = self.lock_both(first, second);
             let (first, second) = (&self.sets[first], &self.sets[second]);
-            if first.place_of(key).or_else(|| second.place_of(key)).is_some() {
+            if first.slot_of(key).or_else(|| second.slot_of(key)).is_some() {
                 freed = weight;
-            } else if let Some(way) = first.empty_place() {
+            } else if let Some(way) = first.empty_slot() {
                 first.fill(way, key, value);
-            } else if let Some(way) = second.empty_place() {
+            } else if let Some(way) = second.empty_slot() {
                 second.fill(way, key, value);
-            } else if let Some((set, way, old)) = self.least_used(first, second) {
+            } else if let Some((set, way, old)) = self.evict_least_used(first, second) {
                 freed = (self.weigh)(&old);
                 set.fill(way, key, value);
             } else {
@@ -300,13 +300,13 @@ impl Sets {
 
     /// Removes `key` and returns its value.
     pub(super) fn remove(&self, key: u64) -> Option<Value> {
-        let (first, second) = self.homes(key);
+        let (first, second) = self.candidate_sets(key);
         if !self.contains(key) {
             return None;
         }
         let _locks = self.lock_both(first, second);
         for set in [first, second].map(|set| &self.sets[set]) {
-            while let Some(way) = set.place_of(key) {
+            while let Some(way) = set.slot_of(key) {
                 match set.clear(way, set.words[way].load(Ordering::Relaxed)) {
                     Some(value) => {
                         self.used.fetch_sub((self.weigh)(&value), Ordering::Relaxed);
@@ -322,7 +322,7 @@ impl Sets {
     /// Evicts values until the total weight is at most `capacity` or `steps_max` sets have been
     /// swept.
     pub(super) fn shrink(&self, capacity: u64, steps_max: usize) {
-        let mut steps = steps_max.min(self.sets.len() * ROUNDS);
+        let mut steps = steps_max.min(self.sets.len() * CLOCK_PASSES_MAX);
         while self.used() > capacity && steps > 0 {
             self.sweep();
             steps -= 1;
@@ -334,7 +334,7 @@ impl Sets {
         if weight > capacity {
             return false;
         }
-        let mut steps = self.sets.len() * ROUNDS;
+        let mut steps = self.sets.len() * CLOCK_PASSES_MAX;
         loop {
             let used = self.used();
             if used + weight <= capacity {
@@ -360,29 +360,29 @@ impl Sets {
     fn sweep(&self) {
         let at = self.hand.fetch_add(1, Ordering::Relaxed) & (self.sets.len() - 1);
         let set = &self.sets[at];
-        let mut gone: [Option<Value>; WAYS] = Default::default();
+        let mut evicted: [Option<Value>; WAYS] = Default::default();
         {
             let _lock = self.locks[at % STRIPES].lock();
-            for (way, gone) in gone.iter_mut().enumerate() {
-                let seen = set.words[way].load(Ordering::Relaxed);
-                if seen & ADDRESS != 0 && seen & USES != 0 {
+            for (way, evicted) in evicted.iter_mut().enumerate() {
+                let observed = set.words[way].load(Ordering::Relaxed);
+                if observed & ADDRESS_MASK != 0 && observed & USES_MASK != 0 {
                     // If this fails, a reader has just used the value, so the count can stay.
                     let _ = set.words[way].compare_exchange(
-                        seen,
-                        seen - USE,
+                        observed,
+                        observed - ONE_USE,
                         Ordering::Relaxed,
                         Ordering::Relaxed,
                     );
                 } else {
-                    *gone = set.clear(way, seen);
+                    *evicted = set.clear(way, observed);
                 }
             }
         }
-        let freed = gone.iter().flatten().map(|value| (self.weigh)(value)).sum();
+        let freed = evicted.iter().flatten().map(|value| (self.weigh)(value)).sum();
         self.used.fetch_sub(freed, Ordering::Relaxed);
-        for value in gone.into_iter().flatten() {
+        for value in evicted.into_iter().flatten() {
             if let Value::Block(block) = value {
-                spares::keep(block);
+                local_pool::recycle(block);
             }
         }
         // Prefetch the next set's values, which the next sweep will weigh. Skip this under loom,
@@ -395,19 +395,19 @@ impl Sets {
 
     /// Evicts the unpinned value with the fewest uses from two full sets. Returns its slot and the
     /// value.
-    fn least_used<'a>(&self, first: &'a Set, second: &'a Set) -> Option<(&'a Set, usize, Value)> {
+    fn evict_least_used<'a>(&self, first: &'a Set, second: &'a Set) -> Option<(&'a Set, usize, Value)> {
         let mut best: Option<(u64, &Set, usize, u64)> = None;
         for set in [first, second] {
             for way in 0..WAYS {
-                let seen = set.words[way].load(Ordering::Relaxed);
-                let uses = seen & USES;
-                if seen < PIN && best.is_none_or(|(least, ..)| uses < least) {
-                    best = Some((uses, set, way, seen));
+                let observed = set.words[way].load(Ordering::Relaxed);
+                let uses = observed & USES_MASK;
+                if observed < ONE_PIN && best.is_none_or(|(least, ..)| uses < least) {
+                    best = Some((uses, set, way, observed));
                 }
             }
         }
-        let (_, set, way, seen) = best?;
-        set.clear(way, seen).map(|value| (set, way, value))
+        let (_, set, way, observed) = best?;
+        set.clear(way, observed).map(|value| (set, way, value))
     }
 
     /// Locks the stripes of two sets, in ascending order to avoid deadlock.
@@ -421,21 +421,21 @@ impl Sets {
 
 /// The array of sets. It can be large, so its pages are not touched until they are used.
 #[cfg(not(loom))]
-struct Places {
+struct SetArray {
     /// Zeroed memory that the kernel provides on demand. An all-zero set is empty.
     memory: AlignedBuffer,
     count: usize,
 }
 
 #[cfg(not(loom))]
-impl Places {
-    fn new(count: usize) -> Places {
-        Places { memory: AlignedBuffer::with_capacity(count * size_of::<Set>()), count }
+impl SetArray {
+    fn new(count: usize) -> SetArray {
+        SetArray { memory: AlignedBuffer::with_capacity(count * size_of::<Set>()), count }
     }
 }
 
 #[cfg(not(loom))]
-impl std::ops::Deref for Places {
+impl std::ops::Deref for SetArray {
     type Target = [Set];
 
     #[inline]
@@ -444,22 +444,22 @@ impl std::ops::Deref for Places {
         // SAFETY: `self` owns the buffer, which is aligned for `Set`, holds `count` sets, and is
         // accessed in no other way. A set consists only of atomic integers, so every bit pattern is
         // valid and shared mutation is allowed.
-        unsafe { std::slice::from_raw_parts(self.memory.start().cast().as_ptr(), self.count) }
+        unsafe { std::slice::from_raw_parts(self.memory.base_ptr().cast().as_ptr(), self.count) }
     }
 }
 
 #[cfg(loom)]
-struct Places(Box<[Set]>);
+struct SetArray(Box<[Set]>);
 
 #[cfg(loom)]
-impl Places {
-    fn new(count: usize) -> Places {
-        Places((0..count).map(|_| Set::default()).collect())
+impl SetArray {
+    fn new(count: usize) -> SetArray {
+        SetArray((0..count).map(|_| Set::default()).collect())
     }
 }
 
 #[cfg(loom)]
-impl std::ops::Deref for Places {
+impl std::ops::Deref for SetArray {
     type Target = [Set];
 
     fn deref(&self) -> &[Set] {
@@ -472,7 +472,7 @@ struct Locks<'a> {
     _high: Option<crate::base::sync::MutexGuard<'a, ()>>,
 }
 
-impl Drop for Sets {
+impl Drop for CacheSets {
     fn drop(&mut self) {
         for set in self.sets.iter() {
             for way in 0..WAYS {
@@ -501,12 +501,12 @@ mod loom_models {
     /// references are released. Fails if a reader does not recheck the key while pinned, or if a
     /// pinned word is cleared.
     #[test]
-    fn loom_readers_and_an_eviction_leave_no_reference() {
+    fn loom_lookup_during_eviction_leaks_no_reference() {
         let (old, new) = (block(1), block(2));
         let models = (Arc::clone(&old), Arc::clone(&new));
         check("readers and an eviction leave no reference", 3, move || {
             let (old, new) = (Arc::clone(&models.0), Arc::clone(&models.1));
-            let sets = Arc::new(Sets::new(1, |_| 1));
+            let sets = Arc::new(CacheSets::new(1, |_| 1));
             sets.insert(1, Value::Block(Arc::clone(&old)), 1);
             let reader = {
                 let (sets, old, new) = (Arc::clone(&sets), Arc::clone(&old), Arc::clone(&new));

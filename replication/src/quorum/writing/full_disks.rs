@@ -6,7 +6,7 @@
 //! synced write until one succeeds. Every release understands that message.
 
 use crate::base::ids::NodeId;
-use crate::engine::{Refusal, Scope};
+use crate::engine::{RequestError, EngineContext};
 use crate::quorum::asking::Topic;
 use crate::quorum::message::{Joined, Message, Records};
 use crate::quorum::work::{Concern, Work};
@@ -43,7 +43,7 @@ impl Quorum {
         self.forwards.full_disks.next_probe_us.contains_key(&node)
     }
 
-    pub(super) fn note_full_disk(&mut self, scope: &Scope<'_>, node: NodeId) {
+    pub(super) fn note_full_disk(&mut self, scope: &EngineContext<'_>, node: NodeId) {
         let next_us = Some(scope.now.steady_us + PROBE_INTERVAL_US);
         self.forwards.full_disks.next_probe_us.entry(node).or_insert(next_us);
     }
@@ -57,7 +57,7 @@ impl Quorum {
     }
 
     /// Sends the probes that are due.
-    pub(super) fn sweep_full_disks(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn sweep_full_disks(&mut self, scope: &mut EngineContext<'_>) {
         let disks = &mut self.forwards.full_disks;
         disks.next_probe_us.retain(|node, _| scope.cluster.node(*node).is_some());
         let mut due = Vec::new();
@@ -87,7 +87,7 @@ impl Quorum {
     /// Handles the result of a probe. `None` means that the replica did not respond.
     pub(in crate::quorum) fn disk_probed(
         &mut self,
-        scope: &Scope<'_>,
+        scope: &EngineContext<'_>,
         node: NodeId,
         result: Option<Joined>,
     ) {
@@ -103,12 +103,12 @@ impl Quorum {
     }
 
     /// Adds the cause to an unknown outcome that is due to full disks, if `origin` understands it.
-    pub(in crate::quorum) fn blame_full_disks(&self, origin: Origin, refusal: Refusal) -> Refusal {
+    pub(in crate::quorum) fn blame_full_disks(&self, origin: Origin, refusal: RequestError) -> RequestError {
         match (origin, refusal) {
-            (Origin::Client(_), Refusal::Unknown { operation, acknowledged })
+            (Origin::Client(_), RequestError::Unknown { operation, acknowledged })
                 if self.forwards.full_disks.is_reported =>
             {
-                Refusal::UnknownNoSpace { operation, acknowledged }
+                RequestError::UnknownNoSpace { operation, acknowledged }
             }
             (_, refusal) => refusal,
         }

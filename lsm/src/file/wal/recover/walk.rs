@@ -12,10 +12,10 @@
 //! The walk changes nothing on disk.
 
 use super::{
-    Assembler, FRAGMENT_HEADER_BYTES, FragmentKind, Lsn, Record, Source, frame_ceil, frame_left,
+    Assembler, FRAGMENT_HEADER_BYTES, FragmentKind, Lsn, Record, FragmentReader, frame_ceil, frame_remaining,
 };
 use crate::base::error::Result;
-use crate::file::wal::LogStart;
+use crate::file::wal::WalStart;
 use crate::io::{Disk, OpenMode};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -45,19 +45,19 @@ pub struct Gap {
     pub offset: u64,
     /// Set if the gap starts at a fragment with a valid checksum but invalid content. Describes the
     /// problem.
-    pub impossible: Option<&'static str>,
+    pub invalid_content: Option<&'static str>,
 }
 
 /// The summary that [`walk`] returns.
 #[derive(Clone, Debug)]
-pub struct Walked {
+pub struct WalkResult {
     /// Gaps that are followed by valid fragments.
     pub holes: Vec<Gap>,
     /// The final gap, after which nothing validates.
     pub end: Gap,
     /// Everything below this LSN was acknowledged as durable. A hole or an end below it means data
     /// loss.
-    pub promised: Lsn,
+    pub durable_lsn: Lsn,
     /// Whether the last record is incomplete.
     pub unfinished: bool,
 }
@@ -72,23 +72,23 @@ pub struct Walked {
 pub fn walk(
     disk: &Arc<dyn Disk>,
     directory: &Path,
-    start: LogStart,
+    start: WalStart,
     visit: &mut dyn FnMut(WalkedRecord<'_>) -> Result<()>,
-) -> Result<Walked> {
-    let mut source = Source::open(&**disk, directory, start.epoch, OpenMode::READ_DIRECT)?;
+) -> Result<WalkResult> {
+    let mut source = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ_DIRECT)?;
     let mut lsn = frame_ceil(start.lsn);
-    let bound = source.bound(lsn);
-    let mut promised = source.promise;
+    let bound = source.lsn_upper_bound(lsn);
+    let mut durable_lsn = source.durable_lsn;
     let mut assembler = Assembler::default();
     let mut holes: Vec<Gap> = Vec::new();
     let mut gap: Option<Gap> = None;
-    let (mut begins, mut began_at) = (true, lsn);
+    let (mut starts_segment, mut record_lsn) = (true, lsn);
     loop {
-        if frame_left(lsn) < FRAGMENT_HEADER_BYTES {
+        if frame_remaining(lsn) < FRAGMENT_HEADER_BYTES {
             lsn = frame_ceil(lsn);
         }
         let Some(hit) = source.find(lsn)? else {
-            gap.get_or_insert_with(|| gap_at(&source, lsn, begins, None));
+            gap.get_or_insert_with(|| gap_at(&source, lsn, starts_segment, None));
             lsn = frame_ceil(lsn + 1);
             if lsn >= bound {
                 break;
@@ -97,49 +97,49 @@ pub fn walk(
         };
         let fragment = source.fragment(&hit);
         let (kind, bytes) = (fragment.kind, fragment.total_bytes() as u64);
-        promised = promised.max(fragment.promise().unwrap_or(0));
-        if let Some(mut over) = gap.take() {
-            over.lsns.end = lsn;
-            holes.push(over);
+        durable_lsn = durable_lsn.max(fragment.durable_lsn().unwrap_or(0));
+        if let Some(mut hole) = gap.take() {
+            hole.lsns.end = lsn;
+            holes.push(hole);
             // Emit the pending record if it is complete. A partial one is lost in the hole.
-            hand_on(assembler.settle(None), began_at, visit)?;
+            emit(assembler.take_record(None), record_lsn, visit)?;
             assembler = Assembler::default();
         }
         let is_part = matches!(kind, FragmentKind::Middle | FragmentKind::Last);
-        let behind_hole = holes.last().is_some_and(|hole| hole.lsns.end > began_at);
-        if !(is_part && behind_hole && !assembler.is_open()) {
-            hand_on(assembler.settle(Some(kind)), began_at, visit)?;
+        let follows_hole = holes.last().is_some_and(|hole| hole.lsns.end > record_lsn);
+        if !(is_part && follows_hole && !assembler.has_partial_record()) {
+            emit(assembler.take_record(Some(kind)), record_lsn, visit)?;
             if let Err(detail) = assembler.push(fragment) {
-                gap = Some(gap_at(&source, lsn, begins, Some(detail)));
+                gap = Some(gap_at(&source, lsn, starts_segment, Some(detail)));
                 lsn = frame_ceil(lsn + 1);
                 continue;
             }
         }
         if matches!(kind, FragmentKind::Full | FragmentKind::First) {
-            began_at = lsn;
+            record_lsn = lsn;
         }
         lsn += bytes;
-        begins = kind == FragmentKind::Seal;
-        if begins {
+        starts_segment = kind == FragmentKind::Seal;
+        if starts_segment {
             lsn = frame_ceil(lsn);
         }
     }
-    hand_on(assembler.settle(None), began_at, visit)?;
-    let end = gap.unwrap_or_else(|| gap_at(&source, lsn, begins, None));
+    emit(assembler.take_record(None), record_lsn, visit)?;
+    let end = gap.unwrap_or_else(|| gap_at(&source, lsn, starts_segment, None));
     // Search every byte offset, to find sync marks that follow corruption within their frame.
     let first = holes.first().unwrap_or(&end).lsns.start;
-    promised = promised.max(source.search_behind(first, bound)?.promise);
-    Ok(Walked { holes, end, promised, unfinished: assembler.is_open() })
+    durable_lsn = durable_lsn.max(source.search_past_end(first, bound)?.durable_lsn);
+    Ok(WalkResult { holes, end, durable_lsn, unfinished: assembler.has_partial_record() })
 }
 
-fn gap_at(source: &Source, lsn: Lsn, begins: bool, impossible: Option<&'static str>) -> Gap {
-    let place = source.place(lsn, begins);
-    Gap { lsns: lsn..lsn, path: place.path, offset: place.offset, impossible }
+fn gap_at(source: &FragmentReader, lsn: Lsn, starts_segment: bool, invalid_content: Option<&'static str>) -> Gap {
+    let position = source.file_position(lsn, starts_segment);
+    Gap { lsns: lsn..lsn, path: position.path, offset: position.offset, invalid_content }
 }
 
 /// Passes a completed record to `visit`. Skips a record that is shorter than its header, which no
 /// writer produces.
-fn hand_on(
+fn emit(
     record: std::result::Result<Option<Record<'_>>, &'static str>,
     lsn: Lsn,
     visit: &mut dyn FnMut(WalkedRecord<'_>) -> Result<()>,

@@ -1,6 +1,6 @@
 //! The in-memory file of one request. Its descriptor is meaningful only to the fake ring.
 
-use super::world::{Fate, World, pattern};
+use super::scenario::{TransferResult, Scenario, pattern};
 use crate::io::{File, Operation};
 use parking_lot::Mutex;
 use std::fmt;
@@ -13,37 +13,37 @@ use std::sync::Arc;
 const DESCRIPTOR_BASE: RawFd = 1 << 30;
 
 /// Returns the index of the request whose file has this descriptor.
-pub(super) fn descriptor_sheet(descriptor: RawFd) -> usize {
+pub(super) fn descriptor_to_request(descriptor: RawFd) -> usize {
     (descriptor - DESCRIPTOR_BASE) as usize
 }
 
 pub(super) struct FakeFile {
-    world: Arc<Mutex<World>>,
-    sheet: usize,
+    scenario: Arc<Mutex<Scenario>>,
+    request_index: usize,
     unit: usize,
 }
 
 impl FakeFile {
-    pub(super) fn new(world: Arc<Mutex<World>>, sheet: usize, unit: usize) -> FakeFile {
-        FakeFile { world, sheet, unit }
+    pub(super) fn new(scenario: Arc<Mutex<Scenario>>, request_index: usize, unit: usize) -> FakeFile {
+        FakeFile { scenario, request_index, unit }
     }
 
     /// Simulates a blocking call and returns the number of bytes that it transfers.
     fn transfer(
         &self,
-        world: &mut World,
+        scenario: &mut Scenario,
         operation: Operation,
         offset: u64,
         pointer: *const u8,
         length: usize,
     ) -> io::Result<usize> {
-        world.outcome.plain_calls += 1;
-        if !world.check_transfer(self.sheet, operation, offset, pointer, length) {
+        scenario.outcome.blocking_calls += 1;
+        if !scenario.check_transfer(self.request_index, operation, offset, pointer, length) {
             return Err(io::Error::from_raw_os_error(libc::EINVAL));
         }
-        match world.fate(self.sheet, offset, length, true) {
-            Fate::Moves(count) => Ok(count),
-            Fate::Fails(code) => Err(io::Error::from_raw_os_error(code)),
+        match scenario.choose_result(self.request_index, offset, length, true) {
+            TransferResult::Transferred(count) => Ok(count),
+            TransferResult::Failed(code) => Err(io::Error::from_raw_os_error(code)),
         }
     }
 }
@@ -54,35 +54,35 @@ impl File for FakeFile {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let world = &mut *self.world.lock();
+        let scenario = &mut *self.scenario.lock();
         let (pointer, length) = (buffer.as_ptr(), buffer.len());
-        let count = self.transfer(world, Operation::Read, offset, pointer, length)?;
-        let shift = world.sheets[self.sheet].shift;
+        let count = self.transfer(scenario, Operation::Read, offset, pointer, length)?;
+        let shift = scenario.requests[self.request_index].shift;
         buffer[..count].copy_from_slice(pattern(shift, offset, count));
         Ok(count)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8], durable: bool) -> io::Result<usize> {
-        let world = &mut *self.world.lock();
+        let scenario = &mut *self.scenario.lock();
         let (pointer, length) = (bytes.as_ptr(), bytes.len());
-        let count = self.transfer(world, Operation::Write, offset, pointer, length)?;
-        if durable || bytes != pattern(world.sheets[self.sheet].shift, offset, length) {
-            world.blame(format!("request {}: wrong data or durability flag in a write", self.sheet));
+        let count = self.transfer(scenario, Operation::Write, offset, pointer, length)?;
+        if durable || bytes != pattern(scenario.requests[self.request_index].shift, offset, length) {
+            scenario.report_violation(format!("request {}: wrong data or durability flag in a write", self.request_index));
         }
         Ok(count)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.world.lock().blame("the queue must not sync a file");
+        self.scenario.lock().report_violation("the queue must not sync a file");
         Ok(())
     }
 
     fn size(&self) -> io::Result<u64> {
-        Ok(self.world.lock().sheets[self.sheet].size)
+        Ok(self.scenario.lock().requests[self.request_index].size)
     }
 
     fn set_size(&self, _size: u64) -> io::Result<()> {
-        self.world.lock().blame("the queue must not resize a file");
+        self.scenario.lock().report_violation("the queue must not resize a file");
         Ok(())
     }
 
@@ -95,24 +95,24 @@ impl File for FakeFile {
     }
 
     fn descriptor(&self) -> Option<RawFd> {
-        Some(DESCRIPTOR_BASE + self.sheet as RawFd)
+        Some(DESCRIPTOR_BASE + self.request_index as RawFd)
     }
 }
 
 impl Drop for FakeFile {
     fn drop(&mut self) {
         // The driver holds this lock while it frees leaked requests, after all checks are done.
-        let Some(mut world) = self.world.try_lock() else { return };
-        let sheet = &mut world.sheets[self.sheet];
-        sheet.closed = true;
-        if sheet.in_ring {
-            world.blame(format!("request {}: file closed while in the ring", self.sheet));
+        let Some(mut scenario) = self.scenario.try_lock() else { return };
+        let request = &mut scenario.requests[self.request_index];
+        request.closed = true;
+        if request.in_ring {
+            scenario.report_violation(format!("request {}: file closed while in the ring", self.request_index));
         }
     }
 }
 
 impl fmt::Debug for FakeFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "FakeFile({})", self.sheet)
+        write!(f, "FakeFile({})", self.request_index)
     }
 }

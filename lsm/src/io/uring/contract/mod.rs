@@ -32,11 +32,11 @@
 
 mod file;
 mod ring;
-mod world;
+mod scenario;
 
 use self::file::FakeFile;
 use self::ring::FakeRing;
-use self::world::{Expected, Sheet, World, pattern};
+use self::scenario::{Expected, RequestState, Scenario, pattern};
 use super::queue::UringQueue;
 use crate::base::limits::IO_ALIGN;
 use treering_random::Random;
@@ -66,13 +66,13 @@ pub struct Outcome {
     /// Transfers that the ring executed, fully or partially.
     pub transfers: u64,
     /// Blocking calls that the queue made instead of using the ring.
-    pub plain_calls: u64,
+    pub blocking_calls: u64,
     /// Short transfers, by the ring or a blocking call.
     pub short: u64,
     /// Transfers of 0 bytes.
-    pub nothing: u64,
+    pub zero_length: u64,
     /// Requests that completed with EAGAIN.
-    pub again: u64,
+    pub would_block: u64,
     /// Requests that completed with EINTR.
     pub interrupted: u64,
     /// Requests that completed with ECANCELED.
@@ -80,11 +80,11 @@ pub struct Outcome {
     /// Permanent request errors.
     pub errors: u64,
     /// Calls to `io_uring_enter` that failed with EINTR, EBUSY or EAGAIN.
-    pub refused_enters: u64,
+    pub transient_enter_errors: u64,
     /// Calls to `io_uring_enter` that submitted only some entries.
     pub partial_submits: u64,
     /// Rings that failed permanently.
-    pub deaths: u64,
+    pub ring_failures: u64,
     /// Requests whose buffers were leaked because their ring failed.
     pub leaked: u64,
     /// Queues that were dropped with requests in flight.
@@ -96,14 +96,14 @@ impl Outcome {
     /// handling.
     pub fn fired(&self) -> u64 {
         self.short
-            + self.nothing
-            + self.again
+            + self.zero_length
+            + self.would_block
             + self.interrupted
             + self.cancelled
             + self.errors
-            + self.refused_enters
+            + self.transient_enter_errors
             + self.partial_submits
-            + self.deaths
+            + self.ring_failures
             + self.dropped
     }
 
@@ -111,16 +111,16 @@ impl Outcome {
     pub fn add(&mut self, other: &Outcome) {
         self.requests += other.requests;
         self.transfers += other.transfers;
-        self.plain_calls += other.plain_calls;
+        self.blocking_calls += other.blocking_calls;
         self.short += other.short;
-        self.nothing += other.nothing;
-        self.again += other.again;
+        self.zero_length += other.zero_length;
+        self.would_block += other.would_block;
         self.interrupted += other.interrupted;
         self.cancelled += other.cancelled;
         self.errors += other.errors;
-        self.refused_enters += other.refused_enters;
+        self.transient_enter_errors += other.transient_enter_errors;
         self.partial_submits += other.partial_submits;
-        self.deaths += other.deaths;
+        self.ring_failures += other.ring_failures;
         self.leaked += other.leaked;
         self.dropped += other.dropped;
     }
@@ -132,18 +132,18 @@ impl Outcome {
 /// Returns the seed and a description of the violated invariant.
 pub fn run(seed: u64) -> Result<Outcome, String> {
     let mut driver = Driver::new(seed);
-    let result = driver.drive().and_then(|()| driver.settle());
-    let mut world = driver.world.lock();
+    let result = driver.drive().and_then(|()| driver.check_final_state());
+    let mut scenario = driver.scenario.lock();
     // Prefer a violation found by the fake ring, which is the likely cause of any driver error.
-    match world.wrong.take().map_or(result, Err) {
-        Ok(()) => Ok(world.outcome),
-        Err(what) => Err(format!("seed {seed}: {what}")),
+    match scenario.violation.take().map_or(result, Err) {
+        Ok(()) => Ok(scenario.outcome),
+        Err(violation) => Err(format!("seed {seed}: {violation}")),
     }
 }
 
 /// Issues requests to the queue under test and checks its completions.
 struct Driver {
-    world: Arc<Mutex<World>>,
+    scenario: Arc<Mutex<Scenario>>,
     /// `None` after the queue has been dropped.
     queue: Option<UringQueue<FakeRing>>,
     random: Random,
@@ -158,14 +158,14 @@ impl Driver {
         let entries = 1 << random.below(4);
         let depth = 1 + random.below(entries + 4);
         let request_count = 1 + random.below(REQUEST_COUNT_MAX) as usize;
-        let world = Arc::new(Mutex::new(World::new(random.next_u64(), entries as usize)));
-        let queue = UringQueue::new(FakeRing::new(world.clone()), depth as usize);
+        let scenario = Arc::new(Mutex::new(Scenario::new(random.next_u64(), entries as usize)));
+        let queue = UringQueue::new(FakeRing::new(scenario.clone()), depth as usize);
         let files = Vec::with_capacity(request_count);
-        Driver { world, queue: Some(queue), random, request_count, files, returned: 0 }
+        Driver { scenario, queue: Some(queue), random, request_count, files, returned: 0 }
     }
 
     fn drive(&mut self) -> Result<(), String> {
-        let leaves_early = self.random.one_in(3);
+        let drops_early = self.random.one_in(3);
         while self.files.len() < self.request_count {
             match self.random.below(8) {
                 0..=4 => self.push()?,
@@ -176,7 +176,7 @@ impl Driver {
             }
             self.check_in_flight()?;
         }
-        if leaves_early {
+        if drops_early {
             (0..self.random.below(4)).try_for_each(|_| self.wait().map(|_| ()))?;
             if self.random.one_in(2) {
                 self.queue()?.submit();
@@ -190,7 +190,7 @@ impl Driver {
             }
         }
         if self.returned < self.files.len() {
-            self.world.lock().outcome.dropped += 1;
+            self.scenario.lock().outcome.dropped += 1;
         }
         self.queue = None;
         Ok(())
@@ -201,9 +201,9 @@ impl Driver {
     }
 
     fn check_in_flight(&mut self) -> Result<(), String> {
-        let wanted = self.files.len() - self.returned;
+        let expected = self.files.len() - self.returned;
         let found = self.queue()?.in_flight();
-        if found == wanted { Ok(()) } else { Err(format!("{found} requests in flight, expected {wanted}")) }
+        if found == expected { Ok(()) } else { Err(format!("{found} requests in flight, expected {expected}")) }
     }
 
     fn push(&mut self) -> Result<(), String> {
@@ -233,15 +233,15 @@ impl Driver {
         if operation == Operation::Write {
             buffer.copy_from_slice(pattern(shift, offset, length));
         }
-        let mut sheet =
-            Sheet::new(operation, unit, offset, buffer.as_mut_ptr(), length, size, shift);
-        sheet.stuck = random.one_in(64);
-        let mut world = self.world.lock();
-        world.check_fresh(&sheet)?;
-        world.sheets.push(sheet);
-        world.outcome.requests += 1;
-        drop(world);
-        let file = Arc::new(FakeFile::new(self.world.clone(), index, unit));
+        let mut request =
+            RequestState::new(operation, unit, offset, buffer.as_mut_ptr(), length, size, shift);
+        request.stuck = random.one_in(64);
+        let mut scenario = self.scenario.lock();
+        scenario.check_no_overlap(&request)?;
+        scenario.requests.push(request);
+        scenario.outcome.requests += 1;
+        drop(scenario);
+        let file = Arc::new(FakeFile::new(self.scenario.clone(), index, unit));
         self.files.push(Arc::downgrade(&file));
         let token = index as u64 ^ TOKEN_MASK;
         self.queue()?.push(Request { token, file, operation, offset, buffer });
@@ -258,34 +258,34 @@ impl Driver {
 
     fn check(&self, completion: &Completion) -> Result<(), String> {
         let index = (completion.token ^ TOKEN_MASK) as usize;
-        let mut world = self.world.lock();
-        let Some(sheet) = world.sheets.get_mut(index) else {
+        let mut scenario = self.scenario.lock();
+        let Some(request) = scenario.requests.get_mut(index) else {
             return Err(format!("token {:x} was never pushed", completion.token));
         };
-        let fail = |what: &str| Err(format!("request {index}: {what}"));
-        if std::mem::replace(&mut sheet.finished, true) {
+        let fail = |violation: &str| Err(format!("request {index}: {violation}"));
+        if std::mem::replace(&mut request.finished, true) {
             return fail("completed twice");
         }
-        if sheet.in_ring != sheet.leaked {
+        if request.in_ring != request.leaked {
             return fail("completed while still in the ring");
         }
-        if !sheet.leaked && self.files[index].strong_count() > 0 {
+        if !request.leaked && self.files[index].strong_count() > 0 {
             return fail("completed before its file was released");
         }
-        let own_buffer = completion.buffer.as_ptr() == sheet.pointer.0.cast_const();
-        if own_buffer == sheet.leaked || completion.buffer.len() != sheet.length {
+        let own_buffer = completion.buffer.as_ptr() == request.pointer.0.cast_const();
+        if own_buffer == request.leaked || completion.buffer.len() != request.length {
             return fail("completed with the wrong buffer");
         }
-        let wanted = sheet.expected();
+        let expected = request.expected();
         let found = match &completion.result {
             Ok(count) => Expected::Count(*count),
             Err(error) => Expected::Error(error.raw_os_error().unwrap_or(0)),
         };
-        if found != wanted {
-            return fail(&format!("completed with {found:?}, expected {wanted:?}"));
+        if found != expected {
+            return fail(&format!("completed with {found:?}, expected {expected:?}"));
         }
         let Expected::Count(count) = found else { return Ok(()) };
-        if completion.buffer[..count] != *pattern(sheet.shift, sheet.offset, count) {
+        if completion.buffer[..count] != *pattern(request.shift, request.offset, count) {
             return fail("completed with the wrong data");
         }
         Ok(())
@@ -293,55 +293,55 @@ impl Driver {
 
     /// Checks, after the queue is dropped, that every file and buffer was released or leaked as
     /// required, and that every write was executed.
-    fn settle(&mut self) -> Result<(), String> {
-        let mut world = self.world.lock();
-        let mut left = Ok(());
-        for (index, sheet) in world.sheets.iter().enumerate() {
+    fn check_final_state(&mut self) -> Result<(), String> {
+        let mut scenario = self.scenario.lock();
+        let mut result = Ok(());
+        for (index, request) in scenario.requests.iter().enumerate() {
             let held = self.files[index].strong_count() > 0;
-            let written = sheet.operation == Operation::Read
-                || sheet.error.is_some()
-                || sheet.done == sheet.length;
-            let what = match (sheet.leaked, held) {
+            let written = request.operation == Operation::Read
+                || request.error.is_some()
+                || request.done == request.length;
+            let violation = match (request.leaked, held) {
                 (false, true) => "its file is still open",
                 (true, false) => "file closed while in the failed ring",
-                (false, false) if sheet.in_ring => "still in the ring after the queue was dropped",
+                (false, false) if request.in_ring => "still in the ring after the queue was dropped",
                 (false, false) if !written => "the queue was dropped without executing the write",
                 _ => continue,
             };
-            left = Err(format!("request {index}: {what}"));
+            result = Err(format!("request {index}: {violation}"));
         }
-        if left.is_ok() && world.death.is_none() && !world.given_back {
-            left = Err("the ring was not recycled".to_owned());
+        if result.is_ok() && scenario.failure_errno.is_none() && !scenario.recycled {
+            result = Err("the ring was not recycled".to_owned());
         }
-        left?;
+        result?;
         // New allocations must not return memory that the failed ring may still write to.
-        let leaked = world.sheets.iter().filter(|sheet| sheet.leaked);
-        let probes = leaked.flat_map(|sheet| [sheet.length; PROBE_COUNT]);
+        let leaked = scenario.requests.iter().filter(|request| request.leaked);
+        let probes = leaked.flat_map(|request| [request.length; PROBE_COUNT]);
         let probes: Vec<_> = probes.map(AlignedBuffer::zeroed).collect();
         for mut probe in probes {
             let (pointer, length) = (probe.as_mut_ptr(), probe.len());
-            let sheet = Sheet::new(Operation::Read, 1, 0, pointer, length, 0, 0);
-            world.check_fresh(&sheet)?;
+            let request = RequestState::new(Operation::Read, 1, 0, pointer, length, 0, 0);
+            scenario.check_no_overlap(&request)?;
         }
-        world.check_leaked()?;
-        self.reclaim(&mut world);
+        scenario.check_leaked()?;
+        self.reclaim(&mut scenario);
         Ok(())
     }
 
     /// Frees what the queue leaked when the ring failed, so that millions of scenarios fit in
     /// memory. Must be called only after all checks have passed.
-    fn reclaim(&self, world: &mut World) {
-        if world.death.is_none() {
+    fn reclaim(&self, scenario: &mut Scenario) {
+        if scenario.failure_errno.is_none() {
             return;
         }
-        world.is_over = true;
-        let leaked = world.sheets.iter().zip(&self.files).filter(|(sheet, _)| sheet.leaked);
-        for (sheet, file) in leaked {
+        scenario.checks_done = true;
+        let leaked = scenario.requests.iter().zip(&self.files).filter(|(request, _)| request.leaked);
+        for (request, file) in leaked {
             // SAFETY: the queue leaked this buffer and its one reference to the file
             // (`check_final_state` verified that both are alive). Nothing else can use them,
             // because this scenario's fake ring is never entered again.
             unsafe {
-                drop(AlignedBuffer::reclaim(sheet.pointer.0, sheet.length));
+                drop(AlignedBuffer::reclaim(request.pointer.0, request.length));
                 if file.strong_count() == 1 {
                     Arc::decrement_strong_count(file.as_ptr());
                 }
@@ -349,7 +349,7 @@ impl Driver {
         }
         // SAFETY: the queue leaked the ring, which holds one reference to the scenario. The driver
         // holds another, so the count stays above 0.
-        unsafe { Arc::decrement_strong_count(Arc::as_ptr(&self.world)) };
+        unsafe { Arc::decrement_strong_count(Arc::as_ptr(&self.scenario)) };
     }
 }
 
@@ -360,26 +360,26 @@ mod tests {
     /// Checks guarantee 1 of the `io` module and all invariants listed in this module's
     /// documentation.
     #[test]
-    fn no_ring_however_bad_loses_repeats_or_spoils_a_request() {
+    fn faulty_ring_never_loses_repeats_or_corrupts_a_request() {
         const SEEDS: u64 = 20_000;
         let mut all = Outcome::default();
         for seed in 0..SEEDS {
             match run(seed) {
                 Ok(outcome) => all.add(&outcome),
-                Err(what) => panic!("{what}"),
+                Err(violation) => panic!("{violation}"),
             }
         }
         println!("{SEEDS} seeds: {all:?}");
         let counts = [
             all.short,
-            all.nothing,
-            all.again,
+            all.zero_length,
+            all.would_block,
             all.interrupted,
             all.cancelled,
             all.errors,
-            all.refused_enters,
+            all.transient_enter_errors,
             all.partial_submits,
-            all.deaths,
+            all.ring_failures,
             all.leaked,
             all.dropped,
         ];
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_runs_the_same_world() {
+    fn same_seed_gives_same_outcome() {
         for seed in 0..200 {
             assert_eq!(run(seed), run(seed));
         }

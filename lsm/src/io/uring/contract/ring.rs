@@ -1,8 +1,8 @@
 //! An in-memory fake of an io_uring. It injects the faults that a kernel may produce, and reports
 //! misuse by the queue.
 
-use super::file::descriptor_sheet;
-use super::world::{Address, Fate, Sheet, World, pattern};
+use super::file::descriptor_to_request;
+use super::scenario::{Address, TransferResult, RequestState, Scenario, pattern};
 use crate::base::limits::IO_ALIGN;
 use crate::io::Operation;
 use crate::io::uring::ring::{BUSY_TRIES_MAX, Kernel, Transfer};
@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// A transfer that is in the ring.
 pub(super) struct Entry {
     slot: u64,
-    pub(super) sheet: usize,
+    pub(super) request_index: usize,
     offset: u64,
     pointer: Address,
     length: usize,
@@ -21,14 +21,14 @@ pub(super) struct Entry {
 
 impl Entry {
     /// Returns the byte that fills a read buffer while it is in the ring.
-    fn filling(&self) -> u8 {
-        0xa5 ^ self.sheet as u8
+    fn fill_byte(&self) -> u8 {
+        0xa5 ^ self.request_index as u8
     }
 
     /// Overwrites the buffer of a read, as the kernel may do at any time.
     fn fill(&self) {
         // SAFETY: the caller of `push` guarantees that the memory is valid until the completion.
-        unsafe { self.pointer.0.write_bytes(self.filling(), self.length) };
+        unsafe { self.pointer.0.write_bytes(self.fill_byte(), self.length) };
     }
 
     fn bytes(&self) -> &[u8] {
@@ -38,24 +38,24 @@ impl Entry {
     }
 
     /// Returns true if only the ring has written to the buffer.
-    pub(super) fn is_untouched(&self, sheet: &Sheet) -> bool {
-        match sheet.operation {
+    pub(super) fn is_untouched(&self, request: &RequestState) -> bool {
+        match request.operation {
             Operation::Read => {
-                let filling = [self.filling(); 64];
+                let filling = [self.fill_byte(); 64];
                 self.bytes().chunks(64).all(|chunk| *chunk == filling[..chunk.len()])
             }
-            Operation::Write => self.bytes() == pattern(sheet.shift, self.offset, self.length),
+            Operation::Write => self.bytes() == pattern(request.shift, self.offset, self.length),
         }
     }
 }
 
 pub(super) struct FakeRing {
-    world: Arc<Mutex<World>>,
+    scenario: Arc<Mutex<Scenario>>,
 }
 
 impl FakeRing {
-    pub(super) fn new(world: Arc<Mutex<World>>) -> FakeRing {
-        FakeRing { world }
+    pub(super) fn new(scenario: Arc<Mutex<Scenario>>) -> FakeRing {
+        FakeRing { scenario }
     }
 }
 
@@ -64,19 +64,19 @@ impl Kernel for FakeRing {
     const TRANSFER_BYTES_MAX: usize = 2 * IO_ALIGN;
 
     fn entries(&self) -> usize {
-        self.world.lock().entries
+        self.scenario.lock().entries
     }
 
     unsafe fn push(&mut self, transfer: &Transfer) {
-        let mut world = self.world.lock();
+        let mut scenario = self.scenario.lock();
         let Transfer { slot, operation, descriptor, offset, pointer, length } = *transfer;
-        let (sheet, length) = (descriptor_sheet(descriptor), length as usize);
-        let in_flight = world.submission.len() + world.kernel.len() + world.completion.len();
-        let mut taken = world.submission.iter().chain(&world.kernel).map(|entry| entry.slot);
-        let mut waiting = world.completion.iter().map(|(slot, _, _)| *slot);
-        let what = if world.death.is_some() {
+        let (request_index, length) = (descriptor_to_request(descriptor), length as usize);
+        let in_flight = scenario.submission.len() + scenario.kernel.len() + scenario.completion.len();
+        let mut taken = scenario.submission.iter().chain(&scenario.kernel).map(|entry| entry.slot);
+        let mut waiting = scenario.completion.iter().map(|(slot, _, _)| *slot);
+        let violation = if scenario.failure_errno.is_some() {
             "push into a failed ring"
-        } else if in_flight >= world.entries {
+        } else if in_flight >= scenario.entries {
             "push into a full ring"
         } else if taken.any(|taken| taken == slot) || waiting.any(|taken| taken == slot) {
             "push with a slot that is still in flight"
@@ -85,129 +85,129 @@ impl Kernel for FakeRing {
         } else {
             ""
         };
-        if !what.is_empty() {
-            world.blame(what);
+        if !violation.is_empty() {
+            scenario.report_violation(violation);
         }
-        if !world.check_transfer(sheet, operation, offset, pointer, length) {
+        if !scenario.check_transfer(request_index, operation, offset, pointer, length) {
             // Drop the invalid entry. It never completes, so the scenario ends when the queue waits
             // on the empty ring.
             return;
         }
-        let entry = Entry { slot, sheet, offset, pointer: Address(pointer), length };
+        let entry = Entry { slot, request_index, offset, pointer: Address(pointer), length };
         match operation {
             Operation::Read => entry.fill(),
-            Operation::Write if !entry.is_untouched(&world.sheets[sheet]) => {
-                world.blame(format!("request {sheet}: pushed data differs from the caller's data"));
+            Operation::Write if !entry.is_untouched(&scenario.requests[request_index]) => {
+                scenario.report_violation(format!("request {request_index}: pushed data differs from the caller's data"));
             }
             Operation::Write => {}
         }
-        world.sheets[sheet].in_ring = true;
-        world.submission.push(entry);
+        scenario.requests[request_index].in_ring = true;
+        scenario.submission.push(entry);
     }
 
-    fn enter_once(&mut self, wanted: usize) -> io::Result<()> {
-        let world = &mut *self.world.lock();
-        world.enter_count += 1;
-        if world.is_busy_for_ever() {
-            if world.completion.is_empty() {
-                world.busy_count += 1;
+    fn enter_once(&mut self, min_complete: usize) -> io::Result<()> {
+        let scenario = &mut *self.scenario.lock();
+        scenario.enter_count += 1;
+        if scenario.is_permanently_busy() {
+            if scenario.completion.is_empty() {
+                scenario.busy_count += 1;
                 // Record the failure early: the queue may have used some of its retries before the
                 // ring became busy.
-                if world.busy_count == BUSY_TRIES_MAX / 2 {
-                    world.die(libc::EBUSY);
+                if scenario.busy_count == BUSY_TRIES_MAX / 2 {
+                    scenario.fail_ring(libc::EBUSY);
                 }
             }
             return Err(io::Error::from_raw_os_error(libc::EBUSY));
         }
-        if world.death.is_some() {
-            world.blame("enter on a failed ring");
+        if scenario.failure_errno.is_some() {
+            scenario.report_violation("enter on a failed ring");
             return Err(io::Error::from_raw_os_error(libc::EBADF));
         }
-        if let Some((code, for_good)) = world.enter_error() {
-            if for_good {
-                world.die(code);
+        if let Some((code, is_permanent)) = scenario.enter_error() {
+            if is_permanent {
+                scenario.fail_ring(code);
             }
             return Err(io::Error::from_raw_os_error(code));
         }
-        let pushed = world.submission.len();
-        let taken = world.taken();
-        let submitted = world.submission.drain(..taken);
-        world.kernel.extend(submitted);
-        if wanted > 0 || !world.holds_back() {
+        let pushed = scenario.submission.len();
+        let taken = scenario.submit_count();
+        let submitted = scenario.submission.drain(..taken);
+        scenario.kernel.extend(submitted);
+        if min_complete > 0 || !scenario.holds_back() {
             let mut at = 0;
-            while at < world.kernel.len() {
-                if world.is_late() {
+            while at < scenario.kernel.len() {
+                if scenario.is_late() {
                     at += 1;
                 } else {
-                    complete(world, at);
+                    complete(scenario, at);
                 }
             }
         }
         // `io_uring_enter` does not wait if it could not submit every entry.
-        if wanted > 0 && world.completion.is_empty() && taken == pushed {
-            if world.kernel.is_empty() {
-                world.blame("wait on an empty ring would block forever");
-                world.die(libc::EIO);
+        if min_complete > 0 && scenario.completion.is_empty() && taken == pushed {
+            if scenario.kernel.is_empty() {
+                scenario.report_violation("wait on an empty ring would block forever");
+                scenario.fail_ring(libc::EIO);
                 return Err(io::Error::from_raw_os_error(libc::EIO));
             }
-            let at = world.pick(world.kernel.len());
-            complete(world, at);
+            let at = scenario.pick(scenario.kernel.len());
+            complete(scenario, at);
         }
         Ok(())
     }
 
     fn has_unsubmitted(&mut self) -> bool {
-        !self.world.lock().submission.is_empty()
+        !self.scenario.lock().submission.is_empty()
     }
 
     fn has_completion(&mut self) -> bool {
-        !self.world.lock().completion.is_empty()
+        !self.scenario.lock().completion.is_empty()
     }
 
     fn pop(&mut self) -> Option<(u64, i32)> {
-        let world = &mut *self.world.lock();
-        if world.completion.is_empty() {
+        let scenario = &mut *self.scenario.lock();
+        if scenario.completion.is_empty() {
             return None;
         }
-        let at = world.pick(world.completion.len());
-        let (slot, result, sheet) = world.completion.swap_remove_back(at)?;
-        world.sheets[sheet].in_ring = false;
+        let at = scenario.pick(scenario.completion.len());
+        let (slot, result, request_index) = scenario.completion.swap_remove_back(at)?;
+        scenario.requests[request_index].in_ring = false;
         Some((slot, result))
     }
 
     fn pause(&mut self) {}
 
-    fn give_back(self) {
-        let mut world = self.world.lock();
-        if world.submission.len() + world.kernel.len() + world.completion.len() > 0 {
-            world.blame("ring recycled with requests in flight");
+    fn recycle(self) {
+        let mut scenario = self.scenario.lock();
+        if scenario.submission.len() + scenario.kernel.len() + scenario.completion.len() > 0 {
+            scenario.report_violation("ring recycled with requests in flight");
         }
-        if world.death.is_some() {
-            world.blame("failed ring recycled");
+        if scenario.failure_errno.is_some() {
+            scenario.report_violation("failed ring recycled");
         }
-        world.given_back = true;
+        scenario.recycled = true;
     }
 }
 
 /// Executes or fails the submitted entry at index `at`, and posts its completion.
-fn complete(world: &mut World, at: usize) {
-    let entry = world.kernel.swap_remove(at);
-    let (index, slot) = (entry.sheet, entry.slot);
-    world.outcome.transfers += 1;
-    if world.sheets[index].closed {
-        world.blame(format!("request {index}: dropped while in the ring"));
-        world.completion.push_back((slot, -libc::EBADF, index));
+fn complete(scenario: &mut Scenario, at: usize) {
+    let entry = scenario.kernel.swap_remove(at);
+    let (index, slot) = (entry.request_index, entry.slot);
+    scenario.outcome.transfers += 1;
+    if scenario.requests[index].closed {
+        scenario.report_violation(format!("request {index}: dropped while in the ring"));
+        scenario.completion.push_back((slot, -libc::EBADF, index));
         return;
     }
-    if !entry.is_untouched(&world.sheets[index]) {
-        world.blame(format!("request {index}: buffer modified while in the ring"));
+    if !entry.is_untouched(&scenario.requests[index]) {
+        scenario.report_violation(format!("request {index}: buffer modified while in the ring"));
     }
-    let result = match world.fate(index, entry.offset, entry.length, false) {
-        Fate::Fails(code) => -code,
-        Fate::Moves(count) => {
-            let sheet = &world.sheets[index];
-            if sheet.operation == Operation::Read {
-                let bytes = pattern(sheet.shift, entry.offset, count);
+    let result = match scenario.choose_result(index, entry.offset, entry.length, false) {
+        TransferResult::Failed(code) => -code,
+        TransferResult::Transferred(count) => {
+            let request = &scenario.requests[index];
+            if request.operation == Operation::Read {
+                let bytes = pattern(request.shift, entry.offset, count);
                 // SAFETY: the caller of `push` guarantees that the memory is valid until the
                 // completion, and `count` is at most the entry's length.
                 unsafe { entry.pointer.0.copy_from_nonoverlapping(bytes.as_ptr(), count) };
@@ -215,5 +215,5 @@ fn complete(world: &mut World, at: usize) {
             count as i32
         }
     };
-    world.completion.push_back((slot, result, index));
+    scenario.completion.push_back((slot, result, index));
 }

@@ -1,0 +1,156 @@
+//! The `hunt` command line: parses the arguments, runs the command and prints the results.
+
+mod arguments;
+mod planted;
+mod progress;
+
+use arguments::{Arguments, Command, SuiteArguments};
+use clap::Parser;
+use progress::Progress;
+use std::process::ExitCode;
+use std::time::Duration;
+use treering_hunt::runner::{Budget, RunResult, Suite, Verdict, save_regression_seed, regression_seeds, run};
+use treering_hunt::suites::{CANARY, SUITES, find};
+use treering_hunt::report::{self, PAGE};
+use treering_hunt::results;
+
+/// The exit code of an inconclusive run: no fault fired, or this machine cannot run the suite.
+const EXIT_INCONCLUSIVE: u8 = 2;
+
+pub(crate) fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    let result = match arguments.command {
+        Command::List => list(),
+        Command::Kept => replay_regressions(),
+        Command::Canary => canary(),
+        Command::Planted(arguments) => planted::run(&arguments),
+        Command::Record => record(),
+        Command::Report(arguments) => write_report(arguments.check),
+        Command::Row(args) => match SuiteArguments::from_args(&args) {
+            Ok(arguments) => run_suite(&arguments),
+            Err(error) => error.exit(),
+        },
+    };
+    match result {
+        Ok(code) => code,
+        Err(error) => {
+            eprintln!("hunt: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn list() -> Result<ExitCode, String> {
+    for suite in SUITES {
+        println!("{:>3}  {:<17} {}", suite.number, suite.name, suite.guarantee);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn run_suite(arguments: &SuiteArguments) -> Result<ExitCode, String> {
+    let suite = find(&arguments.row).ok_or_else(|| {
+        format!("unknown suite {:?}; run `hunt list` to see all suites", arguments.row)
+    })?;
+    let limited = arguments.n.is_some() || arguments.secs.is_some();
+    let budget = Budget {
+        seed: arguments.seed,
+        // `--n 1` replays a failure, so it runs exactly one case, even on several threads.
+        cases: (arguments.n == Some(1)).then_some(1),
+        units: arguments.n.or((!limited).then_some(suite.nightly_units)),
+        time: arguments.secs.map(Duration::from_secs),
+        jobs: arguments.jobs,
+        ..Budget::default()
+    };
+    let progress = Progress::new(suite, &budget, arguments.quiet);
+    let line = run(suite, &budget, &progress);
+    progress.finish();
+    if arguments.record {
+        results::record(&line.to_string()).map_err(|error| format!("fuzz/results.txt: {error}"))?;
+    }
+    print(suite, &line, arguments.json)
+}
+
+/// Prints the result line, then each failure with the command that replays it. Saves failing seeds
+/// as regression seeds. Returns the exit code for the verdict.
+fn print(suite: &Suite, line: &RunResult, json: bool) -> Result<ExitCode, String> {
+    if json {
+        println!("{}", line.json())
+    } else {
+        println!("{line}")
+    }
+    for (seed, failure) in &line.failures {
+        eprintln!("FAILED row={} seed={seed}: {failure}", suite.number);
+        eprintln!("  replay: hunt {} --seed {seed} --n 1", suite.number);
+        if suite.number != CANARY.number {
+            let path = save_regression_seed(suite, *seed, failure)
+                .map_err(|error| format!("cannot save seed {seed}: {error}"))?;
+            eprintln!("  saved:  {}", path.display());
+        }
+    }
+    Ok(match line.verdict {
+        Verdict::Passed => ExitCode::SUCCESS,
+        Verdict::Failed => ExitCode::FAILURE,
+        Verdict::Inconclusive => {
+            eprintln!("inconclusive: no fault fired, so this run tested nothing");
+            ExitCode::from(EXIT_INCONCLUSIVE)
+        }
+        Verdict::Unsupported => {
+            eprintln!("not run: this machine cannot run suite {} ({})", suite.number, suite.name);
+            ExitCode::from(EXIT_INCONCLUSIVE)
+        }
+    })
+}
+
+fn replay_regressions() -> Result<ExitCode, String> {
+    let seeds = regression_seeds().map_err(|error| error.to_string())?;
+    let mut bad = 0;
+    for regression in &seeds {
+        let suite = find(&regression.suite.to_string()).ok_or(format!("a seed file refers to unknown suite {}", regression.suite))?;
+        let budget = Budget { seed: regression.seed, cases: Some(1), jobs: 1, ..Budget::default() };
+        let line = run(suite, &budget, &());
+        println!("{line}");
+        for (seed, failure) in &line.failures {
+            eprintln!("FAILED row={} seed={seed}: {failure}", suite.number);
+            bad += 1;
+        }
+    }
+    println!("kept={} bad={bad}", seeds.len());
+    Ok(if bad == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Records the result lines on standard input. They come from `fuzz/run`, or from a run without
+/// `--record`.
+fn record() -> Result<ExitCode, String> {
+    for line in std::io::stdin().lines() {
+        let line = line.map_err(|error| format!("standard input: {error}"))?;
+        if line.starts_with("row=") || line.starts_with("planted=") {
+            results::record(&line).map_err(|error| format!("fuzz/results.txt: {error}"))?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn write_report(check: bool) -> Result<ExitCode, String> {
+    let text = report::text().map_err(|error| format!("fuzz/results.txt: {error}"))?;
+    if check {
+        let same = report::is_current(&text).map_err(|error| format!("{PAGE}: {error}"))?;
+        return if same {
+            Ok(ExitCode::SUCCESS)
+        } else {
+            Err(format!("{PAGE} is out of date; run `hunt report`"))
+        };
+    }
+    let path = report::write(&text).map_err(|error| format!("{PAGE}: {error}"))?;
+    println!("{}", path.display());
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs the suite that always fails, and succeeds only if the failure is detected.
+fn canary() -> Result<ExitCode, String> {
+    let line = run(&CANARY, &Budget { cases: Some(1), ..Budget::default() }, &());
+    println!("{line}");
+    match line.verdict {
+        Verdict::Failed => Ok(ExitCode::SUCCESS),
+        _ => Err("the canary did not fail, so passing results cannot be trusted".to_owned()),
+    }
+}

@@ -1,0 +1,104 @@
+//! Suite 14: deterministic cluster simulation on the real storage engine.
+//!
+//! Each case runs a cluster of 3 to 7 nodes in one thread. Every node has a database on a simulated
+//! disk. While clients read and write, the seed drives network faults, clock skew, crashes with
+//! torn writes, data corruption and membership changes. The faults then stop, and the cluster must
+//! converge. `treering_replication::sim` documents the checks.
+
+use crate::runner::{CaseStatus, Failure, Suite, Tally};
+use crate::workload::{DIRECTORY, tiny_options};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use treering_lsm::io::sim::{LossModel, SimDisk};
+use treering_lsm::{Db, Environment, Options};
+use treering_replication::base::ids::NodeId;
+use treering_replication::sim::{SimRandom, WorkloadKind, Plan, Stores, run as run_plan};
+use treering_replication::store::{Call, LsmStore, Reply, Store, StoreError};
+
+pub(super) const SUITE: Suite = Suite {
+    number: 14,
+    name: "clusters",
+    guarantee: "Node, disk, clock and network faults never lose an acknowledged write, resurrect deleted data or invent a value, and the cluster converges after they stop",
+    unit: "clusters",
+    ci_cases: 300,
+    nightly_units: 20_000,
+    parallel: true,
+    run,
+};
+
+fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+    let plan = Plan::from_seed(seed);
+    let report = run_plan(&plan, &mut ClusterDisks::new(seed)).map_err(|failure| {
+        // Rerun the case with tracing enabled for the key that the failure names.
+        let plan = Plan { watch: WorkloadKind::key_of(&failure), ..plan.clone() };
+        let traced = run_plan(&plan, &mut ClusterDisks::new(seed)).err();
+        format!("{}\n{plan:?}", traced.unwrap_or(failure))
+    })?;
+    tally.checked(1);
+    tally.record("operations", report.operations);
+    tally.record("operations done", report.done);
+    tally.record("messages", report.messages);
+    tally.record("message bytes", report.message_bytes);
+    tally.record_max("max_ms_to_rest", report.rest_us / 1000);
+    for (fault, count) in &report.fired {
+        tally.fired(fault, *count);
+    }
+    // Skip point-in-time gauges, because only counters can be summed across cases.
+    let is_counter = |name: &&str| !name.ends_with("in work") && !name.starts_with("oldest");
+    for (name, count) in report.gauges.iter().filter(|(name, _)| is_counter(name)) {
+        tally.record(name, *count);
+    }
+    Ok(CaseStatus::Done)
+}
+
+/// The simulated disk of each node. A disk outlives the crashes of its node.
+struct ClusterDisks {
+    seed: u64,
+    disks: BTreeMap<NodeId, SimDisk>,
+}
+
+/// A store that runs one step of background work after each call.
+struct SteppingStore(LsmStore);
+
+fn options() -> Options {
+    let mut options = tiny_options();
+    // Leave room for the keyspaces of all replicated tables.
+    options.memory_limit = 8 << 20;
+    options
+}
+
+impl ClusterDisks {
+    fn new(seed: u64) -> ClusterDisks {
+        ClusterDisks { seed, disks: BTreeMap::new() }
+    }
+}
+
+impl Stores for ClusterDisks {
+    fn open(&mut self, node: NodeId) -> Box<dyn Store> {
+        let seed = self.seed ^ node.0;
+        let disk = self.disks.entry(node).or_insert_with(|| SimDisk::new(seed));
+        let environment = Environment::manual(Arc::new(disk.clone()));
+        let db = Db::open_in(environment, Path::new(DIRECTORY), options());
+        let db = db.expect("the database must open after any simulated crash");
+        Box::new(SteppingStore(LsmStore::new(db, options().default_keyspace)))
+    }
+
+    fn crash(&mut self, node: NodeId, loses_power: bool, seed: u64) {
+        let Some(disk) = self.disks.get_mut(&node) else { return };
+        let mut random = SimRandom::new(seed);
+        let model = *random.pick(&LossModel::ALL).expect("`LossModel::ALL` is not empty");
+        *disk = match loses_power {
+            true => disk.after_power_cut(random.next_u64(), model),
+            false => disk.after_kill(),
+        };
+    }
+}
+
+impl Store for SteppingStore {
+    fn carry_out(&self, call: &Call) -> Result<Reply, StoreError> {
+        let reply = self.0.carry_out(call);
+        let _reported_by_next_write = self.0.db().step();
+        reply
+    }
+}

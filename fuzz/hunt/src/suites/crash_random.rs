@@ -1,0 +1,296 @@
+//! Suite 2: power failures and process crashes at random I/O calls of long random workloads,
+//! including during recovery.
+//!
+//! Each case puts one simulated disk through several crash cycles. A cycle runs random operations
+//! until the power fails. It then builds several crash images, which are disk states that a power
+//! failure or a process crash could leave, and recovers and checks each one. The last image becomes
+//! the disk of the next cycle. Each recovery may itself crash, up to 3 times in a row.
+//!
+//! Commits contain puts, merges, deletes and range deletes. They use every write path: batches,
+//! batches larger than a memtable, indexed batches, transactions and ingested files. Flushes,
+//! compactions, option changes and checkpoints run between them. Some commits also write to a
+//! keyspace that has a TTL, a compaction filter and guard keys (keys at which tables are split).
+//! That keyspace is occasionally dropped and recreated.
+
+use crate::runner::{CaseStatus, Random, Failure, Suite, Tally};
+use crate::workload::{
+    ScratchDir, Change, History, Map, KEYSPACE_NAMES, ExpiringKeyspace, WritePath, ChangeKind, contents, draw_keyspace_options,
+    random_commit, open, other_options, ingestible_changes, tiny_options,
+};
+use std::sync::Arc;
+use treering_lsm::io::sim::{LossModel, SimDisk};
+use treering_lsm::{Db, Durability, Environment, Error};
+
+pub(super) const SUITE: Suite = Suite {
+    number: 2,
+    name: "crash-random",
+    guarantee: "After a crash at a random point of a long workload or of recovery, the database opens and holds a prefix of its commits that includes every durable one",
+    unit: "images",
+    ci_cases: 60,
+    nightly_units: 500_000,
+    parallel: true,
+    run,
+};
+
+/// The number of crash cycles per case.
+const CYCLES: usize = 8;
+/// The maximum number of consecutive crashes during one recovery.
+const RECOVERY_CRASHES_MAX: u64 = 3;
+/// The number of crash images checked per cycle.
+const IMAGES: u64 = 4;
+/// The maximum number of random commits that are combined into one ingest.
+const INGESTED_MAX: u64 = 12;
+/// One in this many commits also writes to the keyspace with a TTL.
+const EXPIRING_ONE_IN: u64 = 3;
+/// A large batch has this many values, which together exceed a memtable. Their keys are chosen from
+/// `LARGE_KEYS` distinct keys.
+const LARGE_VALUES: usize = 8;
+const LARGE_VALUE_BYTES: usize = 3_000;
+const LARGE_KEYS: u64 = 300;
+
+/// The kind of a random operation.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum OperationKind {
+    Batch,
+    LargeBatch,
+    IndexedBatch,
+    Transaction,
+    Ingest,
+    Step,
+    Flush,
+    Compact,
+    SetOptions,
+    Checkpoint,
+    DropKeyspace,
+    Wait,
+}
+
+/// The relative frequency of each operation.
+const WEIGHTS: [(OperationKind, u64); 12] = [
+    (OperationKind::Batch, 620),
+    (OperationKind::LargeBatch, 8),
+    (OperationKind::IndexedBatch, 60),
+    (OperationKind::Transaction, 60),
+    (OperationKind::Ingest, 16),
+    (OperationKind::Step, 175),
+    (OperationKind::Flush, 25),
+    (OperationKind::Compact, 25),
+    (OperationKind::SetOptions, 6),
+    (OperationKind::Checkpoint, 5),
+    (OperationKind::DropKeyspace, 4),
+    (OperationKind::Wait, 8),
+];
+
+fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+    let mut random = Random::scrambled(seed);
+    let mut disk = SimDisk::new(seed);
+    let (mut history, mut expiring) = (History::default(), ExpiringKeyspace::default());
+    let db = open(&disk, &tiny_options()).map_err(|error| format!("initial open failed: {error}"))?;
+    db.create_keyspace("other", other_options()).map_err(|error| error.to_string())?;
+    drop(db);
+    let length = if random.one_in(8) { 4_000 } else { 400 };
+    for cycle in 0..CYCLES {
+        disk = run_cycle(disk, &mut random, &mut history, &mut expiring, length, tally)
+            .map_err(|failure| format!("cycle {cycle}: {failure}"))?;
+    }
+    let db = expiring.open(&disk).map_err(|error| format!("final open failed: {error}"))?;
+    expiring.check_all_expired(&db)?;
+    Ok(CaseStatus::Done)
+}
+
+/// Runs one crash cycle: executes operations until the power fails, then recovers and checks each
+/// crash image. Returns the disk for the next cycle.
+fn run_cycle(
+    disk: SimDisk,
+    random: &mut Random,
+    history: &mut History,
+    expiring: &mut ExpiringKeyspace,
+    length: usize,
+    tally: &mut Tally,
+) -> Result<SimDisk, Failure> {
+    let db = expiring.open(&disk).map_err(|error| format!("open failed: {error}"))?;
+    expiring.create(&db).map_err(|error| error.to_string())?;
+    let ios_until_failure = random.below(1 + random.clone().below(length as u64 * 2));
+    disk.cut_power_at(disk.io_count() + ios_until_failure);
+    let mut cycle = Cycle { disk: &disk, db: &db, history, expiring, random };
+    for _ in 0..length {
+        let kind = cycle.random.weighted(&WEIGHTS);
+        match cycle.execute(kind) {
+            Ok(()) => tally.record(kind.counter_name(), 1),
+            Err(_) if disk.power_is_cut() => break,
+            Err(failure) => return Err(format!("{kind:?} failed before the power failure: {failure}")),
+        }
+    }
+    tally.fired("cut", u64::from(disk.power_is_cut()));
+    let mut next = None;
+    for _ in 0..IMAGES {
+        let is_power_failure = !random.one_in(4);
+        let model = *random.pick(&LossModel::ALL);
+        let seed = random.next_u64();
+        let image = if is_power_failure { disk.after_power_cut(seed, model) } else { disk.after_kill() };
+        let commits_min = if is_power_failure { history.synced } else { history.acknowledged };
+        let with_context = |failure| format!("power failure: {is_power_failure}, loss model {model:?}: {failure}");
+        let (disk, survived) =
+            recover(image, random, (history, expiring), commits_min, is_power_failure, tally).map_err(with_context)?;
+        next = Some((disk, survived));
+    }
+    drop(db);
+    let (disk, survived) = next.expect("`IMAGES` is not zero");
+    history.rebase(survived);
+    expiring.rebase(survived);
+    Ok(disk)
+}
+
+impl OperationKind {
+    fn counter_name(self) -> &'static str {
+        match self {
+            OperationKind::Batch => "batches",
+            OperationKind::LargeBatch => "large_batches",
+            OperationKind::IndexedBatch => "indexed_batches",
+            OperationKind::Transaction => "transactions",
+            OperationKind::Ingest => "ingests",
+            OperationKind::Step => "steps",
+            OperationKind::Flush => "flushes",
+            OperationKind::Compact => "compactions",
+            OperationKind::SetOptions => "options_changed",
+            OperationKind::Checkpoint => "checkpoints",
+            OperationKind::DropKeyspace => "keyspaces_dropped",
+            OperationKind::Wait => "waits",
+        }
+    }
+}
+
+/// The open database and its expected state during one cycle.
+struct Cycle<'a> {
+    disk: &'a SimDisk,
+    db: &'a Db,
+    history: &'a mut History,
+    expiring: &'a mut ExpiringKeyspace,
+    random: &'a mut Random,
+}
+
+impl Cycle<'_> {
+    fn execute(&mut self, kind: OperationKind) -> Result<(), Failure> {
+        let failed = |error: Error| error.to_string();
+        match kind {
+            OperationKind::Step => self.db.step().map(drop).map_err(failed),
+            OperationKind::Flush => {
+                self.db.flush().map_err(failed)?;
+                // A flush makes all acknowledged commits durable.
+                self.history.synced = self.history.acknowledged;
+                Ok(())
+            }
+            OperationKind::Compact => self.db.compact().map_err(failed),
+            OperationKind::SetOptions => {
+                let keyspace =
+                    self.db.keyspace(KEYSPACE_NAMES[self.random.below(2) as usize]).map_err(failed)?;
+                keyspace.set_options(draw_keyspace_options(self.random)).map_err(failed)
+            }
+            OperationKind::Checkpoint => self.checkpoint(),
+            OperationKind::DropKeyspace => self.expiring.recreate(self.db).map_err(failed),
+            OperationKind::Wait => {
+                self.expiring.advance_clock();
+                Ok(())
+            }
+            OperationKind::Batch => self.write(WritePath::Batch).map_err(failed),
+            OperationKind::LargeBatch => self.write(WritePath::LargeBatch).map_err(failed),
+            OperationKind::IndexedBatch => self.write(WritePath::IndexedBatch).map_err(failed),
+            OperationKind::Transaction => self.write(WritePath::Transaction).map_err(failed),
+            OperationKind::Ingest => self.write(WritePath::Ingest(&ScratchDir::on(self.disk))).map_err(failed),
+        }
+    }
+
+    fn write(&mut self, write_path: WritePath<'_>) -> Result<(), Error> {
+        let number = self.history.commits.len();
+        let mut commit = random_commit(self.random, number);
+        match write_path {
+            WritePath::Ingest(_) => {
+                for _ in 0..self.random.below(INGESTED_MAX) {
+                    commit.extend(random_commit(self.random, number));
+                }
+                commit.retain(|change| change.keyspace == 0);
+                commit = ingestible_changes(commit);
+            }
+            WritePath::LargeBatch => {
+                let (random, value) = (&mut *self.random, vec![b'x'; LARGE_VALUE_BYTES]);
+                let large = (0..LARGE_VALUES).map(|_| {
+                    let key = format!("key{:03}", random.below(LARGE_KEYS));
+                    Change::put(random.below(2) as u8, key, &value[..])
+                });
+                commit.retain(|change| !matches!(change.kind, ChangeKind::Merge(_)));
+                // Insert at the front, because the commit counter must be the last write.
+                commit.splice(0..0, large);
+            }
+            WritePath::Batch | WritePath::IndexedBatch | WritePath::Transaction => {
+                if self.random.one_in(EXPIRING_ONE_IN) {
+                    commit.insert(0, self.expiring.next_change(number));
+                }
+            }
+        }
+        let sync = self.random.one_in(5);
+        let durability = if sync { Durability::Sync } else { Durability::Buffered };
+        write_path.write(self.db, self.history, commit, durability)
+    }
+
+    /// Creates a checkpoint and checks that it opens and contains every acknowledged commit.
+    fn checkpoint(&mut self) -> Result<(), Failure> {
+        let environment = Environment::manual(Arc::new(self.disk.clone()));
+        let scratch = ScratchDir::on(self.disk);
+        let found = scratch.checkpoint(self.db, environment, &tiny_options(), contents);
+        let found = found.and_then(|found| found).map_err(|error| error.to_string())?;
+        self.history.check_prefix(&found, self.history.acknowledged)?;
+        Ok(())
+    }
+}
+
+/// Recovers a crash image, injecting further crashes during recovery, and checks the result.
+/// Returns the cleanly closed disk and the number of commits that survived.
+fn recover(
+    image: SimDisk,
+    random: &mut Random,
+    (history, expiring): (&History, &ExpiringKeyspace),
+    commits_min: usize,
+    is_power_failure: bool,
+    tally: &mut Tally,
+) -> Result<(SimDisk, usize), Failure> {
+    let mut disk = image;
+    // Everything that survives a power failure is durable, so every recovery of the image must
+    // produce the same contents.
+    let reference = match is_power_failure {
+        true => Some(recovered_contents(&disk.after_kill(), expiring)?),
+        false => None,
+    };
+    for _ in 0..random.below(RECOVERY_CRASHES_MAX + 1) {
+        disk.cut_power_at(disk.io_count() + random.below(60));
+        let opened = expiring.open(&disk);
+        if let (Err(error), false) = (&opened, disk.power_is_cut()) {
+            return Err(format!("recovery failed without a power failure: {error}"));
+        }
+        if disk.power_is_cut() {
+            tally.fired("cut_in_recovery", 1);
+        }
+        let model = *random.pick(&LossModel::ALL);
+        let next =
+            if is_power_failure { disk.after_power_cut(random.next_u64(), model) } else { disk.after_kill() };
+        drop(opened);
+        disk = next;
+        tally.checked(1);
+        tally.record("images_in_recovery", 1);
+    }
+    let db = expiring.open(&disk).map_err(|error| format!("recovery failed: {error}"))?;
+    let found = contents(&db).map_err(|error| format!("scan failed: {error}"))?;
+    let survived = history.check_prefix(&found, commits_min)?;
+    expiring.check(&db, survived)?;
+    if reference.is_some_and(|reference| reference != found) {
+        return Err("two recoveries of the same crash image produced different contents".to_owned());
+    }
+    db.verify().map_err(|error| format!("verify failed: {error}"))?;
+    db.close().map_err(|error| format!("close failed: {error}"))?;
+    tally.checked(1);
+    Ok((disk, survived))
+}
+
+fn recovered_contents(disk: &SimDisk, expiring: &ExpiringKeyspace) -> Result<Map, Failure> {
+    let db = expiring.open(disk).map_err(|error| format!("recovery failed: {error}"))?;
+    contents(&db).map_err(|error| format!("scan failed: {error}"))
+}

@@ -1,0 +1,199 @@
+//! Suite 8: data with valid checksums in the wrong location, and other file-level corruption that a
+//! disk, a restore or an operator can cause.
+//!
+//! Blocks and sectors are swapped, duplicated, zeroed or reverted to an earlier state. Files are
+//! truncated, extended, deleted, renamed or copied over each other, and `CURRENT` is rolled back.
+//! Each corruption is applied alone, to a fresh copy of a random database. The databases differ in
+//! their number of reopens, flushes and syncs, and in how they were shut down.
+//!
+//! Seeds are grouped into blocks of 50 databases. Each case applies one slice of a database's
+//! corruptions, which is every 8th one:
+//!
+//! ```text
+//! seed = 1 + block * 400 + slice * 50 + database
+//! ```
+
+mod layout;
+mod corruption;
+mod generate;
+
+use crate::runner::{CaseStatus, Random, Failure, Suite, Tally, take_largest_allocation};
+use crate::workload::{
+    Expectations, Examination, COUNTER, Files, OpenBaseline, Map, FixtureSpec, Shutdown, Fixture, contents, disk_of,
+    examine, is_corruption_of, open, other_options, tiny_options,
+};
+use corruption::Corruption;
+use generate::corruptions;
+use treering_lsm::file::name;
+use treering_lsm::io::sim::SimDisk;
+use treering_lsm::{Compression, Error, FilterPolicy};
+
+pub(super) const SUITE: Suite = Suite {
+    number: 8,
+    name: "misplaced-data",
+    guarantee: "Misplaced, stale or missing blocks and files cause an error or a correct result, never wrong data, and a failed open modifies no existing file",
+    unit: "cases",
+    ci_cases: 16,
+    nightly_units: 200_000,
+    parallel: true,
+    run,
+};
+
+/// The number of databases per block. This many consecutive seeds use different databases.
+const DATABASES: u64 = 50;
+/// The number of cases among which the corruptions of one database are divided.
+const SLICES: u64 = 8;
+/// One in this many successful recoveries is followed by a write, a crash and another recovery.
+const WRITE_AFTER_RECOVERY_ONE_IN: u64 = 4;
+/// The largest allocation allowed. It catches code that trusts a corrupt length field.
+const ALLOCATION_BYTES_MAX: u64 = 1 << 30;
+
+fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+    let index = seed.saturating_sub(1);
+    let (block, slice) = (index / (DATABASES * SLICES), index / DATABASES % SLICES);
+    let database = block * DATABASES + index % DATABASES;
+    let mut random = Random::scrambled(database);
+    let recipe = random_recipe(database, &mut random);
+    let specimen = Fixture::create(&recipe)?;
+    let disk = disk_of(&specimen.files).map_err(|error| error.to_string())?;
+    let intact =
+        open(&disk, &specimen.options).map_err(|error| format!("cannot open the intact database: {error}"))?;
+    let known = OpenBaseline { trace: disk.trace(), commits: specimen.commits() };
+    drop(intact);
+    let all = corruptions(&specimen, &mut random);
+    take_largest_allocation();
+    for corruption in all.iter().skip(slice as usize).step_by(SLICES as usize) {
+        let mut files = specimen.files.clone();
+        corruption.apply(&specimen, &mut files);
+        if files == specimen.files {
+            tally.record("without_effect", 1);
+            continue;
+        }
+        let with_context = |failure| format!("{corruption} on a database in state {:?}: {failure}", recipe.shutdown);
+        check(&specimen, &files, corruption, known, &mut random, tally).map_err(with_context)?;
+        let largest = take_largest_allocation();
+        if largest > ALLOCATION_BYTES_MAX {
+            return Err(with_context(format!("allocated {largest} bytes at once, more than the limit")));
+        }
+        tally.record_max("max_allocation_bytes", largest);
+    }
+    Ok(CaseStatus::Done)
+}
+
+fn random_recipe(seed: u64, random: &mut Random) -> FixtureSpec {
+    let mut options = tiny_options();
+    // Avoid querying the core count on every open.
+    options.background_jobs = Some(2);
+    let policies = [
+        FilterPolicy::None,
+        FilterPolicy::Blocked { bits: 10 },
+        FilterPolicy::Standard { bits: 8 },
+    ];
+    let compressions = [Compression::None, Compression::Lz4, Compression::Zstd];
+    let mut other = other_options();
+    for keyspace in [&mut options.default_keyspace, &mut other] {
+        keyspace.filter = *random.pick(&policies);
+        keyspace.compression = [*random.pick(&compressions); 7];
+    }
+    // One in 3 databases writes several times the capacity of the WAL ring buffer, so that the ring
+    // buffer wraps and WAL segments are recycled.
+    let long = random.one_in(3);
+    FixtureSpec {
+        seed,
+        options,
+        other,
+        commits: 20 + random.below(230) as usize + if long { 200 } else { 0 },
+        keys: 10 + random.below(60),
+        value_bytes_end: if long { 2_000 } else { *random.pick(&[1, 40, 90, 400]) },
+        flush_every: if long { 30 } else { *random.pick(&[0, 15, 40, 90]) },
+        sync_one_in: *random.pick(&[0, 3, 20]),
+        earlier_runs: random.below(4) as usize,
+        shutdown: *random.pick(&[Shutdown::Closed, Shutdown::Killed, Shutdown::Killed, Shutdown::Flushed]),
+    }
+}
+
+fn check(
+    specimen: &Fixture,
+    files: &Files,
+    corruption: &Corruption,
+    known: OpenBaseline,
+    random: &mut Random,
+    tally: &mut Tally,
+) -> Result<(), Failure> {
+    let modified: Vec<&str> = specimen
+        .files
+        .keys()
+        .chain(files.keys())
+        .map(String::as_str)
+        .filter(|name| specimen.files.get(*name) != files.get(*name))
+        .collect();
+    let modifies_wal = modified.iter().any(|name| is_wal(name));
+    let modifies_only_wal = modified.iter().all(|name| is_wal(name));
+    let report = |error: &Error| match error {
+        Error::NotADatabase { .. } => !files.contains_key(name::CURRENT),
+        error => is_corruption_of(error, |name| modified.iter().any(|file| may_blame(file, name))),
+    };
+    let allowed = Expectations {
+        commits_min: if modifies_wal { specimen.synced } else { specimen.commits() },
+        is_expected_error: &report,
+        keyspaces: &[0, 1],
+        baseline: Some(known).filter(|_| modifies_only_wal),
+        sample_offset: random.next_u64(),
+    };
+    let disk = disk_of(files).map_err(|error| error.to_string())?;
+    let answer = examine(specimen, &disk, &|| files.clone(), &allowed)?;
+    tally.checked(1);
+    tally.fired(corruption.label(), 1);
+    match answer {
+        Examination::OpenFailed(error) | Examination::CorruptionReported(error) => {
+            let exact = is_corruption_of(&error, |name| modified.contains(&name));
+            tally.record("detected", 1);
+            tally.record("named_another_file", u64::from(!exact));
+        }
+        Examination::Correct(commits) => {
+            tally.record("right", 1);
+            tally.record("shorter_log", u64::from(commits < specimen.commits()));
+            if random.one_in(WRITE_AFTER_RECOVERY_ONE_IN) {
+                let recovered = specimen.state(commits).ok_or("no expected state exists for the recovered number of commits")?;
+                check_write_after_recovery(specimen, &disk, recovered)?;
+                tally.record("lived_on", 1);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn is_wal(name: &str) -> bool {
+    name == name::RING || name.ends_with(".wal")
+}
+
+/// Returns true if corruption of `modified` may be reported as corruption of `name`. When one file
+/// refers to another, the engine cannot know which of the two is wrong.
+fn may_blame(modified: &str, name: &str) -> bool {
+    let is_metadata = |name: &str| name == name::CURRENT || name.starts_with("MANIFEST-");
+    modified == name
+        || is_wal(modified) && is_wal(name)
+        // Stale metadata refers to deleted tables and does not match the newer WAL.
+        || is_metadata(modified) && (is_metadata(name) || is_wal(name) || name.ends_with(".sst"))
+}
+
+/// Checks that data discarded by recovery does not reappear. After one more write and a process
+/// crash, the database must hold exactly `recovered` plus that write.
+fn check_write_after_recovery(specimen: &Fixture, disk: &SimDisk, recovered: &Map) -> Result<(), Failure> {
+    let disk = disk.after_kill();
+    let with_context = |error: Error| format!("after recovery: {error}");
+    let db = open(&disk, &specimen.options).map_err(with_context)?;
+    db.put(COUNTER, b"after").map_err(with_context)?;
+    let disk = disk.after_kill();
+    drop(db);
+    let db = open(&disk, &specimen.options).map_err(with_context)?;
+    let found = contents(&db).map_err(with_context)?;
+    let mut expected = recovered.clone();
+    expected.insert((0, COUNTER.to_vec()), b"after".to_vec());
+    if found != expected {
+        return Err(
+            "the contents are wrong after recovery, one more write and a process crash".to_owned()
+        );
+    }
+    Ok(())
+}

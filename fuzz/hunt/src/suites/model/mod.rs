@@ -1,0 +1,164 @@
+//! Suite 9: model-based testing. Runs random operations and compares every result with an oracle,
+//! an in-memory multi-version sorted map.
+//!
+//! Each case runs 50,000 operations on one simulated disk. They cover:
+//! - Writes of every kind and durability mode, including merges, batches larger than a memtable,
+//!   file ingestion and optimistic transactions.
+//! - Reads of every kind, with long-lived snapshots, cursors and pinned values.
+//! - TTL expiry, compaction filters, option changes and a change feed consumer.
+//! - Clean closes and process crashes, some followed by a read-only open.
+//!
+//! Size limits are small enough to fill up to 7 levels. The suite also reports its coverage, such
+//! as the levels that served reads, compactions, dropped tombstones and versions kept for
+//! snapshots.
+
+mod coverage;
+mod feed_consumer;
+mod ttl;
+mod compaction_filter;
+mod oracle;
+mod reads;
+mod span;
+mod transactions;
+mod cursor;
+mod harness;
+mod writes;
+
+use crate::runner::{CaseStatus, Random, Failure, Suite, Tally};
+use harness::Harness;
+
+pub(super) const SUITE: Suite = Suite {
+    number: 9,
+    name: "model",
+    guarantee: "Every read returns what a multi-version sorted map would return, regardless of flushes, compactions and restarts",
+    unit: "operations",
+    ci_cases: 24,
+    nightly_units: 1_000_000_000,
+    parallel: true,
+    run,
+};
+
+/// The number of operations per case. Each write, each key read and each cursor move counts as one.
+const OPERATIONS: u64 = 50_000;
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum OperationKind {
+    Put,
+    Delete,
+    DeleteRange,
+    Merge,
+    Batch,
+    LargeBatch,
+    Ingest,
+    Transaction,
+    InvalidWrite,
+    Get,
+    MultiGet,
+    Cursor,
+    ResumeCursor,
+    Range,
+    Pin,
+    Snapshot,
+    ConsumeFeed,
+    Step,
+    WaitForCompactions,
+    AdvanceTime,
+    Flush,
+    CompactRange,
+    Compact,
+    CreateKeyspace,
+    DropKeyspace,
+    GuardKeys,
+    SetOptions,
+    Checkpoint,
+    Reopen,
+}
+
+/// The relative frequency of each operation.
+const WEIGHTS: [(OperationKind, u64); 29] = [
+    (OperationKind::Put, 34_000),
+    (OperationKind::Delete, 9_000),
+    (OperationKind::DeleteRange, 600),
+    (OperationKind::Merge, 2_000),
+    (OperationKind::Batch, 2_000),
+    (OperationKind::LargeBatch, 10),
+    (OperationKind::Ingest, 60),
+    (OperationKind::Transaction, 1_500),
+    (OperationKind::InvalidWrite, 20),
+    (OperationKind::Get, 40_000),
+    (OperationKind::MultiGet, 1_500),
+    (OperationKind::Cursor, 1_500),
+    (OperationKind::ResumeCursor, 600),
+    (OperationKind::Range, 600),
+    (OperationKind::Pin, 100),
+    (OperationKind::Snapshot, 200),
+    (OperationKind::ConsumeFeed, 100),
+    (OperationKind::Step, 3_000),
+    (OperationKind::WaitForCompactions, 10),
+    (OperationKind::AdvanceTime, 150),
+    (OperationKind::Flush, 60),
+    (OperationKind::CompactRange, 12),
+    (OperationKind::Compact, 3),
+    (OperationKind::CreateKeyspace, 6),
+    (OperationKind::DropKeyspace, 3),
+    (OperationKind::GuardKeys, 6),
+    (OperationKind::SetOptions, 6),
+    (OperationKind::Checkpoint, 3),
+    (OperationKind::Reopen, 15),
+];
+
+fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+    let mut harness = Harness::new(Random::scrambled(seed))?;
+    let result = run_operations(&mut harness);
+    tally.checked(harness.operations);
+    result.map_err(|(kind, failure)| {
+        format!("operation {} ({kind:?}): {failure}", harness.operations)
+    })?;
+    harness.finish(tally)?;
+    Ok(CaseStatus::Done)
+}
+
+fn run_operations(harness: &mut Harness) -> Result<(), (OperationKind, Failure)> {
+    while harness.operations < OPERATIONS {
+        let kind = harness.random.weighted(&WEIGHTS);
+        harness.operations += 1;
+        harness.execute(kind).map_err(|failure| (kind, failure))?;
+    }
+    Ok(())
+}
+
+impl Harness {
+    fn execute(&mut self, kind: OperationKind) -> Result<(), Failure> {
+        match kind {
+            OperationKind::Put => self.put(),
+            OperationKind::Delete => self.delete(),
+            OperationKind::DeleteRange => self.delete_range(),
+            OperationKind::Merge => self.merge(),
+            OperationKind::Batch => self.batch(),
+            OperationKind::LargeBatch => self.large_batch(),
+            OperationKind::Ingest => self.ingest(),
+            OperationKind::Transaction => self.transaction(),
+            OperationKind::InvalidWrite => self.invalid_write(),
+            OperationKind::Get => self.get(),
+            OperationKind::MultiGet => self.multi_get(),
+            OperationKind::Cursor => self.open_cursor(),
+            OperationKind::ResumeCursor => self.resume_cursor(),
+            OperationKind::Range => self.range(),
+            OperationKind::Pin => self.pin(),
+            OperationKind::Snapshot => self.snapshot(),
+            OperationKind::ConsumeFeed => self.consume_feed(),
+            OperationKind::Step => self.step(),
+            OperationKind::WaitForCompactions => self.wait_for_compactions(),
+            OperationKind::AdvanceTime => self.advance_time(),
+            OperationKind::Flush => self.flush(),
+            OperationKind::CompactRange => self.compact_range(),
+            OperationKind::Compact => self.compact(),
+            OperationKind::CreateKeyspace => self.create_keyspace(),
+            OperationKind::DropKeyspace => self.drop_keyspace(),
+            OperationKind::GuardKeys => self.guard_keys(),
+            OperationKind::SetOptions => self.set_options(),
+            OperationKind::Checkpoint => self.checkpoint(),
+            OperationKind::Reopen => self.reopen(),
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! The optimistic transactions of the `model` suite. These operations check what a transaction
+//! reads while other writes commit, and that its commit fails if and only if there is a conflict.
+//!
+//! For each open transaction the suite tracks the time of its snapshot, its own writes in order,
+//! and the key spans that it depends on. The commit must conflict exactly when a later commit has
+//! changed a key in one of those spans.
+
+use super::oracle::{Entries, Time, format_bytes};
+use super::span::Span;
+use super::harness::{Harness, unexpected_error};
+use crate::runner::Failure;
+use crate::workload::{Change, ChangeKind, bounds};
+use treering_lsm::{Error, Isolation, Transaction, WriteOptions};
+
+/// The maximum number of transactions open at once.
+const TRANSACTIONS_MAX: usize = 3;
+/// The maximum number of operations that a transaction performs in one step.
+const OPERATIONS_MAX: u64 = 6;
+/// The maximum number of entries compared in a range read.
+const RANGE_MAX: usize = 40;
+/// A merge is skipped if it would make the value longer than this.
+const MERGED_BYTES_MAX: usize = 2000;
+
+/// An open transaction and the state needed to predict its results.
+#[derive(Debug)]
+pub(super) struct TrackedTransaction {
+    transaction: Transaction,
+    isolation: Isolation,
+    snapshot_time: Time,
+    /// The transaction's writes, in order. A merge is stored as a put of the merged value.
+    own: Vec<Change>,
+    /// The keys merged on top of a stored value, which a crash might still lose.
+    merged: Vec<(usize, Vec<u8>)>,
+    /// A change to a `guarded` span always causes a conflict. A change to a `read` span causes one
+    /// only if the transaction has writes.
+    guarded: Vec<Span>,
+    read: Vec<Span>,
+}
+
+impl TrackedTransaction {
+    /// Returns the transaction's last write that covers `key`.
+    fn own(&self, keyspace_index: usize, key: &[u8]) -> Option<&Change> {
+        self.own.iter().rev().find(|change| change.affects(keyspace_index as u8, key))
+    }
+
+    /// Returns true if the transaction's writes determine the value of `key`, regardless of the
+    /// stored value.
+    fn overwrites(&self, keyspace_index: usize, key: &[u8]) -> bool {
+        let is_merged = self.merged.iter().any(|(merged_keyspace, merged)| *merged_keyspace == keyspace_index && merged == key);
+        self.own(keyspace_index, key).is_some() && !is_merged
+    }
+
+    /// Returns the spans in which another commit's change causes a conflict.
+    fn conflict_spans(&self) -> Vec<Span> {
+        let mut spans = self.guarded.clone();
+        if !self.own.is_empty() {
+            spans.extend(self.own.iter().map(Span::of));
+            spans.extend(self.read.iter().cloned());
+        }
+        spans
+    }
+}
+
+impl Harness {
+    /// Picks an open or new transaction and runs a few operations in it. Then commits it, rolls it
+    /// back or leaves it open.
+    pub(super) fn transaction(&mut self) -> Result<(), Failure> {
+        if self.transactions.is_empty() || (self.transactions.len() < TRANSACTIONS_MAX && self.random.one_in(2))
+        {
+            self.begin();
+        }
+        let index = self.random.below(self.transactions.len() as u64) as usize;
+        let mut tracked = self.transactions.swap_remove(index);
+        for _ in 0..self.random.below(OPERATIONS_MAX + 1) {
+            self.operations += 1;
+            self.run_transaction_operation(&mut tracked)?;
+        }
+        match self.random.below(24) {
+            0..10 => self.commit(tracked)?,
+            10 => tracked.transaction.rollback(),
+            _ => self.transactions.push(tracked),
+        }
+        self.watch_transactions();
+        Ok(())
+    }
+
+    fn begin(&mut self) {
+        let isolation = *self.random.pick(&[Isolation::Snapshot, Isolation::Serializable]);
+        let snapshot_time = self.oracle.now();
+        self.oracle.pin(snapshot_time);
+        self.transactions.push(TrackedTransaction {
+            transaction: self.db().transaction(isolation),
+            isolation,
+            snapshot_time,
+            own: Vec::new(),
+            merged: Vec::new(),
+            guarded: Vec::new(),
+            read: Vec::new(),
+        });
+        self.watch_transactions();
+    }
+
+    fn run_transaction_operation(&mut self, tracked: &mut TrackedTransaction) -> Result<(), Failure> {
+        let keyspace_index = self.random_keyspace();
+        let keyspace = self.keyspaces[keyspace_index].clone();
+        self.keys.draw(&mut self.random, &mut self.key);
+        let transaction = &mut tracked.transaction;
+        match self.random.below(16) {
+            0..5 => return self.get_in_transaction(tracked, keyspace_index),
+            5 => return self.range_in_transaction(tracked, keyspace_index),
+            6..10 => {
+                let value = self.keys.value(&mut self.random);
+                transaction.put(&keyspace, &self.key, &value).map_err(unexpected_error)?;
+                tracked.merged.retain(|(merged_keyspace, key)| *merged_keyspace != keyspace_index || *key != self.key);
+                tracked.own.push(Change::put(keyspace_index as u8, &self.key[..], value));
+            }
+            10..13 => {
+                transaction.delete(&keyspace, &self.key).map_err(unexpected_error)?;
+                tracked.merged.retain(|(merged_keyspace, key)| *merged_keyspace != keyspace_index || *key != self.key);
+                tracked.own.push(Change::delete(keyspace_index as u8, &self.key[..]));
+            }
+            13 => {
+                let (start, end) = self.keys.range(&mut self.random);
+                let change = Change::delete_range(keyspace_index as u8, start, end);
+                if !Span::of(&change).overlaps(&Span::range(keyspace_index, b"", b"")) {
+                    return Ok(());
+                }
+                let ChangeKind::DeleteRangeTo(end) = &change.kind else { return Ok(()) };
+                transaction.delete_range(&keyspace, bounds(&change.key, end)).map_err(unexpected_error)?;
+                tracked.merged.retain(|(merged_keyspace, key)| !change.affects(*merged_keyspace as u8, key));
+                tracked.own.push(change);
+            }
+            // Skip the merge, because the stored value could expire at any time and make the result
+            // unpredictable.
+            _ if self.oracle.ttl_model.has_ttl(keyspace_index) => {}
+            _ => {
+                let operand = format!("~{}", self.random.below(1000)).into_bytes();
+                let before = self.expected_in_transaction(tracked, keyspace_index, None).unwrap_or_default();
+                if before.len() + operand.len() > MERGED_BYTES_MAX {
+                    return Ok(());
+                }
+                let is_overwritten = tracked.overwrites(keyspace_index, &self.key);
+                tracked.transaction.merge(&keyspace, &self.key, &operand).map_err(unexpected_error)?;
+                if !is_overwritten {
+                    tracked.merged.push((keyspace_index, self.key.clone()));
+                }
+                let value = [before, operand].concat();
+                tracked.own.push(Change::put(keyspace_index as u8, &self.key[..], value));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the value that the transaction should read for `self.key`.
+    fn expected_in_transaction(&self, tracked: &TrackedTransaction, keyspace_index: usize, found: Option<&[u8]>) -> Option<Vec<u8>> {
+        match tracked.own(keyspace_index, &self.key).map(|change| &change.kind) {
+            Some(ChangeKind::Put(value)) => Some(value.clone()),
+            Some(ChangeKind::Delete | ChangeKind::DeleteRangeTo(_)) => None,
+            Some(ChangeKind::Merge(_)) => unreachable!("merges are stored as puts of the merged value"),
+            None => self.oracle.expected_value(keyspace_index, &self.key, tracked.snapshot_time, found).map(<[u8]>::to_vec),
+        }
+    }
+
+    fn get_in_transaction(&mut self, tracked: &mut TrackedTransaction, keyspace_index: usize) -> Result<(), Failure> {
+        let (keyspace, key) = (&self.keyspaces[keyspace_index], &self.key);
+        let is_guarded = self.random.one_in(3);
+        let found = match is_guarded {
+            true => tracked.transaction.get_for_update(keyspace, key),
+            false => tracked.transaction.get(keyspace, key),
+        };
+        let found = found.map_err(unexpected_error)?;
+        let expected = self.expected_in_transaction(tracked, keyspace_index, found.as_deref());
+        if found.as_deref() != expected.as_deref() {
+            let (found, expected) = (found.as_deref().map(format_bytes), expected.as_deref().map(format_bytes));
+            let key = format_bytes(key);
+            return Err(format!("key {key} in a transaction: found {found:?}, expected {expected:?}"));
+        }
+        if !tracked.overwrites(keyspace_index, key) {
+            match (is_guarded, tracked.isolation) {
+                (true, _) => tracked.guarded.push(Span::key(keyspace_index, key)),
+                (false, Isolation::Serializable) => tracked.read.push(Span::key(keyspace_index, key)),
+                (false, Isolation::Snapshot) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn range_in_transaction(&mut self, tracked: &mut TrackedTransaction, keyspace_index: usize) -> Result<(), Failure> {
+        let (start, end) = self.keys.range(&mut self.random);
+        let range = bounds(&start, &end);
+        let found = tracked.transaction.range(&self.keyspaces[keyspace_index], range).map_err(unexpected_error)?;
+        let backward = self.random.one_in(2);
+        let found: Result<Vec<_>, _> = match backward {
+            true => found.rev().take(RANGE_MAX).collect(),
+            false => found.take(RANGE_MAX).collect(),
+        };
+        let found = found.map_err(unexpected_error)?;
+        let found: Vec<_> = found.into_iter().map(|(key, value)| (key, value.to_vec())).collect();
+        let seen: Entries = found.iter().cloned().collect();
+        let mut expected: Entries = self.oracle.all_in(keyspace_index, tracked.snapshot_time, range, &seen);
+        for change in tracked.own.iter().filter(|change| usize::from(change.keyspace) == keyspace_index) {
+            expected.retain(|key, _| !change.affects(keyspace_index as u8, key));
+            let is_inside = Change::delete_range(keyspace_index as u8, &start[..], &end[..]);
+            if let (ChangeKind::Put(value), true) = (&change.kind, is_inside.affects(keyspace_index as u8, &change.key))
+            {
+                expected.insert(change.key.clone(), value.clone());
+            }
+        }
+        let expected: Vec<_> = match backward {
+            true => expected.iter().rev().collect(),
+            false => expected.iter().collect(),
+        };
+        if found.len() != expected.len().min(RANGE_MAX) {
+            let counts = (found.len(), expected.len());
+            return Err(format!("a range in a transaction has the wrong length; (found, expected) = {counts:?}"));
+        }
+        for (found, expected) in found.into_iter().zip(expected) {
+            if (&found.0, &found.1) != expected {
+                let (key, expected) = (format_bytes(&found.0), format_bytes(expected.0));
+                return Err(format!("a range in a transaction returned a wrong entry: found key {key}, expected key {expected}"));
+            }
+        }
+        if tracked.isolation == Isolation::Serializable {
+            tracked.read.push(Span::range(keyspace_index, &start, &end));
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self, tracked: TrackedTransaction) -> Result<(), Failure> {
+        self.oracle.unpin(tracked.snapshot_time);
+        // The result of a merge must not depend on a write that a crash may lose.
+        if tracked.merged.iter().any(|(keyspace_index, key)| self.oracle.has_unlogged_write(*keyspace_index, key)) {
+            self.flush()?;
+        }
+        let dependencies = tracked.conflict_spans();
+        let is_dependency = |span: &&Span| dependencies.iter().any(|dependencies| dependencies.overlaps(span));
+        let changed = self.oracle.changed_after(tracked.snapshot_time).find(is_dependency).cloned();
+        let (options, logged) = self.durability();
+        match (tracked.transaction.commit(&options), changed) {
+            (Ok(()), None) => {
+                if !tracked.own.is_empty() {
+                    self.oracle.write(tracked.own, logged);
+                }
+                self.coverage.note("transactions", 1);
+                Ok(())
+            }
+            (Err(Error::Conflict { keyspace, key }), changed) => {
+                let keyspace_index = self.keyspaces.iter().position(|known| known.name() == keyspace);
+                // An entry that expired since the snapshot counts as changed.
+                let expires = keyspace_index.is_some_and(|keyspace_index| self.oracle.ttl_model.has_ttl(keyspace_index));
+                if changed.is_none() && !expires {
+                    return Err(format!("the commit reported a conflict on {}, but no key that it depends on changed", format_bytes(&key)));
+                }
+                let reported = Span::key(keyspace_index.unwrap_or(usize::MAX), &key);
+                let mut changed = self.oracle.changed_after(tracked.snapshot_time);
+                let is_changed = expires || changed.any(|span| span.overlaps(&reported));
+                if !is_dependency(&&reported) || !is_changed {
+                    return Err(format!("the commit reported a conflict on {}, which is not a conflicting key", format_bytes(&key)));
+                }
+                self.coverage.note("conflicts", 1);
+                Ok(())
+            }
+            (Ok(()), Some(span)) => {
+                Err(format!("a {:?} transaction committed despite a conflicting change to {span:?}", tracked.isolation))
+            }
+            (Err(error), _) => Err(format!("a transaction failed to commit: {error}")),
+        }
+    }
+
+    /// Ends the transactions that used a dropped keyspace, and checks that those which depend on it
+    /// fail to commit.
+    pub(super) fn check_transactions_after_drop(&mut self, keyspace_index: usize) -> Result<(), Failure> {
+        let is_in_keyspace = |span: &Span| span.keyspace == keyspace_index;
+        let (ended, remaining): (Vec<_>, Vec<_>) = std::mem::take(&mut self.transactions)
+            .into_iter()
+            .partition(|tracked| tracked.read.iter().chain(&tracked.conflict_spans()).any(is_in_keyspace));
+        self.transactions = remaining;
+        for tracked in ended {
+            self.oracle.unpin(tracked.snapshot_time);
+            if !tracked.conflict_spans().iter().any(is_in_keyspace) {
+                continue;
+            }
+            match tracked.transaction.commit(&WriteOptions::default()) {
+                Err(Error::Conflict { .. } | Error::KeyspaceDropped { .. }) => {}
+                other => return Err(format!("a commit that depends on a dropped keyspace returned {other:?}")),
+            }
+        }
+        self.watch_transactions();
+        Ok(())
+    }
+
+    /// Checks that every open transaction fails to commit after the database is closed.
+    pub(super) fn check_transactions_after_close(&mut self) -> Result<(), Failure> {
+        for tracked in std::mem::take(&mut self.transactions) {
+            match tracked.transaction.commit(&WriteOptions::default()) {
+                Err(Error::Closed) => {}
+                other => return Err(format!("a commit after close returned {other:?}")),
+            }
+        }
+        self.watch_transactions();
+        Ok(())
+    }
+
+    /// Drops all open transactions without committing them.
+    pub(super) fn drop_transactions(&mut self) {
+        for tracked in self.transactions.drain(..) {
+            self.oracle.unpin(tracked.snapshot_time);
+        }
+        self.watch_transactions();
+    }
+
+    fn watch_transactions(&mut self) {
+        self.oracle.watch(self.transactions.iter().map(|tracked| tracked.snapshot_time));
+    }
+}

@@ -1,0 +1,62 @@
+//! Measures this process's resident memory and open file descriptors to detect leaks.
+//!
+//! Memory is sampled at the same point of every cycle, under load and with a full block cache. The
+//! first 10% of the samples are discarded as warm-up. Of the rest, the median of the first third is
+//! compared with the median of the last third. Allocator noise moves neither median, but a leak
+//! raises the second.
+
+#![allow(clippy::disallowed_methods, reason = "reads /proc")]
+
+use crate::runner::{Failure, Tally};
+use std::fs;
+
+/// The maximum allowed growth of resident memory.
+const GROWTH_PERCENT_MAX: u64 = 5;
+/// The minimum number of samples needed to check for growth.
+const SAMPLES_MIN: usize = 20;
+
+/// Returns the number of open file descriptors.
+pub(super) fn descriptor_count() -> Result<u64, Failure> {
+    let entries = fs::read_dir("/proc/self/fd").map_err(|error| error.to_string())?;
+    // Exclude the descriptor that the directory listing itself uses.
+    Ok(entries.count() as u64 - 1)
+}
+
+/// Samples of the resident set size, in kB.
+#[derive(Debug, Default)]
+pub(super) struct MemorySamples {
+    samples: Vec<u64>,
+}
+
+impl MemorySamples {
+    /// Records the current resident set size.
+    pub(super) fn sample(&mut self) -> Result<(), Failure> {
+        let status = fs::read_to_string("/proc/self/status").map_err(|error| error.to_string())?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB"));
+        let kilobytes = kilobytes.and_then(|text| text.parse().ok());
+        self.samples.push(kilobytes.ok_or("no VmRSS in /proc/self/status")?);
+        Ok(())
+    }
+
+    /// Reports the initial and final memory usage. With `check_growth`, fails if it grew too much.
+    pub(super) fn finish(&self, check_growth: bool, tally: &mut Tally) -> Result<(), Failure> {
+        let warm = &self.samples[self.samples.len() / 10..];
+        let third = warm.len().div_ceil(3);
+        let first = median(&warm[..third]);
+        let last = median(&warm[warm.len() - third..]);
+        tally.record("rss_first_mb", first >> 10);
+        tally.record("rss_last_mb", last >> 10);
+        tally.record("rss_samples", self.samples.len() as u64);
+        if check_growth && warm.len() >= SAMPLES_MIN && last * 100 > first * (100 + GROWTH_PERCENT_MAX) {
+            return Err(format!("resident memory grew from {first} to {last} kB"));
+        }
+        Ok(())
+    }
+}
+
+fn median(samples: &[u64]) -> u64 {
+    let mut sorted = samples.to_vec();
+    sorted.sort_unstable();
+    sorted.get(sorted.len() / 2).copied().unwrap_or(0)
+}

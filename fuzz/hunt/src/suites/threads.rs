@@ -1,0 +1,103 @@
+//! Suite 11: checks the storage engine's concurrency with the loom and shuttle model checkers.
+//!
+//! Each checker needs its own build of the engine (`--cfg loom`, `--cfg shuttle`), so this suite
+//! runs cargo:
+//!
+//! ```text
+//! seed 1        explores every model in the `loom_models` modules exhaustively
+//! seed 2, 3 ... runs whole databases under random shuttle schedules derived from the seed
+//! ```
+
+use crate::runner::{CaseStatus, Failure, Suite, Tally};
+use crate::results::fields;
+use crate::workload::PLANTED_VARIABLE;
+use std::path::Path;
+use std::process::Command;
+
+pub(super) const SUITE: Suite = Suite {
+    number: 11,
+    name: "threads",
+    guarantee: "No thread interleaving loses a write, exposes a partial batch, deadlocks or fails an assertion",
+    unit: "schedules",
+    // This suite builds the engine twice, so it is left out of `cargo test` and run separately.
+    ci_cases: 0,
+    nightly_units: 5_000_000,
+    parallel: true,
+    run,
+};
+
+/// The number of shuttle schedules per case.
+const SCHEDULES: u64 = 5_000;
+
+fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+    if seed == 1 { loom(tally) } else { shuttle(seed, tally) }.map(|()| CaseStatus::Done)
+}
+
+fn loom(tally: &mut Tally) -> Result<(), Failure> {
+    let output = cargo("loom", &["--lib", "loom"], &[])?;
+    let executions = output.lines().filter(|line| line.starts_with("loom_model="));
+    let executions: u64 = executions.filter_map(|line| parse_field(line, "executions")).sum();
+    let last = output.lines().rfind(|line| line.starts_with("loom_models="));
+    let models = last.and_then(|line| parse_field(line, "loom_models")).unwrap_or(0);
+    let complete = last.and_then(|line| parse_field(line, "complete")).unwrap_or(0);
+    if models == 0 || models != complete {
+        return Err(format!("only {complete} of {models} loom models ran to completion"));
+    }
+    tally.checked(executions);
+    tally.fired("loom_execution", executions);
+    tally.record("loom_models_complete", complete);
+    Ok(())
+}
+
+fn shuttle(seed: u64, tally: &mut Tally) -> Result<(), Failure> {
+    let variables =
+        [("TREERING_SCHEDULES", SCHEDULES.to_string()), ("TREERING_SEED", seed.to_string())];
+    let output = cargo("shuttle", &["--test", "shuttle"], &variables)?;
+    let last = output.lines().rfind(|line| line.starts_with("schedules="));
+    let schedules = last.and_then(|line| parse_field(line, "schedules")).unwrap_or(0);
+    if schedules < SCHEDULES {
+        return Err(format!("only {schedules} of {SCHEDULES} shuttle schedules ran"));
+    }
+    tally.checked(schedules);
+    tally.fired("shuttle_schedule", schedules);
+    Ok(())
+}
+
+fn parse_field(line: &str, name: &str) -> Option<u64> {
+    fields(line).get(name)?.parse().ok()
+}
+
+/// Builds the engine for `checker` and runs the given tests. Returns their standard output, or the
+/// last 30 lines of all output if they fail.
+fn cargo(checker: &str, tests: &[&str], variables: &[(&str, String)]) -> Result<String, Failure> {
+    let planted = std::env::var_os(PLANTED_VARIABLE).is_some();
+    let profile = if checker == "loom" { "models" } else { "hunt" };
+    let (flags, target) = match planted {
+        true => (format!("--cfg {checker} --cfg planted"), format!("target/{checker}-planted")),
+        false => (format!("--cfg {checker}"), format!("target/{checker}")),
+    };
+    let output = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()))
+        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."))
+        .env("RUSTFLAGS", flags)
+        .envs(variables.iter().map(|(name, value)| (name, value)))
+        .args([
+            "test",
+            "--quiet",
+            "--profile",
+            profile,
+            "-p",
+            "treering-lsm",
+            "--target-dir",
+            &target,
+        ])
+        .args(tests)
+        .output()
+        .map_err(|error| format!("cannot start cargo: {error}"))?;
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    if output.status.success() {
+        return Ok(text);
+    }
+    let errors = String::from_utf8_lossy(&output.stderr).into_owned();
+    let tail: Vec<&str> = text.lines().chain(errors.lines()).collect();
+    Err(tail[tail.len().saturating_sub(30)..].join("\n"))
+}

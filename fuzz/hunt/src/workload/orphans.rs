@@ -1,0 +1,63 @@
+//! Checks that a closed database has no orphaned files. Its directory may contain only the tables
+//! in its manifest, one manifest, a few WAL segments, and the files that every database has.
+
+#![allow(clippy::disallowed_methods, reason = "inspects the directory independently of the engine")]
+
+use crate::runner::Failure;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use treering_lsm::Stats;
+use treering_lsm::file::name::{FileKind, parse};
+
+/// The maximum number of WAL segments in a closed database, including those kept for reuse.
+const SEGMENTS_MAX: usize = 8;
+
+/// Checks the directory of a closed database, and returns the total size of its files in bytes.
+/// `stats` must have been taken just before the close, with background work finished.
+///
+/// # Errors
+/// Fails if a file is unexpected or missing.
+pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, Failure> {
+    let failed = |error: std::io::Error| format!("{}: {error}", directory.display());
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    let (mut bytes, mut table_bytes) = (0, 0);
+    for entry in fs::read_dir(directory).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        let size = entry.metadata().map_err(failed)?.len();
+        bytes += size;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let kind = match parse(&name) {
+            Some(FileKind::Table(_)) => {
+                table_bytes += size;
+                "table"
+            }
+            Some(FileKind::Wal(_)) => "segment",
+            Some(FileKind::Manifest(_)) => "manifest",
+            Some(FileKind::Lock | FileKind::Current | FileKind::Ring | FileKind::Ballast) => {
+                "other"
+            }
+            Some(
+                FileKind::Temporary | FileKind::InfoLog | FileKind::Changes(_) | FileKind::Mark(_),
+            )
+            | None => {
+                return Err(format!("orphaned file {name}"));
+            }
+        };
+        *counts.entry(kind).or_default() += 1;
+    }
+    let count = |kind: &str| counts.get(kind).copied().unwrap_or(0);
+    let levels = || stats.keyspaces.iter().flat_map(|keyspace| &keyspace.levels);
+    let tables: u64 = levels().map(|level| level.files).sum();
+    let listed_bytes: u64 = levels().map(|level| level.bytes).sum();
+    if count("table") as u64 != tables || table_bytes != listed_bytes {
+        return Err(format!(
+            "the manifest lists {tables} tables with {listed_bytes} bytes, but the directory has {} with {table_bytes} bytes",
+            count("table")
+        ));
+    }
+    if count("manifest") != 1 || count("segment") > SEGMENTS_MAX {
+        return Err(format!("unexpected numbers of files: {counts:?}"));
+    }
+    Ok(bytes)
+}

@@ -1,0 +1,147 @@
+//! Records every call to a simulated disk, injects faults into selected calls, and tracks how the
+//! storage engine must react.
+//!
+//! The probe is installed as a fault rule that the disk evaluates on every call. It therefore sees
+//! the call and file that each fault hit, and every later access to that file.
+
+use super::consequence::{Consequence, InjectedError, TargetFile, consequence};
+use super::injection::{InjectionKind, Injection};
+use crate::runner::Failure;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard};
+use treering_lsm::file::name::{self, FileKind};
+use treering_lsm::io::sim::{Call, Fault, FaultKind, SimDisk};
+
+#[derive(Debug, Default)]
+struct CallLog {
+    calls: Vec<(Call, TargetFile)>,
+    injected_errors: Vec<InjectedError>,
+    /// Files with a failed sync, or a failed WAL or manifest write, since the database was last
+    /// opened.
+    failed: Vec<FileKind>,
+    /// The first forbidden access to one of those files.
+    violation: Option<Failure>,
+    worst: Option<Consequence>,
+    has_panicked: bool,
+}
+
+/// A handle to the call trace and injected errors of one simulated disk.
+#[derive(Clone, Debug)]
+pub struct FaultProbe {
+    log: Arc<Mutex<CallLog>>,
+}
+
+impl FaultProbe {
+    /// Installs a probe on `disk` that injects `injection`, if given. The probe panics after
+    /// `calls_max` disk calls, on the assumption that the engine is looping.
+    pub fn arm(disk: &SimDisk, injection: Option<Injection>, calls_max: usize) -> FaultProbe {
+        let log = Arc::new(Mutex::new(CallLog::default()));
+        let probe = FaultProbe { log: Arc::clone(&log) };
+        let matcher = move |call: Call, path: &Path| {
+            let target = path.file_name().and_then(|name| name::parse(&name.to_string_lossy()));
+            let mut log = lock(&log);
+            let index = log.calls.len();
+            if index >= calls_max && !log.has_panicked {
+                log.has_panicked = true;
+                drop(log);
+                panic!("probable infinite loop: more than {calls_max} disk calls");
+            }
+            log.observe(call, target);
+            let Some(injection) = injection else { return false };
+            let index = index as u64;
+            let due = if injection.once { index == injection.index } else { index >= injection.index };
+            let injected = due && injection.kind.applies_to(call);
+            if injected {
+                log.record_injection(call, target, injection.kind);
+            }
+            injected
+        };
+        let fault = injection.map_or(Fault::Error(libc::EIO), |injection| injection.kind.fault());
+        disk.fail_matching(matcher, fault, false);
+        probe
+    }
+
+    /// Returns the number of disk calls so far.
+    pub fn calls(&self) -> usize {
+        lock(&self.log).calls.len()
+    }
+
+    /// Returns all disk calls so far, in order.
+    pub fn trace(&self) -> Vec<(Call, TargetFile)> {
+        lock(&self.log).calls.clone()
+    }
+
+    /// Returns the injected errors, starting at index `from`. Faults that do not fail the call are
+    /// not included.
+    pub fn injected_errors(&self, from: usize) -> Vec<InjectedError> {
+        lock(&self.log).injected_errors[from..].to_vec()
+    }
+
+    /// Returns the number of injected errors.
+    pub fn injected_count(&self) -> usize {
+        lock(&self.log).injected_errors.len()
+    }
+
+    /// Returns the most severe consequence of the errors injected since the database was last
+    /// opened.
+    pub fn consequence(&self) -> Consequence {
+        lock(&self.log).worst.unwrap_or(Consequence::None)
+    }
+
+    /// Checks that the engine did not keep using a file after a failed write or sync.
+    ///
+    /// # Errors
+    /// Returns the first such access.
+    pub fn check(&self) -> Result<(), Failure> {
+        lock(&self.log).violation.clone().map_or(Ok(()), Err)
+    }
+}
+
+/// The error with which a disk that lacks shared mappings fails them. No [`InjectionKind`] uses it.
+pub(super) const NO_MAPS: i32 = libc::EOPNOTSUPP;
+
+/// Returns the number of faults that have fired, excluding the mapping failures that a workload
+/// configures itself.
+pub fn faults_fired(disk: &SimDisk) -> u64 {
+    disk.fired() - disk.fired_by().of_kind(FaultKind::Error(NO_MAPS))
+}
+
+fn lock(log: &Mutex<CallLog>) -> MutexGuard<'_, CallLog> {
+    log.lock().unwrap_or_else(|poison| poison.into_inner())
+}
+
+impl CallLog {
+    fn observe(&mut self, call: Call, target: TargetFile) {
+        self.calls.push((call, target));
+        if call == Call::Lock {
+            self.failed.clear();
+            self.worst = None;
+        }
+        let Some(file) = target.filter(|file| self.failed.contains(file)) else { return };
+        let is_wal_or_manifest = matches!(file, FileKind::Wal(_) | FileKind::Manifest(_));
+        let is_forbidden = match call {
+            Call::Sync | Call::WriteDurable => true,
+            Call::Write => is_wal_or_manifest,
+            _ => false,
+        };
+        if is_forbidden && self.violation.is_none() {
+            self.violation = Some(format!("{call:?} on {file:?} after a failed write or sync"));
+        }
+    }
+
+    fn record_injection(&mut self, call: Call, target: TargetFile, kind: InjectionKind) {
+        if !kind.is_error() {
+            return;
+        }
+        let index = self.calls.len() - 1;
+        let previous = index.checked_sub(1).map(|before| self.calls[before]);
+        let injected = InjectedError { call, file: target, index, previous };
+        let consequence = consequence(injected, kind);
+        self.worst = self.worst.max(Some(consequence));
+        self.injected_errors.push(injected);
+        let is_table_sync = matches!(target, Some(FileKind::Table(_))) && call == Call::Sync;
+        if let Some(file) = target.filter(|_| consequence == Consequence::MustPoison || is_table_sync) {
+            self.failed.push(file);
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Read-ahead for user scans: one synchronous read that covers several blocks.
+
+use crate::base::error::Result;
+use crate::file::table_reader::TableReader;
+use crate::format::index::BlockHandle;
+use crate::io::{AlignedBuffer, read_full};
+use std::ops::Range;
+
+/// Number of consecutive moves to an adjacent block after which read-ahead starts.
+const SEQUENTIAL_MOVES_MIN: u32 = 1;
+const BYTES_MIN: u64 = 32 << 10;
+const BYTES_MAX: u64 = 256 << 10;
+
+/// The bytes that were read ahead, and the state that sizes the next read.
+#[derive(Debug, Default)]
+pub(super) struct ReadAheadBuffer {
+    buffer: Option<AlignedBuffer>,
+    /// File offset of the start of `buffer`.
+    start: u64,
+    sequential: u32,
+    next_bytes: u64,
+}
+
+impl ReadAheadBuffer {
+    /// Records a move to another block. A non-adjacent move resets read-ahead.
+    #[inline]
+    pub(super) fn record_move(&mut self, is_adjacent: bool) {
+        if is_adjacent {
+            self.sequential = self.sequential.saturating_add(1);
+        } else {
+            self.sequential = 0;
+            self.next_bytes = 0;
+        }
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.sequential >= SEQUENTIAL_MOVES_MIN
+    }
+
+    /// Returns true if the whole block is in the buffer.
+    pub(super) fn contains(&self, handle: BlockHandle) -> bool {
+        self.offset_of(handle).is_some()
+    }
+
+    /// Returns the stored bytes of a block that is in the buffer.
+    pub(super) fn stored(&self, table: &TableReader, handle: BlockHandle) -> Result<&[u8]> {
+        match (&self.buffer, self.offset_of(handle)) {
+            (Some(buffer), Some(at)) => Ok(&buffer[at..at + handle.bytes as usize]),
+            _ => Err(table.truncation_error(handle)),
+        }
+    }
+
+    /// Returns the block's offset in the buffer, if the whole block is there.
+    fn offset_of(&self, handle: BlockHandle) -> Option<usize> {
+        let buffer = self.buffer.as_ref()?;
+        let at = u64::from(handle.offset).checked_sub(self.start)?;
+        (handle.end() <= self.start + buffer.len() as u64).then_some(at as usize)
+    }
+
+    /// Returns true if the block overlaps or is adjacent to the buffer, meaning that the scan has
+    /// consumed the buffer.
+    fn adjoins(&self, handle: BlockHandle) -> bool {
+        let end = self.start + self.buffer.as_ref().map_or(0, |buffer| buffer.len() as u64);
+        u64::from(handle.offset) <= end && handle.end() >= self.start
+    }
+
+    /// Reads the block and the bytes after it (or before it, if `backward`). Does not read ahead
+    /// outside `limits`.
+    pub(super) fn fill(
+        &mut self,
+        table: &TableReader,
+        handle: BlockHandle,
+        backward: bool,
+        limits: Range<u64>,
+    ) -> Result<()> {
+        // If the scan got here through cached blocks, a longer read would mostly be wasted, so
+        // restart at the minimum size.
+        let before = if self.adjoins(handle) { self.next_bytes } else { 0 };
+        self.next_bytes = (before * 2).clamp(BYTES_MIN, BYTES_MAX);
+        let (mut start, mut end) = (u64::from(handle.offset), handle.end());
+        if backward {
+            start = start.min(end.saturating_sub(self.next_bytes).max(limits.start));
+        } else {
+            end = end.max((start + self.next_bytes).min(limits.end));
+        }
+        let unit = table.read_unit();
+        (start, end) = (start / unit * unit, end.next_multiple_of(unit));
+        let length = (end - start) as usize;
+        let mut buffer = match self.buffer.take() {
+            Some(buffer) if buffer.capacity() >= length => buffer,
+            _ => AlignedBuffer::with_capacity(length),
+        };
+        buffer.set_length(length);
+        let read = read_full(&**table.file(), start, &mut buffer)
+            .map_err(|error| table.io_error("read", error))?;
+        buffer.set_length(read);
+        self.buffer = Some(buffer);
+        self.start = start;
+        Ok(())
+    }
+}

@@ -1,0 +1,209 @@
+//! CPU throttling for background jobs: flushes and compactions sleep while the process uses more
+//! than 80% of its cores.
+//!
+//! Low thread priority is not enough. Containers and virtual machines receive CPU as a quota per
+//! 100 ms period, which also pays for the work of the kernel and of virtual devices. When the quota
+//! is exhausted, every thread is paused until the next period, regardless of priority. Throttled
+//! jobs fall behind instead, and the [`write_controller`](super::write_controller) turns that
+//! backlog into short write delays. CockroachDB limits background work with its elastic CPU tokens
+//! for a similar reason.
+//!
+//! Guarantees:
+//! 1. One call to [`CpuThrottle::pause`] sleeps for at most [`THROTTLE_SLEEP`], so jobs always make
+//!    progress.
+//! 2. If sleeping does not bring CPU usage down because other threads use the cores, jobs are
+//!    throttled for only 1 second in every 8.
+//! 3. Jobs are not throttled while a caller waits for a flush that it requested, or if the clock
+//!    does not report CPU time.
+//!
+//! The throttle ignores other processes and fractional cores. A quota is rounded down to whole
+//! cores, with a minimum of 1.
+
+use crate::base::clock::Clock;
+use crate::base::sync::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+/// Fraction of each core that the process may use before jobs are throttled.
+const CPU_SHARE_MAX: f64 = 0.8;
+/// Duration of one throttling sleep, about 3 times the work done between two pauses. Sleeping only
+/// as long as the deficit would sleep so often that the p99.9 write latency more than doubles.
+pub const THROTTLE_SLEEP: Duration = Duration::from_millis(3);
+/// Maximum credit and (below) maximum deficit, in seconds of CPU time per core. Both are small
+/// compared with a quota period.
+const CREDIT_MAX: f64 = 0.005;
+const DEFICIT_MAX: f64 = 0.01;
+/// While a deficit persists, jobs are throttled only in the first second of each period of this
+/// many seconds.
+const RETRY_PERIOD_SECS: u64 = 8;
+
+/// Throttles background jobs to keep the process below 80% CPU utilization.
+#[derive(Debug)]
+pub struct CpuThrottle {
+    clock: Arc<dyn Clock>,
+    budget: Mutex<CpuBudget>,
+    bypasses: AtomicUsize,
+}
+
+/// A guard that disables CPU throttling for all jobs until it is dropped.
+#[derive(Debug)]
+pub struct ThrottleBypass<'a>(&'a AtomicUsize);
+
+impl Drop for ThrottleBypass<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A leaky bucket that compares the CPU time used by the process with its allowed share.
+#[derive(Debug, Default)]
+struct CpuBudget {
+    cores: f64,
+    /// Monotonic time and process CPU time at the last update.
+    last: (Duration, Duration),
+    /// CPU time used beyond the allowed share, in seconds per core. A negative value is credit.
+    deficit: f64,
+    /// The last time at which there was no deficit.
+    deficit_since: Duration,
+}
+
+impl CpuThrottle {
+    /// Creates a throttle for a process that may use `cores` cores.
+    pub fn new(clock: Arc<dyn Clock>, cores: usize) -> CpuThrottle {
+        let budget = CpuBudget { cores: cores as f64, ..CpuBudget::default() };
+        CpuThrottle { clock, budget: Mutex::new(budget), bypasses: AtomicUsize::new(0) }
+    }
+
+    /// Disables throttling until the guard is dropped. Used by callers that wait for a job and may
+    /// block other threads meanwhile.
+    pub fn bypass(&self) -> ThrottleBypass<'_> {
+        self.bypasses.fetch_add(1, Ordering::Relaxed);
+        ThrottleBypass(&self.bypasses)
+    }
+
+    /// Sleeps if the process is over its CPU share, and yields otherwise. A job should call this
+    /// after about every millisecond of work.
+    pub fn pause(&self) {
+        let cpu = self.clock.process_cpu();
+        let may_sleep = !cpu.is_zero() && self.bypasses.load(Ordering::Relaxed) == 0;
+        if may_sleep && self.budget.lock().update(self.clock.now(), cpu) {
+            return self.clock.sleep(THROTTLE_SLEEP);
+        }
+        // Without the yield, a foreground thread waiting for this core would not run until the next
+        // scheduler tick, which raises tail latency.
+        std::thread::yield_now();
+    }
+}
+
+impl CpuBudget {
+    /// Records that the process has used `cpu` in total at time `now`. Returns true if the job
+    /// should sleep.
+    fn update(&mut self, now: Duration, cpu: Duration) -> bool {
+        // Concurrent jobs may take the lock in a different order than they read the CPU time.
+        let cpu = cpu.max(self.last.1);
+        let used = (cpu - self.last.1).as_secs_f64() / self.cores;
+        let allowed = now.saturating_sub(self.last.0).as_secs_f64() * CPU_SHARE_MAX;
+        self.last = (now, cpu);
+        if self.deficit <= 0.0 {
+            self.deficit_since = now;
+        }
+        self.deficit = (self.deficit + used - allowed).clamp(-CREDIT_MAX, DEFICIT_MAX);
+        let deficit_duration = now.saturating_sub(self.deficit_since);
+        self.deficit > 0.0 && deficit_duration.as_secs().is_multiple_of(RETRY_PERIOD_SECS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::clock::ManualClock;
+
+    /// Simulates a 2-core process with one background job.
+    struct Process {
+        budget: CpuBudget,
+        now: Duration,
+        cpu: Duration,
+    }
+
+    impl Process {
+        fn new() -> Process {
+            let budget = CpuBudget { cores: 2.0, ..CpuBudget::default() };
+            Process { budget, now: Duration::ZERO, cpu: Duration::ZERO }
+        }
+
+        /// Runs for `time` while other threads use `others` cores. Returns the fraction of the time
+        /// that the job spent working.
+        fn run(&mut self, others: f64, time: Duration) -> f64 {
+            let (end, work) = (self.now + time, Duration::from_millis(1));
+            let mut worked = Duration::ZERO;
+            while self.now < end {
+                let sleeps = self.budget.update(self.now, self.cpu);
+                let step = if sleeps { work + THROTTLE_SLEEP } else { work };
+                self.now += step;
+                self.cpu += work + step.mul_f64(others);
+                worked += work;
+            }
+            worked.div_duration_f64(time)
+        }
+    }
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn job_uses_the_remaining_cpu_share() {
+        assert_eq!(Process::new().run(0.5, SECOND), 1.0);
+        assert!((0.58..0.62).contains(&Process::new().run(1.0, 10 * SECOND)));
+    }
+
+    /// A clock on which time advances only during sleeps, while CPU time grows on every read.
+    #[derive(Debug, Default)]
+    struct OverloadedClock {
+        slept: ManualClock,
+        cpu: ManualClock,
+    }
+
+    impl Clock for OverloadedClock {
+        fn now(&self) -> Duration {
+            self.slept.now()
+        }
+
+        fn sleep(&self, duration: Duration) {
+            self.slept.sleep(duration);
+        }
+
+        fn process_cpu(&self) -> Duration {
+            self.cpu.sleep(SECOND);
+            self.cpu.now()
+        }
+    }
+
+    #[test]
+    fn bypass_disables_throttling() {
+        let throttle = CpuThrottle::new(Arc::<OverloadedClock>::default(), 2);
+        let sleeps = || {
+            let before = throttle.clock.now();
+            throttle.pause();
+            throttle.clock.now() - before >= THROTTLE_SLEEP
+        };
+        let bypass = throttle.bypass();
+        assert!(!sleeps());
+        drop(bypass);
+        assert!(sleeps());
+    }
+
+    #[test]
+    fn idle_time_does_not_allow_a_long_burst() {
+        let mut process = Process::new();
+        process.now += 3600 * SECOND;
+        assert!(process.run(1.0, SECOND / 10) < 0.75);
+    }
+
+    #[test]
+    fn throttle_backs_off_while_ineffective_and_then_resumes() {
+        let mut process = Process::new();
+        assert!(process.run(1.7, 80 * SECOND) > 0.9);
+        process.run(1.0, 9 * SECOND);
+        assert!(process.run(1.0, 4 * SECOND) < 0.62);
+    }
+}

@@ -1,0 +1,104 @@
+//! Defines [`ReadState`], the memtables and versions of all keyspaces at one point in time, like
+//! RocksDB's `SuperVersion`. A *generation* is the set of memtables, one per keyspace, that are
+//! flushed together.
+//!
+//! A read state is immutable and is replaced atomically. A reader loads the read state first and
+//! the visible sequence number second. The state then contains every write acknowledged before the
+//! read began, and no later compaction can have dropped an entry that the read needs.
+
+use crate::base::key::{KeyspaceId, SequenceNumber};
+use crate::base::sync::atomic::{AtomicU64, Ordering};
+use crate::base::sync::{ArcSwap, Mutex, LoadGuard};
+use crate::mem::generation::Generation;
+use crate::version::tables::Version;
+use std::sync::Arc;
+
+/// The memtables and tables that a read searches.
+#[derive(Clone, Debug)]
+pub struct ReadState {
+    /// The generation that receives writes.
+    pub active: Arc<Generation>,
+    /// The immutable generations that are waiting to be flushed, newest first.
+    pub frozen: Vec<Arc<Generation>>,
+    /// The version of each keyspace.
+    pub versions: Versions,
+}
+
+/// Versions indexed by keyspace id. The entry of a dropped keyspace is `None`.
+pub type Versions = Vec<Option<Arc<Version>>>;
+
+impl ReadState {
+    /// Returns all generations, newest first.
+    #[inline]
+    pub fn generations(&self) -> impl Iterator<Item = &Arc<Generation>> {
+        std::iter::once(&self.active).chain(&self.frozen)
+    }
+
+    /// Returns the version of `keyspace`, or `None` if the keyspace was dropped. The memtables of a
+    /// dropped keyspace must be ignored.
+    #[inline]
+    pub fn version(&self, keyspace: KeyspaceId) -> Option<&Arc<Version>> {
+        self.versions.get(keyspace.0 as usize)?.as_ref()
+    }
+}
+
+/// The current [`ReadState`] and the last sequence number that is visible to readers.
+#[derive(Debug)]
+pub struct CurrentReadState {
+    state: ArcSwap<ReadState>,
+    /// Serializes updates of the read state.
+    update: Mutex<()>,
+    visible: AtomicU64,
+}
+
+impl CurrentReadState {
+    /// Creates the initial state, in which writes up to `visible` can be read.
+    pub fn new(state: ReadState, visible: SequenceNumber) -> CurrentReadState {
+        CurrentReadState {
+            state: ArcSwap::from_pointee(state),
+            update: Mutex::new(()),
+            visible: AtomicU64::new(visible),
+        }
+    }
+
+    /// Returns the read state and the sequence number for a read, loaded in that order. The
+    /// sequence number is `snapshot` if one is given.
+    #[inline]
+    pub fn read(&self, snapshot: Option<SequenceNumber>) -> (LoadGuard<ReadState>, SequenceNumber) {
+        let state = self.state.load();
+        let sequence = snapshot.unwrap_or_else(|| self.visible());
+        (state, sequence)
+    }
+
+    /// Returns the current read state, for short-term use.
+    #[inline]
+    pub fn state(&self) -> LoadGuard<ReadState> {
+        self.state.load()
+    }
+
+    /// Returns an owned reference to the current read state, for long-term use.
+    #[inline]
+    pub fn state_full(&self) -> Arc<ReadState> {
+        self.state.load_full()
+    }
+
+    /// Returns the last sequence number that is visible to readers.
+    #[inline]
+    pub fn visible(&self) -> SequenceNumber {
+        self.visible.load(Ordering::Acquire)
+    }
+
+    /// Makes the writes up to `last` visible. The caller must hold the commit lock, and `last` must
+    /// not decrease.
+    #[inline]
+    pub fn publish(&self, last: SequenceNumber) {
+        self.visible.store(last, Ordering::Release);
+    }
+
+    /// Replaces the read state with the one that `update` derives from the current state.
+    pub fn update(&self, update: impl FnOnce(&ReadState) -> ReadState) {
+        let _guard = self.update.lock();
+        let next = update(&self.state.load());
+        self.state.store(Arc::new(next));
+    }
+}

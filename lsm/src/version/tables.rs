@@ -1,0 +1,281 @@
+//! Defines [`Version`], the immutable set of tables and range deletes that make up a keyspace at
+//! one point in time.
+//!
+//! Each version edit produces a new version, and readers keep the one that they started with.
+//! Unlike in RocksDB, range deletes belong to the version rather than to individual tables. Each
+//! table records the sequence number up to which range deletes have been *applied* to it, meaning
+//! that the entries they cover were removed.
+
+use crate::base::compaction_filter::CompactionFilter;
+use crate::base::error::{Error, Result};
+use crate::base::guard_keys::GuardKeys;
+use crate::base::key::{FileNumber, SequenceNumber};
+use crate::base::limits::LEVEL_COUNT;
+use crate::base::merge::MergeOperator;
+use crate::base::range_deletes::{RangeDeletes, Fragment};
+use crate::version::level::Level;
+use crate::version::table::Table;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+/// An immutable snapshot of the levels and range deletes of one keyspace.
+#[derive(Clone, Debug)]
+pub struct Version {
+    levels: [Level; LEVEL_COUNT],
+    ranges: Arc<RangeDeletes>,
+    covered: OnceLock<Vec<CoveredTable>>,
+    tables_with_unapplied_ranges: OnceLock<Vec<(usize, Arc<Table>)>>,
+    rules: Arc<KeyspaceRules>,
+}
+
+/// Keyspace-wide settings that affect how entries are read and how tables are written.
+#[derive(Clone, Debug, Default)]
+pub struct KeyspaceRules {
+    /// The merge operator.
+    pub operator: Option<Arc<dyn MergeOperator>>,
+    /// The compaction filter.
+    pub filter: Option<Arc<dyn CompactionFilter>>,
+    /// The keys at which tables are always split.
+    pub guards: GuardKeys,
+}
+
+/// A table whose entries are all covered by range deletes.
+#[derive(Clone, Debug)]
+pub struct CoveredTable {
+    /// The table's level.
+    pub level: usize,
+    /// The table.
+    pub table: Arc<Table>,
+    /// The oldest snapshot at which the whole table is deleted.
+    pub since: SequenceNumber,
+}
+
+impl Default for Version {
+    fn default() -> Self {
+        let levels = std::array::from_fn(|_| Level::default());
+        Version {
+            levels,
+            ranges: Arc::default(),
+            covered: OnceLock::new(),
+            tables_with_unapplied_ranges: OnceLock::new(),
+            rules: Arc::default(),
+        }
+    }
+}
+
+impl Version {
+    /// Returns the levels, starting with L0.
+    #[inline]
+    pub fn levels(&self) -> &[Level; LEVEL_COUNT] {
+        &self.levels
+    }
+
+    /// Returns level number `level`.
+    #[inline]
+    pub fn level(&self, level: usize) -> &Level {
+        &self.levels[level]
+    }
+
+    /// Returns the range deletes that may still cover entries in the tables.
+    #[inline]
+    pub fn ranges(&self) -> &Arc<RangeDeletes> {
+        &self.ranges
+    }
+
+    /// Returns a copy of this version with its range deletes replaced by `ranges`.
+    pub fn with_ranges(&self, ranges: RangeDeletes) -> Version {
+        let (covered, tables_with_unapplied_ranges) = (OnceLock::new(), OnceLock::new());
+        Version { ranges: Arc::new(ranges), covered, tables_with_unapplied_ranges, ..self.clone() }
+    }
+
+    /// Returns the keyspace's merge operator.
+    #[inline]
+    pub fn operator(&self) -> Option<&Arc<dyn MergeOperator>> {
+        self.rules.operator.as_ref()
+    }
+
+    /// Returns the keyspace's compaction filter.
+    pub fn filter(&self) -> Option<&Arc<dyn CompactionFilter>> {
+        self.rules.filter.as_ref()
+    }
+
+    /// Returns the keyspace's guard keys.
+    pub fn guards(&self) -> &GuardKeys {
+        &self.rules.guards
+    }
+
+    /// Returns the merge operator, compaction filter and guard keys together.
+    pub fn rules(&self) -> &Arc<KeyspaceRules> {
+        &self.rules
+    }
+
+    /// Returns a copy of this version with its rules replaced by `rules`.
+    pub fn with_rules(&self, rules: Arc<KeyspaceRules>) -> Version {
+        Version { rules, ..self.clone() }
+    }
+
+    /// Returns true if the range delete `sequence` may still cover a table entry within `fragment`.
+    ///
+    /// `out_of_order` is true if the range delete may have been added after newer ones. A table's
+    /// `applied` sequence number then does not prove that it was applied.
+    pub fn needs_range_delete(&self, fragment: Fragment<'_>, sequence: SequenceNumber, out_of_order: bool) -> bool {
+        // The fragment's end is exclusive, so stop at the last table that starts before it.
+        let (from, to) = (fragment.from.unwrap_or_default(), fragment.to);
+        self.levels.iter().enumerate().any(|(number, level)| {
+            let start = if number == 0 { 0 } else { level.lower_bound(from) };
+            let overlaps = |table: &&Arc<Table>| {
+                let info = table.info();
+                &info.largest[..] >= from && to.is_none_or(|to| &info.smallest[..] < to)
+            };
+            let tables = level.tables()[start..].iter();
+            let starts_before_end = |table: &&Arc<Table>| {
+                number == 0 || to.is_none_or(|to| &table.info().smallest[..] < to)
+            };
+            let mut tables = tables.take_while(starts_before_end).filter(overlaps);
+            tables.any(|table| {
+                let info = table.info();
+                info.sequence_min < sequence && (info.applied < sequence || out_of_order)
+            })
+        })
+    }
+
+    /// Returns true if a range delete that has not been applied to `table` may cover one of its
+    /// entries. `table` must belong to this version.
+    pub fn has_unapplied_ranges(&self, table: &Table) -> bool {
+        let info = table.info();
+        !self.ranges.is_empty()
+            && self.ranges.any_newer(
+                &info.smallest,
+                &info.largest,
+                info.applied.max(info.sequence_min),
+            )
+    }
+
+    /// Returns true if rewriting `table` would apply a range delete, given that no snapshot is
+    /// older than `oldest`.
+    pub fn can_apply_ranges(&self, table: &Table, oldest: SequenceNumber) -> bool {
+        let info = table.info();
+        let applied_up_to = info.applied.max(info.sequence_min);
+        self.ranges.count_between(&info.smallest, &info.largest, applied_up_to, oldest) > 0
+    }
+
+    /// Returns the tables that have unapplied range deletes, with their levels. Tables that overlap
+    /// the most fragments come first. The result is computed on the first call and cached.
+    pub fn tables_with_unapplied_ranges(&self) -> &[(usize, Arc<Table>)] {
+        self.tables_with_unapplied_ranges.get_or_init(|| {
+            let levels = self.levels.iter().enumerate();
+            let tables = levels.flat_map(|(number, level)| {
+                level.tables().iter().map(move |table| (number, Arc::clone(table)))
+            });
+            let overlaps = tables.map(|(level, table)| {
+                let info = table.info();
+                let applied_up_to = info.applied.max(info.sequence_min);
+                let overlaps = self.ranges.count_between(
+                    &info.smallest,
+                    &info.largest,
+                    applied_up_to,
+                    SequenceNumber::MAX,
+                );
+                (overlaps, level, table)
+            });
+            let mut overlaps: Vec<_> = overlaps.filter(|(overlaps, ..)| *overlaps > 0).collect();
+            overlaps.sort_by_key(|(overlaps, level, table)| {
+                std::cmp::Reverse((*overlaps, *level, table.number()))
+            });
+            overlaps.into_iter().map(|(_, level, table)| (level, table)).collect()
+        })
+    }
+
+    /// Returns the tables that are entirely covered by range deletes. The result is computed on the
+    /// first call and cached.
+    pub fn covered(&self) -> &[CoveredTable] {
+        if self.ranges.is_empty() {
+            return &[];
+        }
+        self.covered.get_or_init(|| {
+            let mut covered = Vec::new();
+            for (level, tables) in self.levels.iter().enumerate() {
+                for table in tables.tables() {
+                    let info = table.info();
+                    // Entries with zeroed sequence numbers are newer than every applied range
+                    // delete.
+                    let zeroed_bound = if info.sequence_min > 0 { 0 } else { info.applied };
+                    let newest = info.sequence_max.max(zeroed_bound);
+                    let since = self.ranges.fully_covered_since(&info.smallest, &info.largest, newest);
+                    let of_table = |since| CoveredTable { level, table: Arc::clone(table), since };
+                    covered.extend(since.map(of_table));
+                }
+            }
+            covered
+        })
+    }
+
+    /// Returns the number of tables.
+    pub fn table_count(&self) -> usize {
+        self.levels.iter().map(|level| level.tables().len()).sum()
+    }
+
+    /// Returns the total file size of the tables in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.levels.iter().map(Level::bytes).sum()
+    }
+
+    /// Returns the deepest level that is not empty.
+    pub fn deepest(&self) -> Option<usize> {
+        (0..LEVEL_COUNT).rev().find(|&level| !self.levels[level].is_empty())
+    }
+
+    /// Returns a copy of this version without the `removed` tables and with the `added` ones.
+    ///
+    /// # Errors
+    /// Returns [`Error::Corruption`] for the path `manifest` if a removed table is missing, an
+    /// added table is already present, or tables in a sorted level overlap.
+    pub fn apply(
+        &self,
+        removed: &[(usize, FileNumber)],
+        added: &[(usize, Arc<Table>)],
+        manifest: &Path,
+    ) -> Result<Version> {
+        let corruption = |detail: String| Error::corruption(manifest, 0, detail);
+        let mut version = self.clone();
+        (version.covered, version.tables_with_unapplied_ranges) = (OnceLock::new(), OnceLock::new());
+        for level in 0..LEVEL_COUNT {
+            let to_remove: Vec<_> =
+                removed.iter().filter(|(at, _)| *at == level).map(|(_, number)| *number).collect();
+            let to_add: Vec<_> =
+                added.iter().filter(|(at, _)| *at == level).map(|(_, table)| table).collect();
+            if to_remove.is_empty() && to_add.is_empty() {
+                continue;
+            }
+            let mut tables = self.levels[level].tables().to_vec();
+            for number in to_remove {
+                let before = tables.len();
+                tables.retain(|table| table.number() != number);
+                if tables.len() == before {
+                    return Err(corruption(format!(
+                        "an edit removes table {} from L{level}, which does not contain it",
+                        number.0
+                    )));
+                }
+            }
+            for table in to_add {
+                if tables.iter().any(|present| present.number() == table.number()) {
+                    return Err(corruption(format!(
+                        "table {} is added twice to L{level}",
+                        table.number().0
+                    )));
+                }
+                tables.push(Arc::clone(table));
+            }
+            version.levels[level] =
+                if level == 0 { Level::overlapping(tables) } else { Level::disjoint(tables) };
+            let sorted = version.levels[level].tables();
+            if level > 0
+                && sorted.windows(2).any(|pair| pair[0].info().largest >= pair[1].info().smallest)
+            {
+                return Err(corruption(format!("tables in L{level} overlap")));
+            }
+        }
+        Ok(version)
+    }
+}

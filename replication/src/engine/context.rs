@@ -1,0 +1,338 @@
+//! The inputs and outputs of one step of a replication engine.
+//!
+//! An engine does no I/O. It reads the time and the cluster state from an [`EngineContext`], and
+//! queues [`Action`]s there. The *driver* (the server or the simulator) performs them.
+
+use super::{Response, RequestError};
+use crate::base::budget::Budgets;
+use crate::base::arena::BytesArena;
+use crate::base::coding::put_varint;
+use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
+use crate::base::time::Timestamp;
+use crate::cluster::{Cluster, Command, Keyspace, ReplicaSet};
+use crate::membership::{CounterHistory, Peers, SKEW_MAX_MS};
+use crate::store::Call;
+use crate::version::{Conflict, Dot, Incarnation};
+use bytes::Bytes;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+/// How far a client's timestamp may be ahead of this node's clock in a keyspace with siblings: 1
+/// day. A clock that is further ahead is considered broken.
+const AHEAD_MAX_MS: u64 = 86_400_000;
+
+/// The clock readings for one step.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Now {
+    /// The monotonic clock, in microseconds from an arbitrary origin.
+    pub steady_us: u64,
+    /// The local wall clock, in microseconds since the Unix epoch. It may be wrong.
+    pub wall_us: u64,
+}
+
+impl Now {
+    /// Returns the local wall clock in milliseconds since the Unix epoch.
+    #[inline]
+    pub fn wall_ms(self) -> u64 {
+        self.wall_us / 1000
+    }
+}
+
+/// Identifies a client request. The node's driver assigns it.
+#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+pub struct RequestId(pub u64);
+
+/// Routes a store reply or an expired timer back to the component that requested it.
+#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+pub struct Ticket {
+    /// The keyspace of the requesting engine, or `None` for the node itself.
+    pub keyspace: Option<KeyspaceId>,
+    /// An id that the requester chose.
+    pub token: u64,
+}
+
+/// An operation that the node's driver must perform.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Action {
+    /// Sends a message to another node. Delivery is not guaranteed.
+    Send {
+        /// The recipient.
+        to: NodeId,
+        /// The bytes to pass to [`Node::step`](crate::node::Node::step) on the recipient.
+        message: Bytes,
+    },
+    /// Executes a store call and returns the reply to the node with the same ticket. A node's calls
+    /// must be executed in order.
+    Store {
+        /// Identifies the requester.
+        ticket: Ticket,
+        /// The call to execute.
+        call: Call,
+    },
+    /// Sends a response to a client.
+    Answer {
+        /// The request that has completed.
+        request: RequestId,
+        /// The response.
+        answer: Response,
+    },
+    /// Proposes a command to the metadata log. It may be dropped if the log is unreachable.
+    Propose(Command),
+}
+
+/// The node's current incarnation and write counter, from which it assigns [`Dot`]s to writes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Identity {
+    incarnation: Option<Incarnation>,
+    counter: u64,
+    /// The first incarnation number of this process, or 0 before there is one.
+    process: u64,
+}
+
+impl Identity {
+    /// Starts a new incarnation, whose number must already be durable.
+    pub fn begin(&mut self, incarnation: Incarnation) {
+        let process = if self.process == 0 { incarnation.birth } else { self.process };
+        *self = Identity { incarnation: Some(incarnation), counter: 0, process };
+    }
+
+    /// Ends the current incarnation. Call this when a write that has a dot may be lost locally but
+    /// exist on other replicas. The node then starts a new incarnation.
+    pub fn end(&mut self) {
+        self.incarnation = None;
+    }
+
+    /// Returns the current incarnation, or `None` between incarnations.
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        self.incarnation
+    }
+
+    /// Returns the first incarnation number of this process, or 0 before there is one.
+    ///
+    /// It grows with every restart of the node and does not change when an incarnation ends, so it
+    /// can distinguish this process's message ids from those of earlier processes.
+    pub fn process(&self) -> u64 {
+        self.process
+    }
+
+    /// Assigns the next dot. Returns `None` between incarnations.
+    #[inline]
+    pub fn next_dot(&mut self) -> Option<Dot> {
+        let incarnation = self.incarnation?;
+        self.counter += 1;
+        Some(Dot { incarnation, counter: self.counter })
+    }
+
+    /// Returns the last dot assigned in this incarnation, with counter 0 if there is none yet.
+    /// Returns `None` between incarnations.
+    pub fn last_dot(&self) -> Option<Dot> {
+        Some(Dot { incarnation: self.incarnation?, counter: self.counter })
+    }
+}
+
+/// A queue of pending timers.
+#[derive(Debug, Default)]
+pub struct Timers {
+    /// A min-heap by deadline, then by insertion order. Every step checks the top.
+    due: BinaryHeap<Reverse<(u64, u64, Ticket)>>,
+    count: u64,
+}
+
+impl Timers {
+    /// Schedules `ticket` to expire at the monotonic time `at_us`.
+    pub fn set(&mut self, at_us: u64, ticket: Ticket) {
+        self.count += 1;
+        self.due.push(Reverse((at_us, self.count, ticket)));
+    }
+
+    /// Returns the earliest deadline.
+    pub fn next_us(&self) -> Option<u64> {
+        self.due.peek().map(|Reverse((at_us, ..))| *at_us)
+    }
+
+    /// Removes and returns the earliest timer if it has expired.
+    pub fn take_due(&mut self, now_us: u64) -> Option<Ticket> {
+        self.next_us().filter(|at_us| *at_us <= now_us)?;
+        self.due.pop().map(|Reverse((.., ticket))| ticket)
+    }
+}
+
+/// The environment of one step of an engine: the node's state, and methods that queue [`Action`]s.
+#[derive(Debug)]
+pub struct EngineContext<'a> {
+    /// The time of this step.
+    pub now: Now,
+    /// The id of this node.
+    pub node: NodeId,
+    /// The id of the engine's keyspace.
+    pub id: KeyspaceId,
+    /// The latest cluster state that this node knows.
+    pub cluster: &'a Cluster,
+    /// The reachability and clocks of the other nodes.
+    pub peers: &'a Peers,
+    /// Assigns dots to writes.
+    pub identity: &'a mut Identity,
+    /// The recent history of each node's write counter, used to find the writes that predate a
+    /// request.
+    pub moments: &'a mut CounterHistory,
+    pub(crate) keyspace: &'a Keyspace,
+    /// The newest epoch that has been written to the store. Crash recovery never restores a later
+    /// write without this epoch.
+    pub(crate) saved_epoch: Epoch,
+    /// The newest epoch with a migration in progress that was synced to disk, or whose sync failed
+    /// because the disk was full.
+    pub(crate) synced_epoch: Epoch,
+    pub(crate) timers: &'a mut Timers,
+    pub(crate) budgets: &'a Budgets,
+    pub(crate) arena: &'a mut BytesArena,
+    pub(crate) actions: &'a mut Vec<Action>,
+}
+
+impl<'a> EngineContext<'a> {
+    /// Returns the metadata of the engine's keyspace.
+    pub fn keyspace(&self) -> &'a Keyspace {
+        self.keyspace
+    }
+
+    /// Returns the replica set of `tablet`.
+    pub fn members(&self, tablet: TabletId) -> ReplicaSet<'a> {
+        self.keyspace().tablet(tablet).members()
+    }
+
+    /// Returns whether the tablet's replica set is unchanged since `epoch`.
+    ///
+    /// For reads and writes this is a second safeguard, because the coordinator also defers a
+    /// response from a newer epoch until it has learned that epoch. For watermarks it is essential:
+    /// a node that left the replica set and rejoined without its records would treat all of them as
+    /// deleted if it accepted a delayed watermark.
+    pub fn is_current(&self, tablet: TabletId, epoch: Epoch) -> bool {
+        epoch >= self.members(tablet).since
+    }
+
+    /// Returns whether `node` is copying the tablet under an epoch that this node has not synced,
+    /// and could therefore lose in a power failure.
+    pub(crate) fn is_copy_epoch_unsynced(&self, tablet: TabletId, node: NodeId) -> bool {
+        !self.is_current(tablet, self.synced_epoch)
+            && self.keyspace.tablet(tablet).copying().any(|it| it == node)
+    }
+
+    /// Returns whether `node` is reachable from this node. This node always is, and a removed node
+    /// never is.
+    pub fn is_reachable(&self, node: NodeId) -> bool {
+        node == self.node
+            || self.cluster.node(node).is_some()
+                && self.peers.is_reachable(node, self.now.steady_us)
+    }
+
+    /// Returns the datacenter of `node`, or `None` if the node is not in the cluster.
+    pub fn datacenter(&self, node: NodeId) -> Option<&'a str> {
+        self.cluster.node(node).map(|node| &node.datacenter[..])
+    }
+
+    /// Returns whether `node` is in the same datacenter as this node.
+    pub fn is_in_same_datacenter(&self, node: NodeId) -> bool {
+        self.datacenter(node) == self.datacenter(self.node)
+    }
+
+    /// Returns the current time: the local wall clock, or the cluster time if the local clock is
+    /// skewed. Two writes can get the same timestamp.
+    pub fn time(&self) -> Timestamp {
+        Timestamp::from_micros(self.peers.wall_us(self.now.steady_us, self.now.wall_us))
+    }
+
+    /// Returns a timestamp for a write whose client has already seen the timestamp `after`.
+    ///
+    /// The result is later than `after`, even if this node's clock is behind. However, `after` is
+    /// first capped at the latest time that an acceptable clock could have produced.
+    pub fn time_after(&self, after: Timestamp) -> Timestamp {
+        let ahead_ms = match self.keyspace.settings().conflict {
+            Conflict::LastWriterWins => 2 * SKEW_MAX_MS,
+            // Timestamps only determine the order in which siblings are returned, so skew is
+            // harmless.
+            Conflict::Siblings => AHEAD_MAX_MS,
+        };
+        let now = self.time();
+        let latest = Timestamp::from_millis(now.millis().saturating_add(ahead_ms));
+        now.max(after.min(latest).next())
+    }
+
+    /// Sends a message to this keyspace's engine on another node.
+    pub fn send(&mut self, to: NodeId, message: &[u8]) {
+        debug_assert_ne!(to, self.node, "a node must not send messages to itself");
+        self.send_all([to], |bytes| bytes.extend_from_slice(message));
+    }
+
+    /// Sends the message that `write` appends to each of `nodes`. The message is encoded once and
+    /// shared.
+    pub fn send_all(
+        &mut self,
+        nodes: impl IntoIterator<Item = NodeId>,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let (epoch, id) = (self.cluster.epoch(), self.id);
+        let message = self.arena.alloc(|bytes| {
+            put_envelope(bytes, epoch, id);
+            write(bytes);
+        });
+        for to in nodes {
+            debug_assert_ne!(to, self.node, "a node must not send messages to itself");
+            self.actions.push(Action::Send { to, message: message.clone() });
+        }
+    }
+
+    /// Returns the bytes that `write` appends, for use in store calls. They share an allocation
+    /// with other short-lived data, so copy them to keep them for long.
+    pub fn bytes(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+        self.arena.alloc(write)
+    }
+
+    /// Queues a store call. The reply arrives in [`Engine::stored`](super::Engine::stored) with
+    /// `token`.
+    pub fn store(&mut self, token: u64, call: Call) {
+        let ticket = Ticket { keyspace: Some(self.id), token };
+        self.actions.push(Action::Store { ticket, call });
+    }
+
+    /// Sets a timer that calls [`Engine::wake`](super::Engine::wake) with `token` after `after_us`.
+    pub fn wake_after(&mut self, after_us: u64, token: u64) {
+        let ticket = Ticket { keyspace: Some(self.id), token };
+        self.timers.set(self.now.steady_us.saturating_add(after_us), ticket);
+    }
+
+    /// Sends the response to a client request.
+    pub fn respond(&mut self, request: RequestId, answer: Response) {
+        self.actions.push(Action::Answer { request, answer });
+    }
+
+    /// Responds to a client request with an error.
+    pub fn respond_error(&mut self, request: RequestId, error: RequestError) {
+        self.respond(request, Response::Refused(error));
+    }
+
+    /// Reports every tablet that is migrating to this node as copied.
+    ///
+    /// An engine that copies no data must call this whenever the cluster changes, and also
+    /// periodically, because proposals can be lost. Otherwise the migrations never finish, and the
+    /// old replicas cannot be drained.
+    pub fn accept_tablets(&mut self) {
+        let (keyspace, node) = (self.id, self.node);
+        let incoming =
+            self.keyspace().tablets().filter(|(_, it)| it.copying().any(|new| new == node));
+        let accepted = incoming.map(|(tablet, it)| {
+            let since = it.members().since;
+            Action::Propose(Command::Copied { keyspace, tablet, node, since })
+        });
+        self.actions.extend(accepted);
+    }
+
+    /// Proposes a change to the cluster state.
+    pub fn propose(&mut self, command: Command) {
+        self.actions.push(Action::Propose(command));
+    }
+}
+
+/// Appends the header of every message between nodes: `epoch varint | keyspace varint`.
+pub(crate) fn put_envelope(bytes: &mut Vec<u8>, epoch: Epoch, keyspace: KeyspaceId) {
+    put_varint(bytes, epoch.0);
+    put_varint(bytes, u64::from(keyspace.0));
+}

@@ -1,0 +1,101 @@
+//! The event log of one key ([`Plan::watch`](super::Plan::watch)), for debugging a failed run. It
+//! records the key's requests, responses and store writes, and the faults and cluster changes
+//! around them.
+
+use super::history::Operation;
+use super::run::Simulation;
+use crate::base::ids::NodeId;
+use crate::cluster::Command;
+use crate::engine::{Response, Request, Write};
+use crate::store::{Call, Change, Key, Table};
+use crate::version::Record;
+
+impl Simulation<'_> {
+    /// Appends a line to the log, if a key is being traced.
+    pub(super) fn log_event(&mut self, line: impl FnOnce() -> String) {
+        if self.plan.watch.is_some() {
+            let (ms, us) = (self.now_us / 1000, self.now_us % 1000);
+            self.key_log.push(format!("  {ms:>8}.{us:03} ms  {}", line()));
+        }
+    }
+
+    /// Logs a client request for the traced key.
+    pub(super) fn log_request(&mut self, node: NodeId, operation: &Operation, request: &Request) {
+        if self.plan.watch == Some((operation.discipline, operation.key)) {
+            let what = match (request, operation.write) {
+                (Request::Write(Write { age_ms: None, .. }), Some(write)) => {
+                    format!("write {write}")
+                }
+                (Request::Write(_), Some(write)) => format!("a retry of write {write}"),
+                _ => "a read".to_owned(),
+            };
+            self.log_event(|| format!("a client sends {what} to {node}"));
+        }
+    }
+
+    /// Logs a response for the traced key.
+    pub(super) fn log_response(&mut self, operation: &Operation, node: NodeId, response: &Response) {
+        if self.plan.watch == Some((operation.discipline, operation.key)) {
+            let of =
+                operation.write.map_or("a read".to_owned(), |write| format!("write {write}"));
+            let response = match response {
+                Response::Written(receipt) => format!("acknowledged by {} replicas", receipt.replica_count),
+                Response::Read(_) => "done".to_owned(),
+                Response::Refused(refusal) => format!("{refusal:?}"),
+            };
+            self.log_event(|| format!("{node} responds to {of}: {response}"));
+        }
+    }
+
+    /// Logs the internal state of every running node.
+    pub(super) fn log_node_states(&mut self) {
+        let nodes = self.machines.values().filter_map(|machine| machine.node.as_ref());
+        let nodes: Vec<String> = nodes.map(|node| format!("{node:?}")).collect();
+        nodes.into_iter().for_each(|node| self.log_event(|| node));
+    }
+
+    /// Logs the changes that a store call makes to the traced key.
+    pub(super) fn log_store_call(&mut self, node: NodeId, call: &Call) {
+        let Some((discipline, number)) = self.plan.watch else { return };
+        let key: Key = super::clients::key(discipline, number);
+        let (changes, suffix) = match call {
+            Call::Write { changes, is_synced: true } => (changes, " (synced)"),
+            Call::Write { changes, .. } => (changes, ""),
+            Call::WriteIf { changes, .. } => (changes, " (conditional)"),
+            _ => return,
+        };
+        for change in changes {
+            match change {
+                Change::Put(Table::Records(id), at, value) if at == key.stored() => {
+                    let record = Record::decode(value);
+                    let dots = record.map(|record| {
+                        let dots = record.siblings().iter();
+                        dots.map(|it| format!("{} (operation {}, time {})", it.dot, it.operation.0, it.time))
+                            .collect::<Vec<_>>()
+                    });
+                    self.log_event(|| format!("{node} stores {dots:?} in {id}{suffix}"));
+                }
+                Change::Delete(Table::Records(id), at) if at == key.stored() => {
+                    self.log_event(|| format!("{node} purges the key in {id}{suffix}"));
+                }
+                Change::DeleteSpan(Table::Records(id), span) if span.contains(key.stored()) => {
+                    self.log_event(|| format!("{node} drops the tablet in {id}{suffix}"));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Logs a cluster command and the resulting state of the traced key's tablets.
+    pub(super) fn log_command(&mut self, command: &Command) {
+        let Some((discipline, number)) = self.plan.watch else { return };
+        let token = super::clients::key(discipline, number).token();
+        let epoch = self.cluster.epoch();
+        let keyspaces = self.cluster.keyspaces().map(|(id, keyspace)| {
+            let tablet = keyspace.tablet(keyspace.tablet_of(token));
+            format!("{id}: {:?} {:?}", tablet.phase(), tablet.members())
+        });
+        let keyspaces: Vec<String> = keyspaces.collect();
+        self.log_event(|| format!("{command:?} creates epoch {epoch}; {}", keyspaces.join("; ")));
+    }
+}

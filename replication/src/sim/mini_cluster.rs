@@ -1,0 +1,362 @@
+//! [`MiniCluster`], a minimal driver for nodes: one action queue, in-memory stores, and a simulated
+//! clock that advances only when the queue is empty.
+//!
+//! It is meant for examples and scripted tests, including tests of a custom replication engine.
+//! Messages and stores fail only when the test configures it. For random faults, use
+//! [`run`](super::run()). A server must handle each [`Action`] in the same way as this driver.
+
+use super::{MemoryStores, Stores};
+use crate::base::ids::{KeyspaceId, NodeId};
+use crate::base::token::Tablets;
+use crate::cluster::{Cluster, Command, Outcome, RETRY_MS, Settings};
+use crate::engine::{Action, Response, Found, Now, Page, Read, Request, RequestId, Value};
+use crate::node::{Event, EngineFactory, Node};
+use crate::placement::ReplicationFactor;
+use crate::store::{Call, Reply, Store, StoreError, Table};
+use crate::version::{Conflict, RecordView};
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// The wall clock at simulated time 0, a date in 2026.
+const WALL_MS: u64 = 1_790_000_000_000;
+/// A request without a response after this time is assumed to be lost by its engine.
+const RESPONSE_TIMEOUT_US: u64 = 600_000_000;
+/// More consecutive steps than this indicate a livelock.
+const STEP_COUNT_MAX: u32 = 1_000_000;
+
+/// A message between nodes: sender, receiver and payload.
+pub type Sent = (NodeId, NodeId, Bytes);
+
+/// A single-threaded, in-memory cluster with manual fault injection. See the crate documentation
+/// for an example.
+///
+/// # Panics
+/// This type is for tests. Its methods panic if the cluster rejects a command or an engine never
+/// responds to a request.
+pub struct MiniCluster {
+    engine_factory: EngineFactory,
+    /// The storage of all nodes, including those that are down.
+    pub stores: MemoryStores,
+    /// The running nodes, each with its store.
+    pub nodes: BTreeMap<NodeId, (Node, Box<dyn Store>)>,
+    /// The cluster state after all commands in the metadata log.
+    pub cluster: Cluster,
+    /// The simulated monotonic time in microseconds.
+    pub now_us: u64,
+    /// How far each node's wall clock is ahead, in milliseconds. Nodes without an entry have the
+    /// correct time.
+    pub clock_offsets_ms: BTreeMap<NodeId, i64>,
+    /// The links that are down, as (sender, receiver) pairs.
+    pub cut: BTreeSet<(NodeId, NodeId)>,
+    /// The messages sent over links that were down. [`MiniCluster::deliver`] can deliver them late.
+    pub held: Vec<Sent>,
+    /// If `Some`, collects the messages sent over working links.
+    pub sent: Option<Vec<Sent>>,
+    /// Per node, a function that selects the store calls to fail and returns their error.
+    pub failing: BTreeMap<NodeId, fn(&Call) -> Option<StoreError>>,
+    /// Per node, a function that selects the store calls that hang. They have no effect and never
+    /// complete.
+    pub stuck: BTreeMap<NodeId, fn(&Call) -> bool>,
+    /// If `Some`, the metadata log is unreachable and the nodes' proposals are queued here.
+    pub proposed: Option<Vec<Command>>,
+    /// The total size of all messages sent over working links.
+    pub message_bytes: u64,
+    /// The number of messages sent over working links.
+    pub message_count: u64,
+    /// The size of the largest message sent over a working link.
+    pub message_bytes_max: usize,
+    pending_actions: VecDeque<(NodeId, Action)>,
+    responses: BTreeMap<RequestId, Response>,
+    last_request: u64,
+}
+
+impl std::fmt::Debug for MiniCluster {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let nodes: Vec<&Node> = self.nodes.values().map(|(node, _)| node).collect();
+        f.debug_struct("MiniCluster").field("nodes", &nodes).finish_non_exhaustive()
+    }
+}
+
+impl MiniCluster {
+    /// Starts a cluster of `node_count` nodes with equal weights in one rack. Node ids start at 1.
+    /// `engine_factory` is [`create_engine`](crate::node::create_engine), or a function that also
+    /// creates custom engines.
+    pub fn new(engine_factory: EngineFactory, node_count: u64) -> MiniCluster {
+        MiniCluster::in_datacenters(engine_factory, &vec!["east"; node_count as usize])
+    }
+
+    /// Starts a cluster with one node for each entry of `datacenters`. Node ids start at 1.
+    pub fn in_datacenters(engine_factory: EngineFactory, datacenters: &[&str]) -> MiniCluster {
+        let mut mini = MiniCluster {
+            engine_factory,
+            stores: MemoryStores::default(),
+            nodes: BTreeMap::new(),
+            cluster: Cluster::default(),
+            now_us: 1_000_000,
+            clock_offsets_ms: BTreeMap::new(),
+            cut: BTreeSet::new(),
+            held: Vec::new(),
+            sent: None,
+            failing: BTreeMap::new(),
+            stuck: BTreeMap::new(),
+            proposed: None,
+            message_bytes: 0,
+            message_count: 0,
+            message_bytes_max: 0,
+            pending_actions: VecDeque::new(),
+            responses: BTreeMap::new(),
+            last_request: 0,
+        };
+        for datacenter in datacenters {
+            let (datacenter, rack) = ((*datacenter).to_owned(), "a".to_owned());
+            let added = mini.command(&Command::AddNode { weight: 100, datacenter, rack });
+            let Outcome::Node(id) = added else { panic!("expected a new node, got {added:?}") };
+            mini.start(id);
+        }
+        mini.broadcast_state();
+        mini
+    }
+
+    /// Creates a keyspace that uses the replication engine `engine` and is named after it. Each
+    /// tablet has `replicas` replicas, and concurrent writes become siblings.
+    pub fn create(&mut self, engine: &str, replicas: u16, tablets: u32) -> KeyspaceId {
+        self.create_with(MiniCluster::settings(engine, replicas, tablets))
+    }
+
+    /// Returns the settings that [`MiniCluster::create`] uses, as a base for
+    /// [`MiniCluster::create_with`].
+    pub fn settings(engine: &str, replicas: u16, tablets: u32) -> Settings {
+        Settings {
+            name: engine.to_owned(),
+            engine: engine.to_owned(),
+            factor: ReplicationFactor::Total(replicas),
+            tablets: Tablets::new(tablets).expect("the tablet count must be a power of two"),
+            conflict: Conflict::Siblings,
+            retry_ms: RETRY_MS,
+        }
+    }
+
+    /// Creates a keyspace with the given settings.
+    pub fn create_with(&mut self, settings: Settings) -> KeyspaceId {
+        let created = self.command(&Command::CreateKeyspace(settings));
+        let Outcome::Keyspace(id) = created else { panic!("expected a new keyspace, got {created:?}") };
+        self.broadcast_state();
+        id
+    }
+
+    /// Applies a command to the metadata log. Nodes learn of the change from
+    /// [`MiniCluster::broadcast_state`] or from each other.
+    pub fn command(&mut self, command: &Command) -> Outcome {
+        let outcome = self.cluster.apply(command);
+        outcome.unwrap_or_else(|error| panic!("{command:?}: {error}"))
+    }
+
+    fn propose(&mut self, command: &Command) {
+        let epoch = self.cluster.epoch();
+        self.command(command);
+        if self.cluster.epoch() != epoch {
+            self.broadcast_state();
+        }
+    }
+
+    /// Makes the metadata log reachable again and applies the queued proposals.
+    pub fn resume_metadata_log(&mut self) {
+        for command in self.proposed.take().into_iter().flatten() {
+            self.propose(&command);
+        }
+    }
+
+    /// Sends the current cluster state to every running node.
+    pub fn broadcast_state(&mut self) {
+        let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
+        for id in ids {
+            self.step(id, Event::Cluster(self.cluster.clone()));
+        }
+        self.run_until_idle();
+    }
+
+    /// Starts a new process on node `id`, which recovers its state from its store.
+    pub fn start(&mut self, id: NodeId) {
+        let node = Node::new(id, id.0, self.engine_factory);
+        self.nodes.insert(id, (node, self.stores.open(id)));
+        self.step(id, Event::Time);
+        self.run_until_idle();
+    }
+
+    /// Crashes node `id`. If `loses_power` is set, unsynced writes may be lost, and `seed`
+    /// determines which. The other nodes detect the failure only as time advances.
+    pub fn stop(&mut self, id: NodeId, loses_power: bool, seed: u64) {
+        self.nodes.remove(&id);
+        self.stores.crash(id, loses_power, seed);
+    }
+
+    /// Cuts all links between the nodes in `one` and the nodes in `other`, in both directions.
+    pub fn partition(&mut self, one: &[u64], other: &[u64]) {
+        for (a, b) in one.iter().flat_map(|a| other.iter().map(move |b| (NodeId(*a), NodeId(*b)))) {
+            self.cut.extend([(a, b), (b, a)]);
+        }
+    }
+
+    /// Delivers a message, which may be late or a duplicate.
+    pub fn deliver(&mut self, from: NodeId, to: NodeId, message: Bytes) {
+        self.step(to, Event::Message { from, message });
+        self.run_until_idle();
+    }
+
+    /// Sends a request to `node` and advances time until it responds.
+    pub fn execute(
+        &mut self,
+        node: impl Into<NodeId>,
+        keyspace: KeyspaceId,
+        request: impl Into<Request>,
+    ) -> Response {
+        let id = self.submit(node, keyspace, request);
+        self.wait(id)
+    }
+
+    /// Sends a request to `node` without advancing time.
+    pub fn submit(
+        &mut self,
+        node: impl Into<NodeId>,
+        keyspace: KeyspaceId,
+        request: impl Into<Request>,
+    ) -> RequestId {
+        let node = node.into();
+        assert!(self.nodes.contains_key(&node), "cannot send a request to {node}: the node is down");
+        self.last_request += 1;
+        let (id, request) = (RequestId(self.last_request), request.into());
+        if let Request::Read(read) = &request
+            && let Some(page) = self.read_directly(node, keyspace, read)
+        {
+            self.responses.insert(id, Response::Read(page));
+            return id;
+        }
+        self.step(node, Event::Request { id, keyspace, request });
+        self.run_until_idle();
+        id
+    }
+
+    /// Tries to serve a read directly from the store, without stepping the node.
+    fn read_directly(&self, node: NodeId, keyspace: KeyspaceId, read: &Read) -> Option<Page> {
+        let reads = self.nodes.get(&node)?.0.direct_reads().remove(&keyspace)?;
+        let key = read.only_key()?.clone();
+        let token = reads.begin(key.stored(), read.level)?;
+        let call = Call::Read(Table::Records(keyspace), [key.stored().clone()].into());
+        let Reply::Values(stored) = self.call_store(node, &call)?.ok()? else { return None };
+        let stored = stored.first()?.as_deref();
+        let now_ms = self.cluster_time_ms(node);
+        let view = reads.end(token, key.stored(), read.level, stored, now_ms.unwrap_or(0))?;
+        if now_ms.is_none() && view.expires.is_some() {
+            return None;
+        }
+        let RecordView { value, time, expires, .. } = view;
+        let value = value.map(|it| Value { value: Bytes::copy_from_slice(it), time, expires });
+        let mut seen = Vec::new();
+        view.put_causal_context(&mut seen);
+        let seen = postcard::from_bytes(&seen).expect("an encoded causal context must decode");
+        let entries = vec![Found { key, values: value.into_iter().collect(), seen, time }];
+        Some(Page { entries, next: None, replica_count: 1 })
+    }
+
+    /// Executes a store call, applying any configured fault. Returns `None` if the call hangs or
+    /// the node is down.
+    fn call_store(&self, id: NodeId, call: &Call) -> Option<Result<Reply, StoreError>> {
+        if self.stuck.get(&id).is_some_and(|stuck| stuck(call)) {
+            return None;
+        }
+        let (_, store) = self.nodes.get(&id)?;
+        let failure = self.failing.get(&id).and_then(|fails| fails(call));
+        Some(failure.map_or_else(|| store.carry_out(call), Err))
+    }
+
+    /// Removes and returns the response to a request, if it has arrived.
+    pub fn take_response(&mut self, id: RequestId) -> Option<Response> {
+        self.responses.remove(&id)
+    }
+
+    /// Advances time until the response to a request arrives, and returns it.
+    pub fn wait(&mut self, id: RequestId) -> Response {
+        let end_us = self.now_us + RESPONSE_TIMEOUT_US;
+        loop {
+            if let Some(answer) = self.take_response(id) {
+                return answer;
+            }
+            assert!(self.now_us < end_us, "{id:?} never received a response");
+            self.advance_time(1000);
+        }
+    }
+
+    /// Advances time by `span_us` microseconds, running the nodes' timers and background work.
+    pub fn advance_time(&mut self, span_us: u64) {
+        let end_us = self.now_us + span_us;
+        let next_of = |(id, (node, _)): (&NodeId, &(Node, _))| Some((node.next_us()?, *id));
+        while let Some((next_us, id)) = self.nodes.iter().filter_map(next_of).min()
+            && next_us <= end_us
+        {
+            self.now_us = self.now_us.max(next_us);
+            self.step(id, Event::Time);
+            self.run_until_idle();
+        }
+        self.now_us = end_us;
+    }
+
+    /// Returns the wall clock of a node in milliseconds since 1970.
+    pub fn wall_ms(&self, id: NodeId) -> u64 {
+        let offset_ms = self.clock_offsets_ms.get(&id).copied().unwrap_or(0);
+        (WALL_MS + self.now_us / 1000).saturating_add_signed(offset_ms)
+    }
+
+    /// Returns a node's estimate of the cluster time in milliseconds since 1970, which a server
+    /// adds to the TTL of a write. Returns `None` if the node is down or has no estimate yet.
+    pub fn cluster_time_ms(&self, id: NodeId) -> Option<u64> {
+        let Now { steady_us, wall_us } = self.now(id);
+        Some(self.nodes.get(&id)?.0.peers().cluster_time().wall_us(steady_us, wall_us)? / 1000)
+    }
+
+    fn now(&self, id: NodeId) -> Now {
+        let wall_us = self.wall_ms(id).saturating_mul(1000) + self.now_us % 1000;
+        Now { steady_us: self.now_us, wall_us }
+    }
+
+    fn step(&mut self, id: NodeId, event: Event) {
+        let now = self.now(id);
+        // Events for a node that is down are dropped.
+        let Some((node, _)) = self.nodes.get_mut(&id) else { return };
+        self.pending_actions.extend(node.step(now, event).into_iter().map(|action| (id, action)));
+    }
+
+    /// Executes the nodes' actions until the queue is empty.
+    fn run_until_idle(&mut self) {
+        let mut step_count = 0;
+        while let Some((id, action)) = self.pending_actions.pop_front() {
+            step_count += 1;
+            assert!(step_count < STEP_COUNT_MAX, "livelock: the nodes keep producing actions without time advancing");
+            match action {
+                Action::Send { to, message } if self.cut.contains(&(id, to)) => {
+                    self.held.push((id, to, message));
+                }
+                Action::Send { to, message } => {
+                    self.message_count += 1;
+                    self.message_bytes_max = self.message_bytes_max.max(message.len());
+                    self.message_bytes += message.len() as u64;
+                    if let Some(sent) = &mut self.sent {
+                        sent.push((id, to, message.clone()));
+                    }
+                    self.step(to, Event::Message { from: id, message });
+                }
+                Action::Store { ticket, call } => {
+                    if let Some(reply) = self.call_store(id, &call) {
+                        self.step(id, Event::Stored { ticket, reply });
+                    }
+                }
+                Action::Answer { request, answer } => {
+                    assert_eq!(self.responses.insert(request, answer), None, "a request received 2 responses");
+                }
+                Action::Propose(command) => match &mut self.proposed {
+                    Some(proposed) => proposed.push(command),
+                    None => self.propose(&command),
+                },
+            }
+        }
+    }
+}

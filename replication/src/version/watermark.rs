@@ -1,0 +1,87 @@
+//! Stable watermarks, which record the writes to a tablet that all of its replicas have seen.
+//!
+//! If a replica's watermark covers a write's dot but the replica has no record of the key, then the
+//! write was replaced or deleted. Tombstones below the watermark can therefore be purged: a stale
+//! copy of the value is still recognized as obsolete, however late it arrives. A watermark advances
+//! only after an anti-entropy round that included all replicas of the tablet. It does not depend on
+//! clocks.
+//!
+//! The idea comes from the node-wide clocks in "Concise Server-Wide Causality Management for
+//! Eventually Consistent Data Stores" (Goncalves, Almeida, Baquero and Fonte, DAIS 2015). Here they
+//! are kept per tablet, in addition to a dotted version vector per key.
+
+use super::dot::{Dot, Incarnation};
+use crate::base::error::{Error, Result};
+use crate::base::ids::NodeId;
+use crate::base::time::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// A set of writes, represented by the latest dot of each node. A dot covers all earlier writes of
+/// its node, including those of earlier incarnations.
+///
+/// The stable watermark of a tablet holds the writes that every replica has seen.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
+pub struct Watermark {
+    /// The (incarnation number, counter) of each node's latest dot. Sorted by node, without
+    /// duplicates.
+    pub(super) last: Vec<(NodeId, (u64, u64))>,
+    /// An upper bound on the timestamps of purged writes. New writes get a later timestamp, as they
+    /// would if the purged record still existed.
+    pub time: Timestamp,
+}
+
+impl Watermark {
+    /// The watermark that covers no writes.
+    pub const NONE: Watermark = Watermark { last: Vec::new(), time: Timestamp(0) };
+
+    /// Returns whether `dot` is at or below the watermark.
+    #[inline]
+    pub fn covers(&self, dot: Dot) -> bool {
+        let position = (dot.incarnation.birth, dot.counter);
+        self.last.iter().any(|&(node, last)| node == dot.incarnation.node && position <= last)
+    }
+
+    /// Raises the entry of the dot's node to `dot`, unless it is already higher.
+    pub fn raise(&mut self, dot: Dot) {
+        let (node, last) = (dot.incarnation.node, (dot.incarnation.birth, dot.counter));
+        match self.last.binary_search_by_key(&node, |entry| entry.0) {
+            Ok(at) => self.last[at].1 = self.last[at].1.max(last),
+            Err(at) => self.last.insert(at, (node, last)),
+        }
+    }
+
+    /// Removes the entry of `node`, so that none of its writes are covered.
+    pub fn remove_node(&mut self, node: NodeId) {
+        self.last.retain(|entry| entry.0 != node);
+    }
+
+    /// Merges `other` into this watermark, keeping the higher entry of each node and the later
+    /// time.
+    pub fn merge(&mut self, other: &Watermark) {
+        other.dots().for_each(|dot| self.raise(dot));
+        self.time = self.time.max(other.time);
+    }
+
+    /// Returns the latest covered dot of each node.
+    pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
+        self.last.iter().map(|&(node, (birth, counter))| Dot {
+            incarnation: Incarnation { node, birth },
+            counter,
+        })
+    }
+}
+
+impl TryFrom<Vec<u8>> for Watermark {
+    type Error = Error;
+
+    fn try_from(bytes: Vec<u8>) -> Result<Watermark> {
+        Watermark::decode(&bytes)
+    }
+}
+
+impl From<Watermark> for Vec<u8> {
+    fn from(watermark: Watermark) -> Vec<u8> {
+        watermark.encode()
+    }
+}

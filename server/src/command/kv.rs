@@ -1,0 +1,307 @@
+//! The key-value commands: `get`, `put`, `delete` and `scan`.
+
+use super::encoding::{HexOptions, from_hex};
+use super::exit::{Exit, Result};
+use super::level::Consistency;
+use super::output;
+use super::target::{Effect, Target, failure};
+use crate::base::error::Error;
+use crate::base::wire::MESSAGE_BYTES_MAX;
+use crate::base::wire::v1::kv_client::KvClient;
+use crate::base::wire::v1::scan_response::Entry;
+use crate::base::wire::v1::{
+    DeleteRequest, GetRequest, PutRequest, ReadOptions, ScanRequest, WriteOptions, WriteResponse,
+};
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use std::ffi::OsString;
+use std::io::{IsTerminal, Read};
+use std::os::unix::ffi::OsStringExt;
+use std::time::Duration;
+use tonic::transport::Channel;
+use treering_replication::engine::VALUE_BYTES_MAX;
+
+/// The limit on standard input: the largest value in hexadecimal, with room for whitespace.
+const INPUT_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
+
+/// The options shared by all key-value commands.
+#[derive(Args, Clone, Debug)]
+pub(super) struct KvOptions {
+    #[command(flatten)]
+    target: Target,
+    /// Keyspace name
+    #[arg(long, short, default_value = "default")]
+    keyspace: String,
+    /// Consistency level (case-insensitive): any (writes only), one, two, quorum, local-quorum,
+    /// each-quorum, all, linearizable, or a number of replicas from 1 to 255
+    #[arg(long, default_value = "quorum")]
+    level: Consistency,
+    #[command(flatten)]
+    encoding: HexOptions,
+}
+
+/// The key-value commands.
+#[derive(Debug, Subcommand)]
+pub(super) enum KvCommand {
+    /// Print the value of a key
+    ///
+    /// The value is followed by a newline, and is escaped if the output is a terminal. If
+    /// concurrent writes left several values (siblings), the newest is printed; --json prints all
+    /// of them and their causal context. The exit code is 1 if the key has no value, except with
+    /// --json.
+    Get {
+        #[command(flatten)]
+        common: KvOptions,
+        /// Partition key
+        key: OsString,
+        /// Sort key, which identifies an entry within the partition
+        #[arg(long, default_value = "")]
+        sort: OsString,
+        /// Print exactly the bytes of the value, without escapes or a newline
+        #[arg(long, conflicts_with = "json")]
+        raw: bool,
+    },
+    /// Write a value
+    Put {
+        #[command(flatten)]
+        common: KvOptions,
+        /// Partition key; at most 32 KiB together with the sort key
+        key: OsString,
+        /// Value, up to 16 MiB; read from standard input if omitted
+        value: Option<OsString>,
+        /// Sort key, which identifies an entry within the partition
+        #[arg(long, default_value = "")]
+        sort: OsString,
+        /// Time to live in seconds, at least 0.001 [default: no expiry]
+        #[arg(long, value_name = "SECONDS")]
+        ttl: Option<f64>,
+        /// Causal context printed by `get --json`. Replaces only the values that were read, and
+        /// keeps concurrent writes as siblings [default: replace the current values]
+        #[arg(long, value_name = "HEX", value_parser = from_hex)]
+        context: Option<Bytes>,
+    },
+    /// Delete a key
+    Delete {
+        #[command(flatten)]
+        common: KvOptions,
+        /// Partition key
+        key: OsString,
+        /// Sort key, which identifies an entry within the partition
+        #[arg(long, default_value = "")]
+        sort: OsString,
+        /// Causal context printed by `get --json`. Deletes only the values that were read, and
+        /// keeps concurrent writes [default: delete the current values]
+        #[arg(long, value_name = "HEX", value_parser = from_hex)]
+        context: Option<Bytes>,
+    },
+    /// Print the entries of a partition or of a whole keyspace
+    ///
+    /// Partitions are printed in token (key hash) order, and their entries in sort key order. Each
+    /// entry is one line, KEY = VALUE or KEY/SORT = VALUE, with backslashes and unprintable bytes
+    /// escaped. Programs should use --json or --hex.
+    Scan {
+        #[command(flatten)]
+        common: KvOptions,
+        /// Partition key; the whole keyspace is scanned if omitted
+        key: Option<OsString>,
+        /// Maximum number of entries; 0 means no limit [default: no limit]
+        #[arg(long, short = 'n', default_value_t = 0, hide_default_value = true)]
+        limit: u64,
+        /// Do not escape keys and values; an entry may then span several lines
+        #[arg(long, conflicts_with = "json")]
+        raw: bool,
+    },
+}
+
+impl KvCommand {
+    /// Runs the command and prints its result.
+    pub(super) async fn run(self) -> Result<()> {
+        match self {
+            KvCommand::Get { common, key, sort, raw } => get(&common, key, sort, raw).await,
+            KvCommand::Put { common, key, value, sort, ttl, context } => {
+                let (key, sort) = (common.key("key", key)?, common.key("sort", sort)?);
+                let ttl = ttl.map(Duration::try_from_secs_f64).transpose();
+                let ttl = ttl.map_err(|error| Error::setting("ttl", error.to_string()))?;
+                if ttl.is_some_and(|ttl| ttl.as_millis() == 0) {
+                    let detail = "must be at least 0.001 (1 millisecond); omit --ttl for a value that does not expire";
+                    return Err(Error::setting("ttl", detail).into());
+                }
+                let put = PutRequest {
+                    keyspace: common.keyspace.clone(),
+                    key,
+                    sort,
+                    value: common.value(value)?,
+                    context,
+                    ttl_ms: ttl.map_or(0, |ttl| ttl.as_millis() as u64),
+                    options: Some(common.write_options()?),
+                };
+                let send = async |channel, request| client(channel).put(request).await;
+                common.print_write_result(common.target.call(Effect::Write, put, send).await?.into_inner())
+            }
+            KvCommand::Delete { common, key, sort, context } => {
+                let delete = DeleteRequest {
+                    keyspace: common.keyspace.clone(),
+                    key: common.key("key", key)?,
+                    sort: common.key("sort", sort)?,
+                    context,
+                    options: Some(common.write_options()?),
+                };
+                let send = async |channel, request| client(channel).delete(request).await;
+                common.print_write_result(common.target.call(Effect::Write, delete, send).await?.into_inner())
+            }
+            KvCommand::Scan { common, key, limit, raw } => scan(&common, key, limit, raw).await,
+        }
+    }
+}
+
+fn client(channel: Channel) -> KvClient<Channel> {
+    KvClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+impl KvOptions {
+    /// Decodes the key or sort key argument called `name`.
+    fn key(&self, name: &str, argument: OsString) -> Result<Bytes> {
+        self.encoding.keys().decode(name, argument.into_vec())
+    }
+
+    /// Decodes the value argument, or standard input if there is none.
+    fn value(&self, argument: Option<OsString>) -> Result<Bytes> {
+        let too_large = || {
+            let limit_mib = VALUE_BYTES_MAX >> 20;
+            Exit::Failed.with(format!("the value exceeds the limit of {limit_mib} MiB; split it across several entries"))
+        };
+        let input = argument.map_or_else(read_input, |argument| Ok(argument.into_vec()))?;
+        if input.len() > INPUT_BYTES_MAX {
+            return Err(too_large());
+        }
+        let value = self.encoding.values().decode("value", input)?;
+        if value.len() > VALUE_BYTES_MAX { Err(too_large()) } else { Ok(value) }
+    }
+
+    fn read_options(&self) -> ReadOptions {
+        let Consistency { level, replicas } = self.level;
+        ReadOptions { level: level.into(), replicas, ..ReadOptions::default() }
+    }
+
+    fn write_options(&self) -> Result<WriteOptions> {
+        let Consistency { level, replicas } = self.level;
+        let operation = crate::node::identity::random_id()?;
+        Ok(WriteOptions { level: level.into(), replicas, operation, ..WriteOptions::default() })
+    }
+
+    fn print_write_result(&self, written: WriteResponse) -> Result<()> {
+        if self.target.json {
+            output::print_json(&json!({
+                "replicas": written.replicas,
+                "racks": written.racks,
+                "synced": written.synced,
+                "is_deferred": written.is_deferred,
+                "is_superseded": written.is_superseded,
+            }))?;
+        } else if written.is_deferred {
+            output::note("no replica is reachable; the node stored the write and will deliver it later");
+        } else if written.is_superseded {
+            output::note("the write was accepted, but a write with a later timestamp supersedes it");
+        }
+        Ok(())
+    }
+
+    /// Formats an entry of a scan, including the newline.
+    fn scan_line(&self, entry: &Entry, is_raw: bool) -> Vec<u8> {
+        let (keys, values) = (self.encoding.keys(), self.encoding.values());
+        let value = entry.values.first().map(|it| it.value.clone()).unwrap_or_default();
+        if self.target.json {
+            let document = serde_json::Value::from_iter([
+                keys.json_field("key", &entry.key),
+                keys.json_field("sort", &entry.sort),
+                values.json_field("value", &value),
+                ("values".to_owned(), entry.values.len().into()),
+            ]);
+            return output::json_line(&document).into_bytes();
+        }
+        let separator = if entry.sort.is_empty() { "" } else { "/" };
+        if is_raw {
+            let (key, sort) = (keys.raw(&entry.key), keys.raw(&entry.sort));
+            return [&key, separator.as_bytes(), &sort, b" = ", &values.raw(&value), b"\n"]
+                .concat();
+        }
+        let key = format!("{}{separator}{}", keys.display(&entry.key), keys.display(&entry.sort));
+        // The first " = " of a line always ends the key.
+        format!("{} = {}\n", key.replace(" =", r" \x3d"), values.display(&value)).into_bytes()
+    }
+}
+
+async fn get(common: &KvOptions, key: OsString, sort: OsString, is_raw: bool) -> Result<()> {
+    let (keys, values) = (common.encoding.keys(), common.encoding.values());
+    let key = common.key("key", key)?;
+    let get = GetRequest {
+        keyspace: common.keyspace.clone(),
+        key: key.clone(),
+        sort: common.key("sort", sort)?,
+        options: Some(common.read_options()),
+    };
+    let send = async |channel, request| client(channel).get(request).await;
+    let found = common.target.call(Effect::Read, get, send).await?.into_inner();
+    if common.target.json {
+        let siblings = found.values.iter().map(|it| {
+            let written = ("written_ms".to_owned(), it.written_ms.into());
+            serde_json::Value::from_iter([values.json_field("value", &it.value), written])
+        });
+        return output::print_json(&serde_json::Value::from_iter([
+            keys.json_field("key", &key),
+            ("values".to_owned(), siblings.collect()),
+            ("context".to_owned(), hex::encode(&found.context).into()),
+        ]));
+    }
+    let Some(latest) = found.values.first() else {
+        return Err(Exit::Negative.with(format!("key \"{}\" has no value", keys.display(&key))));
+    };
+    let printed = match (is_raw, std::io::stdout().is_terminal()) {
+        (true, _) => values.raw(&latest.value),
+        (false, true) => (values.display(&latest.value) + "\n").into(),
+        (false, false) => [&values.raw(&latest.value)[..], b"\n"].concat().into(),
+    };
+    output::write(&printed)?;
+    if found.values.len() > 1 {
+        output::note(&format!(
+            "the key has {} concurrent values; printed the newest (use --json to see all of them)",
+            found.values.len()
+        ));
+    }
+    Ok(())
+}
+
+async fn scan(common: &KvOptions, key: Option<OsString>, limit: u64, is_raw: bool) -> Result<()> {
+    let request = ScanRequest {
+        keyspace: common.keyspace.clone(),
+        key: common.key("key", key.unwrap_or_default())?,
+        limit,
+        options: Some(common.read_options()),
+        ..ScanRequest::default()
+    };
+    // Failover ends with the first page: another node would repeat the printed entries.
+    let open = async |channel, request| {
+        let mut pages = client(channel).scan(request).await?.into_inner();
+        Ok((pages.message().await?, pages))
+    };
+    let (mut next, mut pages) = common.target.call(Effect::Read, request, open).await?;
+    while let Some(page) = next {
+        let lines: Vec<_> = page.entries.iter().map(|it| common.scan_line(it, is_raw)).collect();
+        if !output::write(&lines.concat())? {
+            break;
+        }
+        next = pages.message().await.map_err(|status| failure(&status, Effect::Read))?;
+    }
+    Ok(())
+}
+
+/// Reads standard input, and stops one byte after [`INPUT_BYTES_MAX`].
+fn read_input() -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let read = std::io::stdin().lock().take(INPUT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
+    read.map_err(|source| Error::File { path: "standard input".into(), source })?;
+    Ok(bytes)
+}

@@ -1,0 +1,207 @@
+//! A combining lock: the thread that holds the lock processes the queued inputs of all threads.
+//!
+//! A thread adds its inputs to the inbox and then tries to take the lock. If it succeeds, it
+//! becomes the *combiner* and processes the inbox. If it fails, it returns, and the lock holder
+//! processes its inputs. Under full load the inbox would never become empty, so a combiner stops
+//! after [`COMBINE_COUNT_MAX`] inputs. It hands the remainder to the *worker*, a dedicated thread
+//! that runs until the inbox is empty.
+//!
+//! Invariant: while the inbox is not empty, at least one of these threads will check it later:
+//! 1. A thread that has enqueued inputs and has not tried to take the lock yet.
+//! 2. The lock holder, which checks the inbox after unlocking.
+//! 3. The worker, if it has a pending wake-up. Wake-ups are never lost.
+//!
+//! A thread that fails to take the lock passes the obligation from case 1 to case 2. The holder
+//! cannot have made its final check yet: if it had unlocked and checked before the inputs were
+//! enqueued, the inbox mutex would have made that unlock visible to the enqueuing thread.
+//!
+//! A thread that unlocks and then finds inputs either takes the lock again, finds it held (case 2),
+//! or wakes the worker (case 3). A thread that takes the lock only to inspect the state is also in
+//! case 2, so it must process the inbox afterwards.
+
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::VecDeque;
+
+/// The number of inputs that a combiner processes before it hands off to the worker. They take a
+/// fraction of a millisecond.
+pub(super) const COMBINE_COUNT_MAX: usize = 256;
+
+/// A state `S` with an inbox of inputs `I`, which are processed by the thread that holds the lock.
+pub(super) struct CombiningLock<S, I> {
+    inbox: Mutex<VecDeque<I>>,
+    /// The state, and a buffer for the batch being processed. The buffer is empty between batches.
+    state: Mutex<(S, VecDeque<I>)>,
+    wake_worker: Box<dyn Fn() + Send + Sync>,
+}
+
+impl<S, I> CombiningLock<S, I> {
+    /// Creates the lock. After each call of `wake_worker`, some thread must call
+    /// [`CombiningLock::process_all`] at least once.
+    pub(super) fn new(state: S, wake_worker: impl Fn() + Send + Sync + 'static) -> CombiningLock<S, I> {
+        let (inbox, state) = (Mutex::default(), Mutex::new((state, VecDeque::new())));
+        CombiningLock { inbox, state, wake_worker: Box::new(wake_worker) }
+    }
+
+    /// Adds inputs to the inbox. The caller must then call `try_process`, `hand_off` or
+    /// `process_all`.
+    pub(super) fn enqueue(&self, inputs: impl IntoIterator<Item = I>) {
+        self.inbox.lock().extend(inputs);
+    }
+
+    /// Like `enqueue`, but returns the input as an error if the inbox already holds `count_max`
+    /// inputs.
+    pub(super) fn try_enqueue(&self, count_max: usize, input: I) -> Result<(), I> {
+        let mut inbox = self.inbox.lock();
+        if inbox.len() >= count_max {
+            return Err(input);
+        }
+        inbox.push_back(input);
+        Ok(())
+    }
+
+    /// Returns the number of inputs in the inbox.
+    pub(super) fn inbox_len(&self) -> usize {
+        self.inbox.lock().len()
+    }
+
+    /// Processes up to [`COMBINE_COUNT_MAX`] inputs and hands the remainder to the worker. Does
+    /// nothing if another thread holds the lock.
+    pub(super) fn try_process(&self, work: impl FnMut(&mut S, &mut VecDeque<I>)) {
+        self.process_up_to(COMBINE_COUNT_MAX, work);
+    }
+
+    /// Wakes the worker to process the inbox.
+    pub(super) fn hand_off(&self) {
+        (self.wake_worker)();
+    }
+
+    /// Processes inputs until the inbox is empty or another thread holds the lock.
+    pub(super) fn process_all(&self, work: impl FnMut(&mut S, &mut VecDeque<I>)) {
+        self.process_up_to(usize::MAX, work);
+    }
+
+    /// Calls `inspect` with the state between two batches, blocking until the lock is free.
+    ///
+    /// Other threads may fail to take the lock meanwhile, so the caller must then call
+    /// `try_process`, `hand_off` or `process_all`.
+    pub(super) fn inspect<T>(&self, inspect: impl FnOnce(&S) -> T) -> T {
+        inspect(&self.state.lock().0)
+    }
+
+    fn process_up_to(&self, mut quota: usize, mut work: impl FnMut(&mut S, &mut VecDeque<I>)) {
+        while let Some(mut guard) = self.state.try_lock() {
+            // Even the worker uses bounded batches, because outputs are sent between batches.
+            while quota > 0 && self.dequeue(quota.min(COMBINE_COUNT_MAX), &mut guard.1) {
+                let (state, inputs) = &mut *guard;
+                quota -= inputs.len();
+                work(state, inputs);
+                debug_assert!(inputs.is_empty());
+                // Yield the lock, or a thread blocked in `inspect` would starve under load.
+                MutexGuard::bump(&mut guard);
+            }
+            drop(guard);
+            if self.inbox.lock().is_empty() {
+                return;
+            }
+            if quota == 0 {
+                return self.hand_off();
+            }
+        }
+    }
+
+    /// Moves up to `count_max` inputs from the inbox to `inputs`. Returns false if there were none.
+    fn dequeue(&self, count_max: usize, inputs: &mut VecDeque<I>) -> bool {
+        let mut inbox = self.inbox.lock();
+        match inbox.len() <= count_max {
+            true => std::mem::swap(&mut *inbox, inputs),
+            false => inputs.extend(inbox.drain(..count_max)),
+        }
+        !inputs.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+    use std::sync::mpsc::sync_channel;
+
+    const THREAD_COUNT: usize = 4;
+    const ROUND_COUNT: usize = 500;
+
+    /// Every input is processed exactly once, even if no other thread arrives afterwards.
+    #[test]
+    fn every_input_is_processed_exactly_once() {
+        let (sender, wakeups) = sync_channel(1);
+        let sender = Arc::new(Mutex::new(Some(sender)));
+        let caller = Arc::clone(&sender);
+        let lock = CombiningLock::new([0_usize; 2], move || {
+            // If the channel is full, the pending wake-up covers this one too.
+            let _ = caller.lock().as_ref().expect("the wake-up channel is still open").try_send(());
+        });
+        let work = |by: usize| {
+            move |done: &mut [usize; 2], inputs: &mut VecDeque<()>| {
+                done[by] += inputs.drain(..).count();
+            }
+        };
+        std::thread::scope(|scope| {
+            let lock = &lock;
+            let worker = scope.spawn(move || {
+                for () in wakeups {
+                    lock.process_all(work(1));
+                }
+            });
+            let combiners: Vec<_> = (0..THREAD_COUNT)
+                .map(|_| {
+                    scope.spawn(|| {
+                        for round in 0..ROUND_COUNT {
+                            // Mix single inputs with bursts that exceed a combiner's quota.
+                            let count = if round % 8 == 0 { COMBINE_COUNT_MAX + 1 } else { 1 };
+                            lock.enqueue(std::iter::repeat_n((), count));
+                            if round % 16 == 0 {
+                                lock.inspect(|_| ());
+                            }
+                            match round % 3 {
+                                0 => lock.hand_off(),
+                                _ => lock.try_process(work(0)),
+                            }
+                        }
+                    })
+                })
+                .collect();
+            combiners.into_iter().for_each(|combiner| combiner.join().unwrap());
+            // No other combiner follows, so the worker must process the remainder.
+            lock.enqueue(std::iter::repeat_n((), COMBINE_COUNT_MAX + 1));
+            lock.try_process(work(0));
+            // Closing the channel stops the worker after it has handled all pending wake-ups. Only
+            // combiners send them.
+            sender.lock().take();
+            worker.join().unwrap();
+        });
+        let [by_combiners, by_worker] = lock.inspect(|done| *done);
+        let large = ROUND_COUNT.div_ceil(8);
+        let put = THREAD_COUNT * (ROUND_COUNT - large + large * (COMBINE_COUNT_MAX + 1));
+        assert_eq!(by_combiners + by_worker, put + COMBINE_COUNT_MAX + 1);
+        assert!(by_worker > 0, "the worker processed no inputs, so the hand-off was not tested");
+        assert_eq!(lock.inbox_len(), 0);
+    }
+
+    #[test]
+    fn combiner_hands_off_after_its_quota() {
+        let (sender, wakeups) = sync_channel(1);
+        let lock = CombiningLock::new(0, move || {
+            let _ = sender.try_send(());
+        });
+        lock.enqueue(std::iter::repeat_n((), 3 * COMBINE_COUNT_MAX));
+        // Refill the inbox, so that it never becomes empty.
+        let mut work = |done: &mut usize, inputs: &mut VecDeque<()>| {
+            *done += inputs.len();
+            lock.enqueue(inputs.drain(..));
+        };
+        lock.try_process(&mut work);
+        assert_eq!(lock.inspect(|done| *done), COMBINE_COUNT_MAX);
+        assert_eq!(wakeups.try_recv(), Ok(()), "the worker was not woken");
+        assert_eq!(lock.try_enqueue(3 * COMBINE_COUNT_MAX, ()), Err(()));
+        assert_eq!(lock.try_enqueue(3 * COMBINE_COUNT_MAX + 1, ()), Ok(()));
+    }
+}

@@ -1,0 +1,123 @@
+//! Propagates the cluster metadata from the Raft log to the replication layer, the peer links and
+//! the keyspace name cache.
+
+use super::RunState;
+use crate::driver::Driver;
+use crate::meta::Meta;
+use crate::net::links::Links;
+use crate::node::names::KeyspaceNames;
+use crate::node::neighbours::{PeerDiscovery, Removed};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use treering_replication::base::ids::{Epoch, NodeId};
+use treering_replication::node::Event;
+
+/// The initial polling interval while the replication layer is applying a new state. It doubles up
+/// to [`IDLE_INTERVAL`].
+const BUSY_INTERVAL: Duration = Duration::from_millis(1);
+/// The polling interval for addresses and states that arrive from peers instead of the log.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+/// A starting node that is still behind after this long polls its peers again.
+const PEER_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a starting node waits for the replication engines of all keyspaces. An engine that
+/// cannot read its state must not keep the others from serving.
+const ENGINE_START_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Keeps this node up to date with the cluster state.
+#[derive(Clone)]
+pub(super) struct StateSync {
+    pub(super) node: NodeId,
+    pub(super) meta: Meta,
+    pub(super) driver: Arc<Driver>,
+    pub(super) links: Arc<Links>,
+    pub(super) names: Arc<KeyspaceNames>,
+}
+
+impl StateSync {
+    /// Runs until the metadata log fails. Reports that failure, and this node's removal from the
+    /// cluster, to `run_state`.
+    pub(super) async fn run(self, run_state: watch::Sender<RunState>) {
+        let StateSync { node, meta, driver, links, names } = self;
+        let mut states = meta.watch();
+        let (mut was_member, mut has_changed, mut interval) = (false, true, BUSY_INTERVAL);
+        let clock = driver.admission().clock;
+        let mut ready_at = clock.elapsed();
+        meta.report_served(Epoch(0));
+        loop {
+            let state = match has_changed {
+                true => states.borrow_and_update().clone(),
+                false => states.borrow().clone(),
+            };
+            if has_changed {
+                driver.notify(Event::Cluster(state.cluster.clone()));
+            }
+            // The replication layer may be ahead of the log: peers send it newer states directly.
+            let (cluster, is_ready) = driver.inspect(|node| (node.cluster().clone(), node.is_ready()));
+            // A node may have moved, or joined, without this node's log knowing it yet.
+            let mut addresses = meta.addresses();
+            addresses
+                .retain(|id, _| state.addresses.contains_key(id) || cluster.node(*id).is_some());
+            links.set(addresses.into_iter().map(|(node, address)| (node, address.peer)));
+            names.set_cluster(&cluster);
+            if is_ready {
+                ready_at = clock.elapsed();
+            }
+            // An engine that cannot start must not delay every later keyspace change.
+            if is_ready || clock.elapsed() - ready_at > ENGINE_START_TIMEOUT {
+                meta.report_served(cluster.epoch());
+            }
+            let is_member = cluster.node(node).is_some();
+            was_member |= is_member;
+            if was_member && !is_member {
+                run_state.send_replace(RunState::Removed);
+            }
+            interval = match is_ready && cluster.epoch() >= state.cluster.epoch() {
+                true => IDLE_INTERVAL,
+                false if has_changed => BUSY_INTERVAL,
+                false => (2 * interval).min(IDLE_INTERVAL),
+            };
+            has_changed = match timeout(interval, states.changed()).await {
+                Ok(Ok(())) => true,
+                Err(_) => false,
+                Ok(Err(_)) => {
+                    run_state.send_replace(RunState::Failed);
+                    return;
+                }
+            };
+        }
+    }
+
+    /// Waits until this node has reached `newest`, the newest epoch among its reachable peers, and
+    /// then admits client requests. If those peers become unreachable, it stops waiting for them.
+    pub(super) async fn catch_up(
+        &self,
+        discovery: &PeerDiscovery,
+        mut newest: Epoch,
+    ) -> Result<(), Removed> {
+        let log_epoch = self.meta.state().cluster.epoch();
+        let epoch = || self.driver.inspect(|node| node.cluster().epoch());
+        while timeout(PEER_POLL_INTERVAL, poll_until(|| epoch() >= newest.max(log_epoch))).await.is_err() {
+            tracing::warn!(
+                epoch = epoch().0,
+                wanted = newest.max(log_epoch).0,
+                "not serving yet: waiting for the current cluster metadata"
+            );
+            newest = newest.min(discovery.poll_peers().await?);
+        }
+        let started = poll_until(|| self.driver.inspect(|node| node.is_ready()));
+        if timeout(ENGINE_START_TIMEOUT, started).await.is_err() {
+            tracing::warn!("some keyspaces cannot read their local state and reject requests");
+        }
+        self.names.set_cluster(&self.driver.inspect(|node| node.cluster().clone()));
+        self.names.open();
+        Ok(())
+    }
+}
+
+async fn poll_until(condition: impl Fn() -> bool) {
+    while !condition() {
+        sleep(Duration::from_millis(5)).await;
+    }
+}

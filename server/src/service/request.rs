@@ -1,0 +1,254 @@
+//! Validates clients' protobuf requests and converts them to requests of the replication layer.
+
+use super::response::error;
+use crate::base::wire::v1::{
+    DeleteRequest, Error, ErrorReason, GetRequest, Level as WireLevel, PutRequest, ReadOptions,
+    ScanRequest, WriteOptions, WriteRequest,
+};
+use crate::driver::Driver;
+use bytes::Bytes;
+use std::time::Duration;
+use tonic::Code;
+use tonic::metadata::MetadataMap;
+use treering_replication::base::time::Timestamp;
+use treering_replication::base::token::Tablets;
+use treering_replication::engine::{Entry, Level, Read, Request, ReadTarget, Write};
+use treering_replication::store::{Key, Span};
+use treering_replication::version::{OperationId, CausalContext};
+
+/// The timeout of an operation if the client sets neither a timeout nor a deadline.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer timeouts are clamped to this value.
+const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+/// Size limit of one page of a scan.
+const PAGE_BYTES: u32 = 1 << 20;
+/// Longer scan bounds are truncated to this length, which exceeds the length of any key.
+const BOUND_BYTES_MAX: usize = 64 << 10;
+
+fn invalid(message: impl Into<String>) -> Error {
+    error(Code::InvalidArgument, ErrorReason::Invalid, message)
+}
+
+/// Parses the `grpc-timeout` header: up to 8 digits and a unit. Returns `None` if it is missing or
+/// malformed.
+pub(super) fn deadline(headers: &MetadataMap) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().ok()?;
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let count = u64::from(digits.parse::<u32>().ok().filter(|_| digits.len() <= 8)?);
+    Some(match unit {
+        "H" => Duration::from_secs(count.saturating_mul(3600)),
+        "M" => Duration::from_secs(count.saturating_mul(60)),
+        "S" => Duration::from_secs(count),
+        "m" => Duration::from_millis(count),
+        "u" => Duration::from_micros(count),
+        "n" => Duration::from_nanos(count),
+        _ => return None,
+    })
+}
+
+/// Returns the timeout of an operation from its options and the deadline of its call.
+pub(super) fn timeout_ms(requested: u32, deadline: Option<Duration>) -> u32 {
+    let requested = (requested > 0).then(|| Duration::from_millis(requested.into()));
+    // Leave 10% of the deadline for the response to reach the client.
+    let deadline = deadline.map(|deadline| deadline.mul_f64(0.9));
+    let timeout = requested.into_iter().chain(deadline).min().unwrap_or(DEFAULT_TIMEOUT);
+    timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX).as_millis() as u32
+}
+
+#[inline]
+fn parse_level(level: i32, replicas: u32) -> Option<Level> {
+    if replicas > 0 {
+        return u8::try_from(replicas).ok().map(Level::Count);
+    }
+    Some(match WireLevel::try_from(level).ok()? {
+        WireLevel::Unspecified | WireLevel::Quorum => Level::Quorum,
+        WireLevel::Any => Level::Any,
+        WireLevel::One => Level::ONE,
+        WireLevel::Two => Level::TWO,
+        WireLevel::LocalQuorum => Level::LocalQuorum,
+        WireLevel::EachQuorum => Level::EachQuorum,
+        WireLevel::All => Level::All,
+        WireLevel::Linearizable => Level::Linearizable,
+    })
+}
+
+fn level(level: i32, replicas: u32) -> Result<Level, Error> {
+    parse_level(level, replicas).ok_or_else(|| match replicas {
+        0 => invalid(format!("unknown consistency level {level}")),
+        _ => invalid(format!("the request asks for {replicas} replicas; the maximum is 255")),
+    })
+}
+
+fn key(key: &[u8], sort: &[u8]) -> Result<Key, Error> {
+    Key::new(key, sort).map_err(|error| invalid(error.to_string()))
+}
+
+fn causal_context(context: Option<&Bytes>) -> Result<Option<CausalContext>, Error> {
+    let decode = |bytes: &Bytes| {
+        match bytes.is_empty() {
+        true => Ok(CausalContext::EMPTY),
+        false => postcard::from_bytes(bytes).map_err(|_| {
+            invalid("invalid causal context; pass back the context bytes of a read unchanged")
+        }),
+    }
+    };
+    context.map(decode).transpose()
+}
+
+/// Converts a TTL to an expiry in cluster time. A TTL of 0 means that the value does not expire.
+fn expires(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
+    if ttl_ms == 0 {
+        return Ok(None);
+    }
+    let now_ms = driver.ttl_start_ms().ok_or_else(|| {
+        let message = "the node is starting and does not know the cluster time yet; retry shortly";
+        let starting = error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
+        Error { retry_after_ms: 100, ..starting }
+    })?;
+    Ok(Some(now_ms.saturating_add(ttl_ms)))
+}
+
+fn read(target: ReadTarget, options: Option<&ReadOptions>, timeout_ms: u32) -> Result<Request, Error> {
+    let options = options.copied().unwrap_or_default();
+    let level = level(options.level, options.replicas)?;
+    Ok(Request::Read(Read { what: target, level, timeout_ms }))
+}
+
+fn write(
+    entries: Vec<Entry>,
+    options: Option<&WriteOptions>,
+    timeout_ms: u32,
+) -> Result<Request, Error> {
+    let options = options.copied().unwrap_or_default();
+    Ok(Request::Write(Write {
+        entries,
+        operation: OperationId(options.operation),
+        age_ms: (options.age_ms > 0).then_some(options.age_ms),
+        level: level(options.level, options.replicas)?,
+        is_synced: !options.unsynced,
+        timeout_ms,
+        taken: None,
+        after: Timestamp(options.after),
+    }))
+}
+
+/// Converts a point read.
+pub(super) fn get(request: &GetRequest, timeout_ms: u32) -> Result<Request, Error> {
+    let target = ReadTarget::Keys(vec![key(&request.key, &request.sort)?]);
+    read(target, request.options.as_ref(), timeout_ms)
+}
+
+/// Returns the consistency level of a read, or `None` if the options are invalid.
+#[inline]
+pub(super) fn read_level(options: Option<ReadOptions>) -> Option<Level> {
+    let options = options.unwrap_or_default();
+    parse_level(options.level, options.replicas)
+}
+
+/// Converts a put.
+pub(super) fn put(request: PutRequest, driver: &Driver, timeout_ms: u32) -> Result<Request, Error> {
+    let entry = Entry {
+        key: key(&request.key, &request.sort)?,
+        value: Some(request.value),
+        seen: causal_context(request.context.as_ref())?,
+        expires: expires(request.ttl_ms, driver)?,
+    };
+    write(vec![entry], request.options.as_ref(), timeout_ms)
+}
+
+/// Converts a delete.
+pub(super) fn delete(request: &DeleteRequest, timeout_ms: u32) -> Result<Request, Error> {
+    let (key, causal_context) = (key(&request.key, &request.sort)?, causal_context(request.context.as_ref())?);
+    let entry = Entry { key, value: None, seen: causal_context, expires: None };
+    write(vec![entry], request.options.as_ref(), timeout_ms)
+}
+
+/// Converts a batch of mutations to one partition.
+pub(super) fn batch(
+    request: WriteRequest,
+    driver: &Driver,
+    timeout_ms: u32,
+) -> Result<Request, Error> {
+    let entries = request.mutations.into_iter().map(|mutation| {
+        Ok(Entry {
+            key: key(&request.key, &mutation.sort)?,
+            value: mutation.value,
+            seen: causal_context(mutation.context.as_ref())?,
+            expires: expires(mutation.ttl_ms, driver)?,
+        })
+    });
+    write(entries.collect::<Result<_, Error>>()?, request.options.as_ref(), timeout_ms)
+}
+
+/// Returns the key ranges of a scan: one range within a partition or, if the request has no
+/// partition key, the range of each tablet.
+pub(super) fn spans(
+    request: &ScanRequest,
+    tablets: Tablets,
+) -> Result<Box<dyn Iterator<Item = Span> + Send + Sync>, Error> {
+    if request.key.is_empty() {
+        if !request.sort_from.is_empty() || !request.sort_to.is_empty() {
+            return Err(invalid("sort key bounds require a partition key"));
+        }
+        return Ok(Box::new(tablets.all().map(move |tablet| Span::tablet(tablets, tablet))));
+    }
+    let all = Span::partition(key(&request.key, b"")?.parts().map_or(&[][..], |parts| parts.0));
+    // No stored key is as long as a truncated bound, so truncation changes no comparison.
+    let bound = |sort: &[u8]| {
+        Bytes::from([&all.start[..], &sort[..sort.len().min(BOUND_BYTES_MAX)]].concat())
+    };
+    let end = match request.sort_to.is_empty() {
+        true => all.end.clone(),
+        false => Some(bound(&request.sort_to)),
+    };
+    let start = bound(&request.sort_from);
+    let is_empty = end.as_ref().is_some_and(|end| *end <= start);
+    Ok(Box::new((!is_empty).then_some(Span { start, end }).into_iter()))
+}
+
+/// Builds the request for the first page of `span`.
+pub(super) fn scan(span: Span, options: Option<ReadOptions>) -> Result<Request, Error> {
+    // The deadline is for the whole stream; each page has its own timeout.
+    let timeout_ms = timeout_ms(options.map_or(0, |it| it.timeout_ms), None);
+    read(ReadTarget::Span { span, bytes_max: PAGE_BYTES }, options.as_ref(), timeout_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deadline_is_parsed_validated_and_clamped() {
+        let read = |text: &str| {
+            let mut headers = MetadataMap::new();
+            headers.insert("grpc-timeout", text.parse().unwrap());
+            deadline(&headers)
+        };
+        assert_eq!(read("2S"), Some(Duration::from_secs(2)));
+        assert_eq!(read("1500m"), Some(Duration::from_millis(1500)));
+        for malformed in ["", "S", "5", "xS", "5s", "123456789S", "99999999999999999999S"] {
+            assert_eq!(read(malformed), None, "{malformed:?}");
+        }
+        assert_eq!(timeout_ms(0, None), 5000);
+        assert_eq!(timeout_ms(300, Some(Duration::from_secs(1))), 300);
+        assert_eq!(timeout_ms(u32::MAX, None), 3_600_000);
+        assert_eq!(timeout_ms(0, Some(Duration::ZERO)), 1);
+    }
+
+    #[test]
+    fn partition_scan_respects_its_bounds() {
+        let tablets = Tablets::new(4).unwrap();
+        let request = |key: &'static [u8], from: &'static [u8], to: &'static [u8]| ScanRequest {
+            key: Bytes::from_static(key),
+            sort_from: Bytes::from_static(from),
+            sort_to: Bytes::from_static(to),
+            ..ScanRequest::default()
+        };
+        let spans = spans(&request(b"oak", b"b", b"d"), tablets).unwrap().collect::<Vec<_>>();
+        let contains = |sort: &[u8]| spans[0].contains(Key::new(b"oak", sort).unwrap().stored());
+        assert!(!contains(b"a") && contains(b"b") && contains(b"cc") && !contains(b"d"));
+        assert_eq!(super::spans(&request(b"", b"", b""), tablets).unwrap().count(), 4);
+        assert!(super::spans(&request(b"", b"a", b""), tablets).is_err());
+        assert!(super::spans(&request(b"oak", b"d", b"b"), tablets).unwrap().next().is_none());
+    }
+}

@@ -1,0 +1,168 @@
+//! Converts the replication layer's responses to protobuf messages, and its errors to gRPC errors
+//! with a machine-readable reason.
+
+use crate::admission::Admission;
+use crate::base::wire::v1::{Error, ErrorReason, GetResponse, Value, WriteResponse};
+use crate::net::tokens::Denial;
+use bytes::Bytes;
+use std::time::Duration;
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt};
+use treering_replication::engine::{self, Response, Found, Page, Receipt, RequestError};
+use treering_replication::version::{RecordView, CausalContext};
+
+/// The `domain` of the `google.rpc.ErrorInfo` that is attached to errors.
+const DOMAIN: &str = "treering";
+/// Initial capacity for an encoded causal context, which usually holds one incarnation and one
+/// operation id.
+const CONTEXT_BYTES: usize = 48;
+
+/// Creates an error without a retry delay.
+pub(super) fn error(code: Code, reason: ErrorReason, message: impl Into<String>) -> Error {
+    let (code, reason) = (code as i32, reason as i32);
+    Error { code, reason, message: message.into(), retry_after_ms: 0 }
+}
+
+/// Counts and returns the rejection of a request because the node has reached `limit`.
+pub(super) fn overloaded(admission: &Admission, limit: &str) -> Error {
+    admission.count_rejection(limit);
+    let message = format!(
+        "the node is overloaded (limit: {limit}) and did not execute the request; retry later"
+    );
+    Error {
+        retry_after_ms: 100,
+        ..error(Code::ResourceExhausted, ErrorReason::Overloaded, message)
+    }
+}
+
+/// Returns the error for a key whose siblings do not fit in one response.
+pub(super) fn too_many_siblings(bytes: usize) -> Error {
+    let message = format!(
+        "the values of this key total {bytes} bytes, which exceeds the response size limit; overwrite the key to replace them"
+    );
+    error(Code::FailedPrecondition, ErrorReason::TooManySiblings, message)
+}
+
+/// Converts an error to a gRPC status, with its reason and retry delay as details.
+pub(super) fn status(error: Error) -> Status {
+    let mut details = ErrorDetails::new();
+    let reason = error.reason().as_str_name().trim_start_matches("ERROR_REASON_");
+    details.set_error_info(reason, DOMAIN, std::collections::HashMap::new());
+    if error.retry_after_ms > 0 {
+        let after = Duration::from_millis(error.retry_after_ms.into());
+        details.set_retry_info(Some(after));
+    }
+    Status::with_error_details(Code::from(error.code), error.message, details)
+}
+
+/// Maps an error of the replication layer to a gRPC code, a reason and a retry delay.
+pub(super) fn request_error(cause: &RequestError) -> Error {
+    let (code, reason, retry_after_ms) = match cause {
+        RequestError::Unknown { .. } => (Code::DeadlineExceeded, ErrorReason::UnknownOutcome, 50),
+        RequestError::UnknownNoSpace { .. } => {
+            (Code::DeadlineExceeded, ErrorReason::UnknownOutcome, 1000)
+        }
+        RequestError::Unavailable { .. } => (Code::Unavailable, ErrorReason::Unavailable, 200),
+        RequestError::Overloaded { retry_after_ms } => {
+            (Code::ResourceExhausted, ErrorReason::Overloaded, (*retry_after_ms).max(1))
+        }
+        RequestError::TimedOut { .. } => (Code::DeadlineExceeded, ErrorReason::TimedOut, 50),
+        RequestError::TooManySiblings { .. } => {
+            (Code::FailedPrecondition, ErrorReason::TooManySiblings, 0)
+        }
+        RequestError::Forgotten => (Code::Aborted, ErrorReason::Forgotten, 0),
+        RequestError::ClockSkew { .. } => (Code::Unavailable, ErrorReason::ClockSkew, 1000),
+        RequestError::NoSpace => (Code::ResourceExhausted, ErrorReason::NoSpace, 1000),
+        RequestError::StoreFailed { .. } => (Code::Unavailable, ErrorReason::StoreFailed, 1000),
+        RequestError::Invalid { .. } => (Code::InvalidArgument, ErrorReason::Invalid, 0),
+        _ => (Code::Unknown, ErrorReason::Unspecified, 0),
+    };
+    Error { retry_after_ms, ..error(code, reason, cause.to_string()) }
+}
+
+/// Converts an authentication or authorization failure to an error.
+pub(super) fn denied(denial: &Denial) -> Error {
+    let code = match denial {
+        Denial::Unknown => Code::Unauthenticated,
+        Denial::NotAllowed { .. } => Code::PermissionDenied,
+    };
+    error(code, ErrorReason::NotAllowed, denial.to_string())
+}
+
+/// Encodes a causal context as the opaque bytes that clients pass back with a write.
+pub(super) fn context(seen: &CausalContext) -> Bytes {
+    let bytes = postcard::to_extend(seen, Vec::with_capacity(CONTEXT_BYTES));
+    Bytes::from(bytes.expect("a causal context is serializable"))
+}
+
+/// Converts a value to its protobuf message.
+pub(super) fn value(value: engine::Value) -> Value {
+    let expires_ms = value.expires.unwrap_or(0);
+    Value { value: value.value, written_ms: value.time.millis(), expires_ms }
+}
+
+fn found(found: Found, replica_count: u8) -> GetResponse {
+    GetResponse {
+        has_too_many_values: found.has_too_many_values(),
+        context: context(&found.seen),
+        time: found.time.0,
+        values: found.values.into_iter().map(value).collect(),
+        replicas: replica_count.into(),
+    }
+}
+
+/// Builds the response to a direct read, which only the local replica served.
+pub(super) fn from_view(view: &RecordView<'_>) -> GetResponse {
+    let RecordView { time, expires, .. } = *view;
+    let copy = |bytes| value(engine::Value { value: Bytes::copy_from_slice(bytes), time, expires });
+    let mut context = Vec::with_capacity(CONTEXT_BYTES);
+    view.put_causal_context(&mut context);
+    GetResponse {
+        values: view.value.map(copy).into_iter().collect(),
+        context: context.into(),
+        replicas: 1,
+        has_too_many_values: false,
+        time: time.0,
+    }
+}
+
+fn mismatched_response() -> Error {
+    error(Code::Internal, ErrorReason::Unspecified, "internal error: the response does not match the type of the request")
+}
+
+/// Converts the result of a point read.
+pub(super) fn get(response: Response) -> Result<GetResponse, Error> {
+    let page = page(response)?;
+    let entry = page.entries.into_iter().next().ok_or_else(mismatched_response)?;
+    Ok(found(entry, page.replica_count))
+}
+
+/// Extracts the page from the result of a read or scan.
+pub(super) fn page(response: Response) -> Result<Page, Error> {
+    match response {
+        Response::Read(page) => Ok(page),
+        Response::Refused(cause) => Err(request_error(&cause)),
+        Response::Written(_) => Err(mismatched_response()),
+    }
+}
+
+/// Converts the result of a write.
+pub(super) fn write(response: Response) -> Result<WriteResponse, Error> {
+    match response {
+        Response::Written(receipt) => Ok(written(&receipt)),
+        Response::Refused(cause) => Err(request_error(&cause)),
+        Response::Read(_) => Err(mismatched_response()),
+    }
+}
+
+fn written(receipt: &Receipt) -> WriteResponse {
+    WriteResponse {
+        contexts: receipt.seen.iter().map(context).collect(),
+        replicas: receipt.replica_count.into(),
+        racks: receipt.rack_count.into(),
+        synced: receipt.synced_count.into(),
+        is_deferred: receipt.is_deferred,
+        is_superseded: receipt.is_superseded,
+        time: receipt.time.0,
+    }
+}

@@ -1,0 +1,250 @@
+//! Tests TLS, client certificates and access tokens.
+
+use super::node::{Node, run, wait_until};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use tempfile::TempDir;
+
+/// The name that all node certificates include (`--tls-peer-name`).
+const PEER_NAME: &str = "node.treering";
+
+/// A certificate authority.
+struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    pem: String,
+}
+
+impl Authority {
+    fn new() -> Authority {
+        let mut params = CertificateParams::new(Vec::new()).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().unwrap();
+        let pem = params.self_signed(&key).unwrap().pem();
+        Authority { issuer: Issuer::new(params, key), pem }
+    }
+
+    /// Writes a certificate for 127.0.0.1 and its private key, and returns their paths.
+    fn sign(&self, directory: &Path, name: &str) -> [String; 2] {
+        self.sign_for(directory, name, &["127.0.0.1"])
+    }
+
+    /// Like [`Authority::sign`], for a node: the certificate also includes [`PEER_NAME`].
+    fn sign_node(&self, directory: &Path, name: &str) -> [String; 2] {
+        self.sign_for(directory, name, &["127.0.0.1", PEER_NAME])
+    }
+
+    fn sign_for(&self, directory: &Path, name: &str, hosts: &[&str]) -> [String; 2] {
+        let key = KeyPair::generate().unwrap();
+        let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
+        let params = CertificateParams::new(hosts).unwrap();
+        let certificate = params.signed_by(&key, &self.issuer).unwrap();
+        let paths = ["crt", "key"].map(|kind| directory.join(format!("{name}.{kind}")));
+        std::fs::write(&paths[0], certificate.pem()).unwrap();
+        std::fs::write(&paths[1], key.serialize_pem()).unwrap();
+        paths.map(path_string)
+    }
+
+    fn write(&self, directory: &Path, name: &str) -> String {
+        let path = directory.join(name);
+        std::fs::write(&path, &self.pem).unwrap();
+        path_string(path)
+    }
+}
+
+fn path_string(path: PathBuf) -> String {
+    path.into_os_string().into_string().unwrap()
+}
+
+/// Starts a node that requires client certificates and tokens. Returns the node, its CA, the
+/// client's TLS flags and the secret of a token with write permission.
+fn start_secured_node(directory: &TempDir) -> (Node, Authority, Vec<String>, String) {
+    let home = directory.path();
+    let authority = Authority::new();
+    let ca = authority.write(home, "ca.crt");
+    let [certificate, key] = authority.sign_node(home, "node");
+    let [own_certificate, own_key] = authority.sign(home, "client");
+    let output = run(&["token", "shop", "--rights", "write"]);
+    let secret = String::from_utf8(output.stderr).unwrap();
+    let secret = secret.trim().rsplit(' ').next().unwrap().to_owned();
+    let tokens = home.join("tokens.toml");
+    std::fs::write(&tokens, output.stdout).unwrap();
+    let tokens = path_string(tokens);
+    let flags = [
+        ["--tls-certificate", &certificate],
+        ["--tls-key", &key],
+        ["--tls-peer-ca", &ca],
+        ["--tls-peer-name", PEER_NAME],
+        ["--tls-client-ca", &ca],
+        ["--tokens", &tokens],
+    ];
+    let node = Node::start(&flags.concat());
+    let tls_flags = ["--ca", &ca, "--certificate", &own_certificate, "--key-file", &own_key];
+    (node, authority, tls_flags.map(str::to_owned).to_vec(), secret)
+}
+
+#[test]
+fn client_needs_a_certificate_and_a_token_with_permission() {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, _, tls_flags, secret) = start_secured_node(&directory);
+    let tls_flags: Vec<&str> = tls_flags.iter().map(String::as_str).collect();
+    let put = ["put", "oak", "600 years"];
+    node.cli_err(&put);
+    node.cli_err(&[&put[..], &tls_flags[..2]].concat());
+    let error = node.cli_err(&[&put[..], &tls_flags].concat());
+    assert!(error.contains("--token"), "{error}");
+    let error = node.cli_err(&[&put[..], &tls_flags, &["--token", "guess"]].concat());
+    assert!(error.contains("--token"), "{error}");
+    let credentials = [&tls_flags[..], &["--token", &secret]].concat();
+    node.cli_ok(&[&put[..], &credentials].concat());
+    assert_eq!(node.cli_ok(&[&["get", "oak"], &credentials[..]].concat()), "600 years\n");
+    let error = node.cli_err(&[&["keyspace", "create", "forest"], &credentials[..]].concat());
+    assert!(error.contains("lacks the required permission (admin)"), "{error}");
+}
+
+#[test]
+fn tls_node_joins_and_plaintext_node_is_rejected() {
+    let directory = tempfile::tempdir().unwrap();
+    let (first, authority, tls_flags, secret) = start_secured_node(&directory);
+    let home = directory.path();
+    let ca = path_string(home.join("ca.crt"));
+    let [certificate, key] = authority.sign_node(home, "second");
+    let flags = [
+        ["--join", &first.peer],
+        ["--tls-certificate", &certificate],
+        ["--tls-key", &key],
+        ["--tls-peer-ca", &ca],
+        ["--tls-peer-name", PEER_NAME],
+        ["--tls-client-ca", &ca],
+    ];
+    let second = Node::start(&flags.concat());
+    let credentials = [tls_flags, vec!["--token".to_owned(), secret]].concat();
+    let credentials: Vec<&str> = credentials.iter().map(String::as_str).collect();
+    first.cli_ok(&[&["put", "oak", "600 years", "--level", "one"], &credentials[..]].concat());
+    assert_eq!(second.cli_ok(&[&["get", "oak"], &credentials[..]].concat()), "600 years\n");
+
+    let data = tempfile::tempdir().unwrap();
+    let plain = [
+        "serve",
+        "--listen",
+        "127.0.0.1:0",
+        "--peer-listen",
+        "127.0.0.2:0",
+        "--join",
+        &first.peer,
+        "--data",
+    ];
+    let plaintext_node = run(&[&plain[..], &[data.path().to_str().unwrap()]].concat());
+    let error = String::from_utf8(plaintext_node.stderr).unwrap();
+    assert!(!plaintext_node.status.success() && error.contains("cannot join the cluster through any --join address"), "{error}");
+}
+
+#[test]
+fn peer_port_rejects_a_client_certificate_from_the_same_ca() {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, _, tls_flags, _) = start_secured_node(&directory);
+    let home = directory.path();
+    let [ca, certificate, key] = ["ca.crt", "node.crt", "node.key"].map(|it| path_string(home.join(it)));
+    let can_get_status = |tls_flags: &[&str]| {
+        let output = run(&[&["status", "--node", &node.peer, "--ca", &ca], tls_flags].concat());
+        output.status.success()
+    };
+    assert!(can_get_status(&["--certificate", &certificate, "--key-file", &key]));
+    let tls_flags: Vec<&str> = tls_flags.iter().map(String::as_str).collect();
+    assert!(!can_get_status(&tls_flags[2..]));
+
+    // Without `--tls-peer-name`, the node refuses to start and names the missing flag.
+    let data = tempfile::tempdir().unwrap();
+    let flags = [
+        ["--data", data.path().to_str().unwrap()],
+        ["--listen", "127.0.0.1:0"],
+        ["--peer-listen", "127.0.0.2:0"],
+        ["--tls-certificate", &certificate],
+        ["--tls-key", &key],
+        ["--tls-peer-ca", &ca],
+        ["--tls-client-ca", &ca],
+    ];
+    let unnamed = run(&[&["serve"], &flags.concat()[..]].concat());
+    let error = String::from_utf8(unnamed.stderr).unwrap();
+    assert!(!unnamed.status.success() && error.contains("--tls-peer-name"), "{error}");
+}
+
+#[test]
+fn metrics_require_read_permission_on_all_keyspaces() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut lines = Vec::new();
+    let secrets = [("watcher", None), ("shop", Some("orders"))].map(|(name, keyspace)| {
+        let output = run(&["token", name, "--rights", "read"]);
+        lines.extend(output.stdout);
+        if let Some(keyspace) = keyspace {
+            lines.extend(format!("keyspaces = [{keyspace:?}]\n").into_bytes());
+        }
+        let secret = String::from_utf8(output.stderr).unwrap();
+        format!("Authorization: Bearer {}\r\n", secret.trim().rsplit(' ').next().unwrap())
+    });
+    let tokens = directory.path().join("tokens.toml");
+    std::fs::write(&tokens, lines).unwrap();
+    let node = Node::start(&["--tokens", &path_string(tokens)]);
+    let page = |header: &str| {
+        let mut stream = TcpStream::connect(&node.client).unwrap();
+        let request =
+            format!("GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n{header}\r\n");
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut page = String::new();
+        stream.read_to_string(&mut page).unwrap();
+        page
+    };
+    let [watcher, shop] = secrets.each_ref().map(String::as_str);
+    let metrics = page(watcher);
+    assert!(metrics.starts_with("HTTP/1.1 200") && metrics.contains("treering_uptime"), "{metrics}");
+    for typed in ["read_repairs counter", "requests_in_work gauge"] {
+        assert!(metrics.contains(&format!("# TYPE treering_replication_{typed}")), "{metrics}");
+    }
+    for header in ["", "Authorization: Bearer guess\r\n", shop] {
+        let response = page(header);
+        assert!(response.starts_with("HTTP/1.1 401"), "{response}");
+        assert!(!response.contains("treering_uptime"));
+    }
+}
+
+#[test]
+fn certificates_are_reloaded_on_sighup() {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, _, tls_flags, secret) = start_secured_node(&directory);
+    let home = directory.path();
+    let other = Authority::new();
+    other.sign(home, "node");
+    let ca = other.write(home, "other.crt");
+    let hangup =
+        Command::new("kill").args(["-HUP", &node.process_id().to_string()]).status().unwrap();
+    assert!(hangup.success());
+    let mut credentials: Vec<&str> = tls_flags.iter().map(String::as_str).collect();
+    credentials[1] = &ca;
+    credentials.extend(["--token", &secret, "--node", &node.client]);
+    wait_until("the node presents its new certificate", || {
+        run(&[&["put", "oak", "600 years"], &credentials[..]].concat()).status.success()
+    });
+}
+
+#[tokio::test]
+async fn streams_end_when_the_client_ca_is_replaced() {
+    use treering_server::base::wire::v1::{PipeRequest, kv_client::KvClient};
+    let directory = tempfile::tempdir().unwrap();
+    let (node, _, tls_flags, secret) = start_secured_node(&directory);
+    let dialer = treering_server::net::dial::Dialer {
+        authorities: Some(tls_flags[1].clone().into()),
+        identity: Some((tls_flags[3].clone().into(), tls_flags[5].clone().into())),
+    };
+    let mut request = tonic::Request::new(tokio_stream::pending::<PipeRequest>());
+    request.metadata_mut().insert("authorization", format!("Bearer {secret}").parse().unwrap());
+    request.set_timeout(std::time::Duration::from_secs(60));
+    let mut client = KvClient::new(dialer.dial(&node.client).unwrap());
+    let mut responses = client.pipe(request).await.unwrap().into_inner();
+
+    Authority::new().write(directory.path(), "ca.crt");
+    let process = node.process_id().to_string();
+    assert!(Command::new("kill").args(["-HUP", &process]).status().unwrap().success());
+    assert_ne!(responses.message().await.unwrap_err().code(), tonic::Code::DeadlineExceeded);
+}

@@ -1,0 +1,259 @@
+//! Executes a repair plan. The steps are ordered so that a repair that is interrupted at any point
+//! can be run again:
+//!
+//! ```text
+//! 1. create lost-<n>, hard-link every file to be removed into it, and sync it
+//! 2. write the merged tables
+//! 3. if needed, write a new WAL and move it into place
+//! 4. write the new manifest, then CURRENT
+//! 5. unlink the removed files from the database directory
+//! ```
+//!
+//! The WAL has several files and cannot be replaced atomically. The staging directory of the new
+//! WAL therefore serves as a marker, and is removed only after `CURRENT` points to the new
+//! manifest. If a later repair finds the marker before that point, it restores the old WAL
+//! ([`restore_old_wal`]) and starts over.
+
+use super::Plan;
+use super::placement::{Merge, TableMerge};
+use super::wal_plan::WalAction;
+use crate::database::Database;
+use crate::failure::Failure;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use treering_lsm::base::clock::SystemClock;
+use treering_lsm::base::key::{FileNumber, Kind};
+use treering_lsm::base::options::KeyspaceOptions;
+use treering_lsm::file::manifest::{ManifestWriter, walk as walk_manifest};
+use treering_lsm::file::name::{self, FileKind};
+use treering_lsm::file::table_writer::{TableSpec, TableWriter};
+use treering_lsm::file::wal::walk;
+use treering_lsm::file::wal::{WalStart, Wal, WalOptions};
+use treering_lsm::format::table_info::TableInfo;
+use treering_lsm::limits::LEVEL_COUNT;
+use treering_lsm::{Error, Result};
+
+/// Maximum number of `lost-<n>` directories in one database.
+const LOST_DIRECTORIES_MAX: u32 = 10_000;
+/// Name prefix of the staging directory for a new WAL, inside `lost-<n>`. The number of the new
+/// manifest follows it.
+const WAL_STAGING_PREFIX: &str = "new-log-";
+/// The memtable size from which the options of a rewritten WAL are derived.
+const WRITE_BUFFER_BYTES: u64 = 16 << 20;
+
+/// Executes `plan` and returns the path of the new `lost-<n>` directory.
+pub(super) fn execute_plan(
+    database: &Database,
+    mut plan: Plan,
+) -> std::result::Result<PathBuf, Failure> {
+    let lost = create_lost_directory(database)?;
+    let mut removed: Vec<String> = plan.lost.iter().map(|(name, _)| name.clone()).collect();
+    let rewritten = matches!(plan.wal.action, WalAction::Rewrite { .. });
+    if rewritten {
+        removed.extend(plan.wal.files.iter().cloned());
+    }
+    for name in &removed {
+        let (from, to) = (database.path.join(name), lost.join(name));
+        database.disk.hard_link(&from, &to).map_err(|e| Error::io("link", &to, e))?;
+    }
+    sync(database, &lost)?;
+
+    let mut next = plan.manifest.0 + 1;
+    for merge in &plan.placement.merges {
+        let record = &plan.edit.keyspaces[merge.keyspace.0 as usize];
+        let outputs = write_merged(database, merge, &record.options, &mut next)?;
+        let last = (LEVEL_COUNT - 1) as u8;
+        plan.edit.added.extend(outputs.into_iter().map(|info| (merge.keyspace, last, info)));
+    }
+    plan.edit.next_file = Some(next);
+    sync(database, &database.path)?;
+    if let WalAction::Rewrite { from } = plan.wal.action {
+        rewrite_wal(database, &plan, from, &lost)?;
+    }
+    ManifestWriter::create(&database.disk, &database.path, plan.manifest, &plan.edit)?;
+    if rewritten {
+        remove_directory(&lost.join(format!("{WAL_STAGING_PREFIX}{}", plan.manifest.0)))?;
+    }
+    for name in &removed {
+        // These names may now refer to the new `CURRENT` and the new WAL, which must stay.
+        let is_new = *name == name::CURRENT || rewritten && plan.wal.files.contains(name);
+        if !is_new {
+            let path = database.path.join(name);
+            match database.disk.remove(&path) {
+                // `CURRENT.tmp` may be missing because it was renamed to `CURRENT`.
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    return Err(Error::io("remove", &path, error).into());
+                }
+                _ => {}
+            }
+        }
+    }
+    sync(database, &database.path)?;
+    Ok(lost)
+}
+
+/// Detects a repair that was interrupted while replacing the WAL. Returns its `lost-<n>` directory,
+/// which holds the old WAL, and the staging directory inside it.
+pub(crate) fn find_interrupted_repair(database: &Database) -> Result<Option<(PathBuf, PathBuf)>> {
+    // A corrupt `CURRENT` cannot be the one that the repair wrote.
+    let current_manifest = walk_manifest::read_current(&database.disk, &database.path).ok().flatten();
+    for entry in database.entries()?.iter().filter(|entry| entry.name.starts_with("lost-")) {
+        let lost = database.path.join(&entry.name);
+        let names = database.disk.list(&lost).map_err(|e| Error::io("list", &lost, e))?;
+        let staging = names.iter().find_map(|name| {
+            let number: u64 = name.strip_prefix(WAL_STAGING_PREFIX)?.parse().ok()?;
+            current_manifest.is_none_or(|(current, _)| current.0 < number).then(|| lost.join(name))
+        });
+        if let Some(staging) = staging {
+            return Ok(Some((lost, staging)));
+        }
+    }
+    Ok(None)
+}
+
+/// Restores the old WAL from `lost` after an interrupted repair. It is safe to run again if it is
+/// itself interrupted.
+pub(super) fn restore_old_wal(database: &Database, lost: &Path, staging: &Path) -> Result<()> {
+    let disk = &database.disk;
+    let list_wal_files = |directory: &Path| -> Result<Vec<String>> {
+        let mut names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
+        names.retain(|name| matches!(name::parse(name), Some(FileKind::Wal(_) | FileKind::Ring)));
+        Ok(names)
+    };
+    let remove = |directory: &Path| -> Result<()> {
+        list_wal_files(directory)?.into_iter().try_for_each(|name| {
+            let path = directory.join(name);
+            disk.remove(&path).map_err(|e| Error::io("remove", &path, e))
+        })
+    };
+    remove(&database.path)?;
+    for name in list_wal_files(lost)? {
+        let (from, to) = (lost.join(&name), database.path.join(&name));
+        disk.hard_link(&from, &to).map_err(|e| Error::io("link", &to, e))?;
+    }
+    sync(database, &database.path)?;
+    remove(staging)?;
+    remove_directory(staging)?;
+    sync(database, lost)?;
+    // The WAL files are back in the database, so remove their links from `lost-<n>`.
+    remove(lost)
+}
+
+fn remove_directory(path: &Path) -> Result<()> {
+    match std::fs::remove_dir(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(Error::io("remove", path, error)),
+        _ => Ok(()),
+    }
+}
+
+fn sync(database: &Database, directory: &Path) -> Result<()> {
+    database.disk.sync_directory(directory).map_err(|e| Error::io("sync", directory, e))
+}
+
+/// Creates `lost-<n>` with the smallest unused number.
+fn create_lost_directory(database: &Database) -> std::result::Result<PathBuf, Failure> {
+    let taken = database.entries()?;
+    let free = (1..=LOST_DIRECTORIES_MAX)
+        .map(|number| format!("lost-{number}"))
+        .find(|name| taken.iter().all(|entry| entry.name != *name));
+    let Some(name) = free else {
+        return Failure::usage(format!("the database already has {LOST_DIRECTORIES_MAX} lost-N directories; remove some and retry"));
+    };
+    let path = database.path.join(name);
+    database.disk.create_directory(&path).map_err(|e| Error::io("create", &path, e))?;
+    Ok(path)
+}
+
+/// Merges the input tables into new tables for the last level, numbered from `next`. Tombstones are
+/// dropped, because no older data remains below them.
+fn write_merged(
+    database: &Database,
+    merge: &Merge,
+    options: &KeyspaceOptions,
+    next: &mut u64,
+) -> Result<Vec<TableInfo>> {
+    let mut entries = TableMerge::open(database, merge.inputs.iter())?;
+    let mut versions = Vec::new();
+    let mut outputs = Vec::new();
+    let mut writer: Option<TableWriter> = None;
+    while let Some(key) = entries.next_key(&mut versions)? {
+        // Keep the leading merge operands and the newest version that is not an operand.
+        let base_index = entries.values.iter().position(|(tag, _)| tag.kind() != Kind::Merge);
+        entries.values.truncate(base_index.map_or(usize::MAX, |base_index| base_index + 1));
+        entries.values.retain(|(tag, _)| tag.kind() != Kind::Delete);
+        if entries.values.is_empty() {
+            continue;
+        }
+        if let Some(full) = writer.take_if(|writer| writer.file_bytes() >= options.table_bytes) {
+            outputs.push(full.finish()?);
+        }
+        let open = match &mut writer {
+            Some(open) => open,
+            None => {
+                let number = FileNumber(*next);
+                *next += 1;
+                let spec = TableSpec {
+                    table_id: number.0,
+                    block_bytes: options.block_bytes,
+                    compression: options.compression[LEVEL_COUNT - 1],
+                    filter: options.filter,
+                    prefix_bytes: options.prefix_bytes,
+                    keyspace: merge.keyspace,
+                    level: (LEVEL_COUNT - 1) as u8,
+                    direct: false,
+                    applied: 0,
+                };
+                let path = name::table(&database.path, number);
+                writer.insert(TableWriter::create(&database.disk, &path, spec)?)
+            }
+        };
+        for (tag, value) in &entries.values {
+            open.add(&key, *tag, value)?;
+        }
+    }
+    if let Some(last) = writer {
+        outputs.push(last.finish()?);
+    }
+    Ok(outputs)
+}
+
+/// Copies the readable WAL records to a new WAL in a staging directory, syncs it, and moves it into
+/// the database in place of the old files. Those are already linked in `lost`.
+fn rewrite_wal(database: &Database, plan: &Plan, from: WalStart, lost: &Path) -> Result<()> {
+    let staging = lost.join(format!("{WAL_STAGING_PREFIX}{}", plan.manifest.0));
+    database.disk.create_directory(&staging).map_err(|e| Error::io("create", &staging, e))?;
+    sync(database, lost)?;
+    let start = WalStart { epoch: plan.wal.start.epoch, lsn: plan.wal.start.lsn };
+    let options = WalOptions::for_write_buffer(WRITE_BUFFER_BYTES, Arc::new(SystemClock::new()));
+    let wal = Wal::create(&database.disk, &staging, options, start, &[])?;
+    let put =
+        |(sequence, count, batch): (u64, u32, Vec<u8>)| wal.append(sequence, count, &[&batch]);
+    // Hold each record back until the next one is read. If the next one reuses its sequence
+    // numbers, its append had failed and the Cancel fragment was lost, so drop it.
+    let mut pending: Option<(u64, u32, Vec<u8>)> = None;
+    walk::walk(&database.disk, &database.path, from, &mut |record| {
+        let next = (record.sequence, record.count, record.batch.to_vec());
+        match pending.replace(next) {
+            Some(previous) if previous.0 + u64::from(previous.1) <= record.sequence => {
+                put(previous).map(drop)
+            }
+            _ => Ok(()),
+        }
+    })?;
+    pending.map(put).transpose()?;
+    wal.close()?;
+    drop(wal);
+    for name in &plan.wal.files {
+        let path = database.path.join(name);
+        database.disk.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
+    }
+    let names = database.disk.list(&staging).map_err(|e| Error::io("list", &staging, e))?;
+    for name in names {
+        if let Some(FileKind::Wal(_) | FileKind::Ring) = name::parse(&name) {
+            let (from, to) = (staging.join(&name), database.path.join(&name));
+            database.disk.rename(&from, &to).map_err(|e| Error::io("rename", &from, e))?;
+        }
+    }
+    sync(database, &database.path)
+}

@@ -1,0 +1,263 @@
+//! The first phase of repair: reads every manifest, verifies every table and change file, and
+//! records which of them are usable.
+
+use super::placement::Placement;
+use crate::database::Database;
+use crate::manifest::Manifest;
+use crate::progress::Progress;
+use crate::report;
+use crate::state::ManifestState;
+use crate::verify::read_changes;
+use crate::wal::WalFiles;
+use std::collections::BTreeSet;
+use treering_lsm::base::key::FileNumber;
+use treering_lsm::file::manifest::walk;
+use treering_lsm::file::name::{self, FileKind};
+use treering_lsm::format::properties::Properties;
+use treering_lsm::format::table_info::TableInfo;
+use treering_lsm::{Error, Result};
+
+/// A table that passed full verification.
+#[derive(Clone, Debug)]
+pub(super) struct IntactTable {
+    pub(super) info: TableInfo,
+    pub(super) keyspace: u32,
+    pub(super) properties: Properties,
+}
+
+/// Returns true if only the manifest stores the sequence number of the table's entries. The file
+/// stores 0, which is older than everything.
+///
+/// This applies to ingested tables and to those written for a batch larger than a memtable. A flush
+/// preserves sequence numbers, so an L0 table without any must come from such a batch.
+fn has_global_sequence(properties: &Properties) -> bool {
+    let info = &properties.info;
+    info.ingested.is_some() || info.sequence_max == 0 && properties.level == 0
+}
+
+/// The usable and corrupt files found in a database directory.
+#[derive(Debug)]
+pub(super) struct Inventory {
+    /// The base manifest: the best one available, which may be only partly readable.
+    pub(super) base: Option<Manifest>,
+    /// Whether `base` is intact and up to date, so that repair only has to remove corrupt files.
+    pub(super) base_is_complete: bool,
+    pub(super) tables: Vec<IntactTable>,
+    pub(super) corrupt_tables: Vec<(FileNumber, Error)>,
+    /// The name and error of each live change file that cannot be read.
+    corrupt_change_files: Vec<(String, Error)>,
+    pub(super) wal_files: WalFiles,
+    /// The largest file number of any table or manifest.
+    pub(super) file_number_max: u64,
+    /// Names of the files that repair replaces: manifests, `CURRENT` and temporary files.
+    replaced: Vec<String>,
+    pub(super) notes: Vec<String>,
+}
+
+impl Inventory {
+    /// Reads and classifies the files in the directory.
+    pub(super) fn collect(database: &Database) -> Result<Inventory> {
+        let mut inventory = Inventory {
+            base: None,
+            base_is_complete: false,
+            tables: Vec::new(),
+            corrupt_tables: Vec::new(),
+            corrupt_change_files: Vec::new(),
+            wal_files: WalFiles::read(database)?,
+            file_number_max: 0,
+            replaced: Vec::new(),
+            notes: Vec::new(),
+        };
+        let current = match walk::read_current(&database.disk, &database.path) {
+            Ok(None) => {
+                inventory.notes.push("CURRENT is missing".to_owned());
+                None
+            }
+            Ok(current) => current,
+            Err(error @ Error::Corruption { .. }) => {
+                inventory.notes.push(report::error_line(&error));
+                None
+            }
+            Err(error) => return Err(error),
+        };
+        let (mut numbers, mut changes) = (Vec::new(), Vec::new());
+        for entry in database.entries()? {
+            match entry.kind {
+                Some(FileKind::Manifest(number)) => {
+                    inventory.file_number_max = inventory.file_number_max.max(number.0);
+                    inventory.replaced.push(entry.name);
+                    inventory.consider_manifest(database, number, current)?;
+                }
+                Some(FileKind::Table(number)) => {
+                    inventory.file_number_max = inventory.file_number_max.max(number.0);
+                    numbers.push(number);
+                }
+                Some(FileKind::Changes(first)) => changes.push((first, entry.name)),
+                Some(FileKind::Current | FileKind::Temporary) => inventory.replaced.push(entry.name),
+                _ => {}
+            }
+        }
+        inventory.read_tables(database, &numbers)?;
+        inventory.base_is_complete = inventory.is_base_complete();
+        inventory.read_changes(database, changes)?;
+        Ok(inventory)
+    }
+
+    /// Finds the live change files that are corrupt. Once they are removed, the change feed reports
+    /// the gap. Without a complete manifest no change file is live, and the next open deletes them
+    /// all.
+    fn read_changes(&mut self, database: &Database, files: Vec<(u64, String)>) -> Result<()> {
+        let base = self.base.as_ref().filter(|_| self.base_is_complete);
+        let live_up_to = base.map_or(0, |base| base.state.change_log_sequence);
+        for (first, name) in files.into_iter().filter(|(first, _)| *first <= live_up_to) {
+            match read_changes(database, first) {
+                Err(error @ Error::NewerFormat { .. }) => return Err(error),
+                Err(error) => self.corrupt_change_files.push((name, error)),
+                Ok(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes manifest `number` the base if it is the best so far. The current manifest is
+    /// preferred, then the one with the highest number.
+    fn consider_manifest(
+        &mut self,
+        database: &Database,
+        number: FileNumber,
+        current: Option<(FileNumber, u64)>,
+    ) -> Result<()> {
+        let durable_bytes = current.filter(|(current_number, _)| *current_number == number).map(|(_, durable)| durable);
+        let manifest = match Manifest::read(database, number, durable_bytes) {
+            Ok(manifest) => manifest,
+            Err(error @ Error::Corruption { .. }) => {
+                self.notes.push(report::error_line(&error));
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        };
+        if let Some(corruption) = &manifest.walked.corruption {
+            self.notes.push(report::error_line(corruption));
+        }
+        let rank = |manifest: &Manifest| {
+            (!manifest.state.keyspaces.is_empty(), manifest.durable_bytes.is_some(), manifest.number)
+        };
+        if rank(&manifest).0 && self.base.as_ref().is_none_or(|base| rank(base) < rank(&manifest)) {
+            self.base = Some(manifest);
+        }
+        Ok(())
+    }
+
+    fn read_tables(&mut self, database: &Database, numbers: &[FileNumber]) -> Result<()> {
+        let mut total = 0;
+        for &number in numbers {
+            let path = name::table(&database.path, number);
+            total += path.metadata().map_or(0, |data| data.len());
+        }
+        let progress = Progress::new("reading", total);
+        let path_of = |number| name::table(&database.path, number);
+        for &number in numbers {
+            progress.set_file(&format!("{:06}.sst", number.0));
+            let base = self.base.as_ref().map(|base| &base.state);
+            // Only the manifest has the metadata of an ingested table.
+            let known = base.and_then(|state| state.ingested(number));
+            let is_removed = base.is_some_and(|state| state.removed.contains(&number.0));
+            let opened = match known {
+                Some((_, info)) => database.open_table_with_info(info),
+                None => database.open_table(number),
+            };
+            let read = opened.and_then(|reader| {
+                reader.verify()?;
+                let mut properties = reader.properties().clone();
+                match known {
+                    Some((keyspace, _)) => properties.keyspace = keyspace,
+                    None if has_global_sequence(&properties) && !is_removed => {
+                        let detail = "the table was ingested or written by a batch larger than a memtable, and no manifest records its keyspace and sequence number; the file is intact, so ingest it again";
+                        return Err(Error::corruption(&path_of(number), 0, detail));
+                    }
+                    None => {}
+                }
+                Ok(properties)
+            });
+            match read {
+                Ok(properties) => {
+                    progress.add(properties.info.file_bytes);
+                    let (info, keyspace) = (properties.info.clone(), properties.keyspace);
+                    self.tables.push(IntactTable { info, keyspace, properties });
+                }
+                // A newer release can read this table, so removing it would lose data.
+                Err(error @ Error::NewerFormat { .. }) => return Err(error),
+                Err(error) => self.corrupt_tables.push((number, error)),
+            }
+        }
+        Ok(())
+    }
+
+    fn is_base_complete(&self) -> bool {
+        let Some(base) = &self.base else { return false };
+        let state = &base.state;
+        let exists = |number: u64| {
+            self.tables.iter().any(|table| table.info.table_id == number)
+                || self.corrupt_tables.iter().any(|(corrupt, _)| corrupt.0 == number)
+        };
+        let newest = state.ever_added.last().copied().unwrap_or(0).max(base.number.0);
+        base.walked.corruption.is_none()
+            && state.tables().all(|(_, _, info)| exists(info.table_id))
+            // A truncated manifest lacks the newest tables or the newest WAL epoch.
+            && self.tables.iter().all(|table| table.info.table_id <= newest || is_uncommitted_output(state, table))
+            && self.wal_files.epoch().is_none_or(|epoch| epoch <= state.wal_start.epoch)
+    }
+
+    /// Returns true if the base manifest removed the table or dropped its keyspace.
+    pub(super) fn is_removed(&self, table: &IntactTable) -> bool {
+        self.base.as_ref().is_some_and(|base| {
+            let keyspace = base.state.keyspaces.get(table.keyspace as usize);
+            base.state.removed.contains(&table.info.table_id)
+                || keyspace.is_some_and(|keyspace| keyspace.is_dropped)
+        })
+    }
+
+    /// Returns the largest sequence number in the tables or the base manifest.
+    pub(super) fn last_sequence(&self) -> u64 {
+        let tables = self.tables.iter().map(|table| table.info.sequence_max);
+        let known = self.base.as_ref().map(|base| base.state.last_sequence);
+        tables.chain(known).max().unwrap_or(0)
+    }
+
+    /// Returns a file number above all known ones.
+    pub(super) fn next_file(&self) -> u64 {
+        let known = self.base.as_ref().map_or(0, |base| base.state.next_file);
+        known.max(self.file_number_max + 1)
+    }
+
+    /// Returns the files to move to `lost-<n>`, each with the reason.
+    pub(super) fn lost_files(&self, placement: &Placement) -> Vec<(String, String)> {
+        let replaced = self.replaced.iter().map(|name| (name.clone(), "replaced".to_owned()));
+        let corrupt = self
+            .corrupt_tables
+            .iter()
+            .map(|(number, error)| (format!("{:06}.sst", number.0), report::error_line(error)));
+        let changes = self.corrupt_change_files.iter();
+        let changes = changes.map(|(name, error)| (name.clone(), report::error_line(error)));
+        let used: BTreeSet<u64> =
+            placement.placed.iter().map(|(_, _, info)| info.table_id).collect();
+        let unused = self.tables.iter().filter(|table| !used.contains(&table.info.table_id));
+        let unused = unused.map(|table| {
+            let merged = placement.merges.iter().any(|merge| merge.inputs.contains(&table.info));
+            let reason = if merged { "merged into new tables" } else { "the manifest has removed it" };
+            (format!("{:06}.sst", table.info.table_id), reason.to_owned())
+        });
+        replaced.chain(corrupt).chain(changes).chain(unused).collect()
+    }
+}
+
+/// Returns true if `table` appears to be the output of a compaction that was killed before its
+/// manifest edit. The manifest still lists the inputs, so the table is not needed.
+fn is_uncommitted_output(state: &ManifestState, table: &IntactTable) -> bool {
+    let listed = state.tables().filter(|(keyspace, ..)| keyspace.record.id.0 == table.keyspace);
+    let listed: Vec<&TableInfo> = listed.map(|(_, _, info)| info).collect();
+    let key = &table.info.smallest;
+    table.properties.level > 0
+        && listed.iter().any(|info| (&info.smallest..=&info.largest).contains(&key))
+        && listed.iter().any(|info| info.sequence_max >= table.info.sequence_max)
+}
